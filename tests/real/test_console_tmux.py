@@ -51,6 +51,7 @@ class Tmux:
         self._environ = environment(fleet.root, TERM="xterm-256color", **more)
         self._environ.pop("TMUX", None)
         self("-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", "/bin/sh")
+        self.sees(r"ready>")
 
     def __call__(self, *words: str) -> str:
         command = ["tmux", "-S", self._socket, *words]
@@ -71,7 +72,10 @@ class Tmux:
         return self("capture-pane", "-p", *options)
 
     def sees(self, pattern: str) -> str:
-        return until(pattern, lambda: screen if re.search(pattern, screen := self.screen()) else "")
+        try:
+            return until(pattern, lambda: screen if re.search(pattern, screen := self.screen()) else "")
+        except AssertionError as error:
+            raise AssertionError(f"{error} in\n{self.screen()}") from None
 
     def close(self) -> None:
         self("kill-server")
@@ -143,11 +147,8 @@ def test_a_storm_of_sizes_ends_in_a_whole_screen(tmux: Tmux) -> None:
     for width, height in [(1, 1), (300, 100), (20, 3), (80, 24), (2, 50), (250, 2), (1, 1), (120, 36)] * 3:
         tmux("resize-window", "-x", str(width), "-y", str(height))
     tmux.keys("2")
-    screen = tmux.sees(r"gridctl nodes")
-    lines = screen.splitlines()
-    assert len(lines) == 36
-    assert "2 nodes" in lines[0]
-    assert "gridctl nodes" in lines[-1]
+    whole = tmux.sees(r"\A.*2 nodes.*\n(.*\n){34}.*gridctl nodes.*\n\Z")
+    assert "VERDICT" in whole
 
 
 def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:
