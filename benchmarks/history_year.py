@@ -93,7 +93,7 @@ def make(home: Path, nodes: int, times: float) -> dict[str, float]:
     records, incidents = year.write(home / "journal", nodes, times, "1")
     made_s = time.perf_counter() - begun_s
     (home / "fleet.toml").write_text('[fleet]\nname = "year"\n')
-    sealed_s, sealed_mib, _ = gridctl(home, "history", "compact")
+    (_, sealed_ms), sealed_mib, _ = gridctl(home, "history", "compact")
     begun_s = time.perf_counter()
     rows = year_samples.write(home, nodes, "1")
     samples_s = time.perf_counter() - begun_s
@@ -106,7 +106,7 @@ def make(home: Path, nodes: int, times: float) -> dict[str, float]:
         "records": records,
         "incidents": incidents,
         "made_s": made_s,
-        "sealed_s": sealed_s,
+        "sealed_s": sealed_ms / 1000,
         "sealed_mib": sealed_mib,
         "samples": rows,
         "samples_s": samples_s,

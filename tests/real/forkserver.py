@@ -56,7 +56,6 @@ PROGRAMS = (
     "gridctl.history.reader",
     "httpx",
     "pydantic.plugin._schema_validator",
-    "typer._adapters",
     "yaml",
 )
 JOBS = Path(__file__).with_name("jobs")

@@ -6,6 +6,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
+import obstore
 import pytest
 
 from gridagent.journal import Journal
@@ -15,9 +16,6 @@ from gridctl.history.stats import stats
 from gridctl.history.store import StoreError, store_at
 from gridctl.home import Home
 from gridctl.model.policy import Kept
-
-pytest.importorskip("moto.server", reason="pip install 'moto[server,s3]': 80 packages, so not part of [dev]")
-obstore = pytest.importorskip("obstore", reason="pip install 'gridctl[objects]'")
 
 SERVE = """
 import sys
