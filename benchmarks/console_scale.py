@@ -5,7 +5,7 @@ A process serves GET /v1/live of a controller whose 1,250 or 10,000 nodes of 8 G
 to paint is from a key's write until the terminal has been sent what it leads to, while the fleet goes on.
 Prints, asserts nothing.
 
-usage: python benchmarks/console_scale.py [--seconds 20] [--nodes 1250 10000]
+usage: python benchmarks/console_scale.py [--seconds 10] [--nodes 1250 10000]
 """
 
 import argparse
@@ -29,38 +29,28 @@ from pathlib import Path
 
 import console_fleet
 
+from gridctl.tui.columns import NODES
+from gridctl.tui.heatmap import MODES
+
 WIDTH, HEIGHT = 160, 50
-KEYS = 40
-DOWN, PAGE_DOWN, FIRST, SORT, END = b"\x1b[B", b"\x1b[6~", b"g", b"s", b"\x1b[F"
-BY_TEMPERATURE = b"mm"
-FILTERS = ("r003", "")
+KEYS = 100
+SLOW_KEYS = 20  #: for DataTable
+PAGES = 20  #: 1,250 nodes have as many, and some more
+DOWN, PAGE_DOWN, PAGE_UP = b"\x1b[B", b"\x1b[6~", b"\x1b[5~"
+FILTERS = ("r003", "", "risk>9", "")
 #: Rows of a cursor, and what the foot and the heading say when a filter or an order holds.
 CURSOR = re.compile(rb">\s?(r\d+-n\d+)")
 SORTED = (re.compile("▼".encode()), re.compile("▲".encode()))
 SETTLE_S = 4.0
 ANSWER_S = 60.0
 LISTENERS = 4
-COMPARED_MAX = 2000  #: beyond that DataTable takes seconds for a key; see console_table.py
-#: What the console has no key for yet is given one here.
-CONSOLE = """
-from gridctl.tui.table import Table
-Table.key_s = lambda self: self.sort_by("temp_c", not self.descending)
-from gridctl.cli import main
-main()
-"""
+COMPARED_MAX = 2000  #: beyond that DataTable takes seconds for a key
 PLAIN = "from gridctl.cli import main; main()"
 DATATABLE = [sys.executable, str(Path(__file__).with_name("console_datatable.py"))]
+#: By what the name of a figure ends with.
 AIMS = {
-    1250: {
-        "fleet view, CPU % of a core": 5.0,
-        "fleet view, kB/s": 8.0,
-        "nodes view, CPU % of a core": 5.0,
-        "nodes view, kB/s": 8.0,
-        "first paint, ms": 800.0,
-        "resident, MiB": 160.0,
-        "key": 50.0,
-    },
-    10000: {"key": 80.0},
+    1250: {"CPU % of a core": 5, "kB/s": 8, "first paint, ms": 800, "resident, MiB": 160, "p95 ms": 50},
+    10000: {"p95 ms": 80},
 }
 
 
@@ -73,7 +63,7 @@ class Terminal:
     def __init__(self, pid: int, fd: int) -> None:
         self.pid, self.fd = pid, fd
         self.begun_s = time.perf_counter()
-        self.at = b""  #: where its cursor is
+        self.at = b"r000-n00"  #: where its cursor is
 
     def _read(self, timeout_s: float) -> bytes:
         ready, _, _ = select.select([self.fd], [], [], max(0.0, timeout_s))
@@ -187,55 +177,63 @@ def keys(name: str, times_ms: list[float]) -> Figures:
     return {f"{name}, p50 ms": times_ms[half], f"{name}, p95 ms": times_ms[most]}
 
 
-def walk(screen: Terminal) -> Figures:
+def steady(name: str, screen: Terminal, seconds: float) -> Figures:
+    """What it costs while nobody presses a key."""
+    screen.drain(1.0)
+    cpu_pct, kilobytes = screen.second(seconds)
+    return {f"{name}, CPU % of a core": cpu_pct, f"{name}, kB/s": kilobytes}
+
+
+def walk(screen: Terminal, count: int) -> Figures:
     """The keys that both have."""
-    found = keys("cursor down", [screen.press(DOWN) for _ in range(KEYS)])
-    found |= keys("page down", [screen.press(PAGE_DOWN) for _ in range(KEYS // 2)])
-    screen.press(FIRST)
-    return found | keys("sort", [screen.press(SORT, SORTED[at % 2]) for at in range(KEYS // 2)])
+    found = keys("cursor down", [screen.press(DOWN) for _ in range(count)])
+    found |= keys("page", [screen.press(PAGE_UP if at // PAGES % 2 else PAGE_DOWN) for at in range(count)])
+    screen.press(b"g")
+    return found
 
 
 def console(home: Path, nodes: int, seconds: float) -> Figures:
-    paints = [first_paint(home, nodes) for _ in range(5)]
-    found: Figures = {"first paint, ms": sorted(paints)[2]}
-    with terminal(home, [sys.executable, "-c", CONSOLE, "tui"]) as screen:
+    paints = [first_paint(home) for _ in range(7)]
+    found: Figures = {"first paint, ms": sorted(paints)[3]}
+    with terminal(home, [sys.executable, "-c", PLAIN, "tui"]) as screen:
         screen.sees(CURSOR)
         screen.drain(SETTLE_S)
-        found["fleet view, CPU % of a core"], found["fleet view, kB/s"] = screen.second(seconds)
-        found |= {
-            f"fleet view, {k}": v for k, v in keys("down", [screen.press(DOWN) for _ in range(KEYS)]).items()
-        }
-        os.write(screen.fd, BY_TEMPERATURE)
-        screen.drain(SETTLE_S)
-        _, found["fleet view by temperature, kB/s"] = screen.second(seconds)
-        screen.press(b"2", re.compile(rb"MAX"))
-        screen.drain(SETTLE_S)
-        found["nodes view, CPU % of a core"], found["nodes view, kB/s"] = screen.second(seconds)
-        found |= walk(screen)
-        screen.drain(1.0)
-        found["sorted, CPU % of a core"], found["sorted, kB/s"] = screen.second(seconds)
-        found |= keys("filter", [_filter(screen, FILTERS[at % 2]) for at in range(KEYS // 2)])
+        found |= keys("fleet, cursor down", [screen.press(DOWN) for _ in range(KEYS)])
+        for mode in MODES:
+            found |= steady(f"fleet by {mode}", screen, seconds)
+            os.write(screen.fd, b"m")
+        found |= keys("fleet, other colours", _cycle(screen, b"m", [f"colours: {mode}" for mode in MODES]))
+        views = [(b"2", re.compile(rb"MAX")), (b"1", CURSOR)]
+        found |= keys("other view", [screen.press(*views[at % 2]) for at in range(KEYS + 1)])
+        screen.at = b"r000-n00"
+        found |= steady("nodes", screen, seconds) | walk(screen, KEYS)
+        orders = [rf"of {nodes} \| gridctl", *(f"by {column.key}" for column in NODES)]
+        found |= keys("sort", _cycle(screen, b"s", orders))
+        screen.press(b":sort temp_c desc\r", re.compile(rb"by temp_c"))
+        found |= steady("nodes by temperature", screen, seconds)
+        found |= keys("filter", [_filter(screen, FILTERS[at % len(FILTERS)]) for at in range(KEYS)])
         found["resident, MiB"] = screen.peak_mib()
     return found
 
 
+def _cycle(screen: Terminal, key: bytes, told: list[str]) -> list[float]:
+    """Whole rounds of a key that leads from each of `told`, in the last line, to the next."""
+    patterns = [re.compile(text.encode()) for text in (*told[1:], told[0])]
+    return [screen.press(key, pattern) for pattern in patterns * -(-KEYS // len(told))]
+
+
 def _filter(screen: Terminal, text: str) -> float:
-    os.write(screen.fd, b"/")
-    screen.sees(re.compile(rb"\x1b\[%d;1H(?:\x1b\[[0-9;]*m)+/" % (HEIGHT - 1)))
-    screen.drain(0.5)
-    os.write(screen.fd, END)  # what stands in it may be selected
-    screen.drain(0.3)
-    if text:
-        os.write(screen.fd, text.encode())
-        screen.drain(1.0)
-    told = rb"\d+ of \d+  \|  /" if text else rb"(\d+) of \1  \|  \?"
-    return screen.press(b"\r", re.compile(told))
+    """From Enter on. It is typed at ten letters a second."""
+    for letter in f"/{text}":
+        os.write(screen.fd, letter.encode())
+        screen.drain(0.1)
+    return screen.press(b"\r", re.compile(re.escape(f"| /{text}" if text else "desc | gridctl").encode()))
 
 
-def first_paint(home: Path, nodes: int) -> float:
+def first_paint(home: Path) -> float:
     """Milliseconds from the start of the process until the fleet stands there."""
     with terminal(home, [sys.executable, "-c", PLAIN, "tui"]) as screen:
-        screen.sees(re.compile(rb"\b%d nodes" % nodes))
+        screen.sees(CURSOR)
         return (time.perf_counter() - screen.begun_s) * 1000
 
 
@@ -243,12 +241,10 @@ def datatable(home: Path, seconds: float) -> Figures:
     with terminal(home, DATATABLE) as screen:
         screen.sees(CURSOR)
         screen.drain(SETTLE_S)
-        found: Figures = {}
-        found["nodes view, CPU % of a core"], found["nodes view, kB/s"] = screen.second(seconds)
-        found |= walk(screen)
-        filters = (rb"\| */" + text.encode() for text in FILTERS)
-        told = [re.compile(pattern) for pattern in filters]
-        found |= keys("filter", [screen.press(b"f", told[at % 2]) for at in range(KEYS // 2)])
+        found = steady("nodes", screen, seconds) | walk(screen, SLOW_KEYS)
+        found |= keys("sort", [screen.press(b"s", SORTED[at % 2]) for at in range(SLOW_KEYS)])
+        told = [re.compile(rb"\| */" + text.encode()) for text in FILTERS[:2]]
+        found |= keys("filter", [screen.press(b"f", told[at % 2]) for at in range(SLOW_KEYS)])
         found["resident, MiB"] = screen.peak_mib()
     return found
 
@@ -278,10 +274,7 @@ def _swallow(connection: socket.socket) -> None:
 
 
 def aim(nodes: int, name: str) -> str:
-    aims = AIMS.get(nodes, {})
-    if name in aims:
-        return f"<= {aims[name]:g}"
-    return f"<= {aims['key']:g}" if "p95" in name and "key" in aims else "-"
+    return next((f"<= {most}" for end, most in AIMS.get(nodes, {}).items() if name.endswith(end)), "-")
 
 
 def measure(nodes: int, seconds: float) -> None:
@@ -309,7 +302,7 @@ def measure(nodes: int, seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=20.0)
+    parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--nodes", type=int, nargs="+", default=[1250, 10000])
     wanted = parser.parse_args()
     load = os.getloadavg()[0]

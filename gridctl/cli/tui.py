@@ -1,5 +1,6 @@
 """`gridctl tui`: the console."""
 
+import gc
 import os
 import sys
 from collections.abc import Iterator
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from gridctl.model.live import Live
 
 _PR_SET_PDEATHSIG = 1
+#: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting.
+_GC_OBJECTS = 50_000
 
 
 def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii: bool) -> None:  # noqa: A002
@@ -92,6 +95,8 @@ def tui(
 
 def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
+    os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
+    gc.set_threshold(_GC_OBJECTS)
     from gridctl.control.settings import load_policy
     from gridctl.tui.app import ConsoleApp
     from gridctl.tui.kept import Kept
@@ -124,5 +129,6 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
         ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )
     app = ConsoleApp(listen, client, known, seat, seat.play(replay) if replay else None)
+    gc.freeze()  # what was imported stays: no collection need look at it while a key waits
     app.run(mouse=mouse)
     return app.return_code or 0

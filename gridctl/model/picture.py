@@ -25,7 +25,9 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         changed = {row.name: row for row in line.nodes}
         nodes = before.nodes
         if gone or changed:
-            nodes = {name: row for name, row in before.nodes.items() if name not in gone} | changed
+            nodes = nodes | changed
+            for name in gone - changed.keys():
+                nodes.pop(name, None)
         return Picture(
             t_unix_s=line.t_unix_s,
             health=before.health if line.health is None else line.health,

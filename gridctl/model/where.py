@@ -173,8 +173,9 @@ def _comparison(compare: Compare) -> Test:
 
     def test(row: Row, text: str, now_unix_s: float) -> bool:
         value = row.get(column)
-        values: Sequence[object] = value or (None,) if isinstance(value, list | tuple) else (value,)
-        return any(one(each, now_unix_s) for each in values) is not turned
+        if not isinstance(value, (list, tuple)):
+            return one(value, now_unix_s) is not turned
+        return any(one(each, now_unix_s) for each in value or (None,)) is not turned
 
     return test
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
-from textual.app import App, ComposeResult
+from textual.app import ComposeResult
 from textual.binding import BindingType
 from textual.command import Provider
 from textual.filter import LineFilter
@@ -31,6 +31,7 @@ from gridctl.tui.edges import counted, hints, last_lines
 from gridctl.tui.feed import Feed, Lost, Told
 from gridctl.tui.fitting import short
 from gridctl.tui.fleet import FleetView
+from gridctl.tui.glass import GlassApp
 from gridctl.tui.heat import Heat
 from gridctl.tui.help import HelpView
 from gridctl.tui.line import Line
@@ -56,7 +57,7 @@ OLD_S = 3.0
 _NAME_CELLS, _WHY_CELLS = 24, 60
 
 
-class ConsoleApp(App[None], inherit_bindings=False):
+class ConsoleApp(GlassApp, inherit_bindings=False):
     """`listen`: see `Feed`; `client`: a way to the controller, for one thread. `themes` by name, of
     which `seat` names one. `player`: what is shown first in the place of the fleet. `clock` gives seconds."""
 
@@ -97,7 +98,7 @@ class ConsoleApp(App[None], inherit_bindings=False):
         self._top = Static("", id="top", markup=False)
         self._foot = Static("", id="foot", markup=False)
         self._nothing = Static("", id="nothing", markup=False)
-        self._line = Line(self.commands.complete)
+        self._line = Line(self.commands.complete, lambda: self.seen.read_ahead())
         self._trail = Trail((BY_NUMBER[0].name, ""))
         self._said = self.seat.kept.problem
         self._hints: dict[str, str] = {}  #: keys that help in a view, by its name
@@ -280,7 +281,8 @@ class ConsoleApp(App[None], inherit_bindings=False):
         text = last_lines(
             self._said, [crumbs, *view.notes(), view.twin(), helps], max(1, self.size.width - 1)
         )
-        self._foot.update(text, layout=text.count("\n") + 1 != self._foot.size.height)
+        if text != self._foot.content:
+            self._foot.update(text, layout=text.count("\n") != str(self._foot.content).count("\n"))
 
     def say(self, text: str) -> None:
         """In the foot, until one goes elsewhere."""
@@ -419,8 +421,6 @@ class ConsoleApp(App[None], inherit_bindings=False):
         self.copy_to_clipboard(fits)
         rest = f", the first {len(fits)} characters of it" if fits != text else ""
         self.say(f"copied: {name[:60]}{rest}{hint()}")
-
-    # Switches
 
     # A replay
 

@@ -35,12 +35,13 @@ _KEYS = (
     Binding("less_than_sign", "pace(-1)", "slower (replay)", id="replay.slower"),
     Binding("n", "event(1)", "what is found next (replay)", id="replay.next"),
     Binding("N", "event(-1)", "what was found before (replay)", id="replay.before"),
+    Binding("ctrl+l", "repaint", "paint the screen anew", id="console.repaint"),
     Binding("q,ctrl+c", "quit", "quit", id="console.quit"),
 )
 #: First of all: what is typed behind one in the same burst, as over a slow line, belongs to where it leads.
 BINDINGS: tuple[Binding, ...] = tuple(replace(binding, priority=True) for binding in _KEYS)
 #: What these keys do; nothing of it under a question.
-ACTIONS = frozenset(binding.action.partition("(")[0] for binding in BINDINGS)
+ACTIONS = frozenset(binding.action.partition("(")[0] for binding in BINDINGS) - {"repaint"}
 #: What helps while a recording is played, as `View.hints`.
 REPLAY_HINTS = {
     "view.help": "help",

@@ -48,6 +48,11 @@ def several(value: Sequence[str]) -> str:
     return " ".join(value) or "-"
 
 
+def _hottest_c(row: NodeRow) -> int | None:
+    known = [temp_c for temp_c in row.temp_c if temp_c is not None]
+    return max(known) if known else None
+
+
 NODES: tuple[Column[NodeRow], ...] = (
     Column("name", "NAME", lambda n: n.name, room=14, share=1, pinned=True),
     Column("verdict", "VERDICT", lambda n: n.verdict, room=8, tone=lambda n: tone(n.verdict)),
@@ -62,7 +67,7 @@ NODES: tuple[Column[NodeRow], ...] = (
     Column(
         "temp_c",
         "MAX °C",
-        lambda n: max((t for t in n.temp_c if t is not None), default=None),
+        _hottest_c,
         room=6,
         right=True,
     ),

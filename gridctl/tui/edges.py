@@ -1,6 +1,8 @@
 """The console's first and last line: how the fleet is; what was answered, and what helps here."""
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 
 from textual.keys import format_key
 
@@ -16,19 +18,20 @@ _SAID_LINES_MAX = 5
 
 def counted(picture: Picture) -> str:
     """Nodes by verdict, the worst first; GPUs of which nothing is heard, where no verdict says so."""
-    rows = picture.nodes.values()
-    verdicts = [row.verdict for row in rows]
+    verdicts: Counter[str] = Counter()
+    unheard = 0
+    alike = Counter(map(attrgetter("verdict", "devices"), picture.nodes.values()))
+    for (verdict, devices), count in alike.items():
+        verdicts[verdict] += count
+        unheard += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
     wrong = [
-        f"{verdicts.count(word)} {word.upper()}"
+        f"{verdicts[word]} {word.upper()}"
         for word in ("faulty", "blind", "suspect", "unknown")
-        if word in verdicts
+        if verdicts[word]
     ]
-    unheard = sum(
-        row.devices.count(LETTERS["blind"]) for row in rows if row.verdict not in ("blind", "unknown")
-    )
     wrong += [f"{unheard} GPUs UNHEARD"] * bool(unheard)
     unclosed = sum(incident.state == "open" for incident in picture.incidents)
-    return f"{len(verdicts)} nodes: {', '.join(wrong) or 'all healthy'}  {unclosed} open incidents"
+    return f"{verdicts.total()} nodes: {', '.join(wrong) or 'all healthy'}  {unclosed} open incidents"
 
 
 def last_lines(said: str, rest: Iterable[str], room: int) -> str:

@@ -1,9 +1,11 @@
 """The fleet in one picture: racks of nodes of GPUs."""
 
+from operator import attrgetter
+
 from textual.app import ComposeResult
 
 from gridctl.tui.heat import Heat
-from gridctl.tui.heatmap import MODES, groups, legend
+from gridctl.tui.heatmap import MODES, colours, groups, legend
 from gridctl.tui.lists import NodesView
 from gridctl.tui.view import Change, Subject, View
 
@@ -19,6 +21,7 @@ class FleetView(View):
         self.mode = "verdict"
         self.heat = Heat()
         self._legend = ""
+        self._shape: list[tuple[str, str, int]] = []  # what the layout hangs on
 
     def compose(self) -> ComposeResult:
         yield self.heat
@@ -30,7 +33,7 @@ class FleetView(View):
         return Subject("node", self.heat.cursor) if self.heat.cursor else None
 
     def told(self, change: Change) -> None:
-        if self.in_sight and (change.nodes is None or change.nodes):
+        if self.in_sight and (change.nodes != set() or change.now.jobs is not change.before.jobs):
             self._show()
 
     def open(self, about: str) -> None:
@@ -55,6 +58,11 @@ class FleetView(View):
         self._show()
 
     def _show(self) -> None:
-        rows = self.picture.nodes.values()
-        self._legend = legend(rows, self.mode)
-        self.heat.show(groups(rows, self.mode))
+        rows, cells = self.picture.nodes.values(), colours(self.picture, self.mode)
+        self._legend = legend(self.picture, self.mode)
+        shape = list(map(attrgetter("name", "rack", "gpus"), rows))
+        if shape == self._shape:
+            self.heat.colour(cells)
+        else:
+            self._shape = shape
+            self.heat.arrange(groups(rows), max([1, *(row.gpus for row in rows)]), cells)

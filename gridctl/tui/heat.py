@@ -4,10 +4,11 @@ Needs these theme variables (colours), which the app gives in `get_theme_variabl
 $heat-7 (calm to worst) and $blind. Everything else ($foreground, $background) is Textual's own.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import groupby
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from rich.cells import cell_len
 from rich.color_triplet import ColorTriplet
@@ -25,6 +26,8 @@ from gridctl.tui.fitting import fitted
 
 #: How hot, 0 (calm) to 7, and the letter that says it; "." is fine.
 Cell = tuple[int, str]
+#: Of a line: text, and the names of its styles.
+Part = tuple[str, tuple[str, ...]]
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 FINE, BLIND = ".", "?"
@@ -37,14 +40,13 @@ WHOLE_REPAINT_SHARE = 0.3  #: see gridctl.tui.table
 
 @dataclass(frozen=True)
 class Group:
-    """A rack: its name, and of each node the name and its GPUs' cells. No two nodes share a name."""
+    """A rack: its name and its nodes' names. No two nodes share a name."""
 
     title: str
-    rows: Sequence[tuple[str, Sequence[Cell]]]
+    nodes: Sequence[str]
 
 
-@dataclass(frozen=True)
-class Spot:
+class Spot(NamedTuple):
     """What stands in one column of one line: a title, or a node."""
 
     title: str = ""
@@ -115,47 +117,49 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:  # noqa: A002
         super().__init__(id=id, classes=classes)
         self.cursor = ""  #: the node it is at
-        self._groups: tuple[
-            tuple[str, tuple[str, ...]], ...
-        ] = ()  # titles and nodes: what the layout hangs on
-        self._cells: dict[str, tuple[Cell, ...]] = {}
+        self._groups: Sequence[Group] = ()
+        self._in_order: list[str] = []
+        self._cells: Callable[[str], Sequence[Cell]] = lambda _: ()
         self._width = -1  # of the layout below
         self._name_room = self._cells_room = 0
         self._lines: list[list[Spot]] = []
         self._where: dict[str, tuple[int, int]] = {}  # line and column of a node
-        self._strips: dict[int, Strip] = {}
+        self._strips: dict[int, tuple[list[Sequence[Cell]], Strip]] = {}  # and what they were made of
         self._styles: dict[tuple[str, ...], Style] = {}
 
     # Contents
 
-    def show(self, groups: Sequence[Group]) -> None:
-        """New contents. Only lines that changed are painted again."""
-        shape = tuple((group.title, tuple(name for name, _ in group.rows)) for group in groups)
-        before, self._cells = (
-            self._cells,
-            {name: tuple(cells) for group in groups for name, cells in group.rows},
-        )
-        wide = max(map(len, self._cells.values()), default=0)
-        if shape != self._groups or wide != self._cells_room:
-            self._groups, self._cells_room = shape, wide
-            self._lay(self._room)
-            if self.cursor not in self._cells:
-                self._set_cursor(next(iter(self._cells), ""))
-            self.refresh()
-            return
-        changed = (
-            node for node, cells in self._cells.items() if before[node] is not cells and before[node] != cells
-        )
-        self._repaint({self._where[node][0] for node in changed})
+    def arrange(self, groups: Sequence[Group], gpus: int, cells: Callable[[str], Sequence[Cell]]) -> None:
+        """Other nodes, each with room for so many GPUs; `cells` as for `colour`."""
+        self._groups, self._cells_room, self._cells = groups, gpus, cells
+        self._in_order = [node for group in groups for node in group.nodes]
+        self._lay(self._room)
+        if self.cursor not in self._where:
+            self._set_cursor(next(iter(self._in_order), ""))
+        self.refresh()
+
+    def colour(self, cells: Callable[[str], Sequence[Cell]]) -> None:
+        """`cells` gives those of a node, and is asked only for what is in sight. What changed is painted."""
+        self._cells = cells
+        seen = range(self.scroll_offset.y, min(len(self._lines), self.scroll_offset.y + self.size.height))
+        self._strips = {
+            line: painted
+            for line, painted in self._strips.items()
+            if line in seen and painted[0] == self._cells_in(line)
+        }
+        self._repaint(set(seen) - self._strips.keys())
+
+    def _cells_in(self, line: int) -> list[Sequence[Cell]]:
+        return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
 
     def _lay(self, width: int) -> None:
         """Pour groups, in pieces, into as many columns as the width has, a band of columns under another."""
         self._width = width
         self._strips.clear()
-        longest = max(map(cell_len, (*self._cells, *(title for title, _ in self._groups))), default=0)
+        longest = max(map(cell_len, (*self._in_order, *(group.title for group in self._groups))), default=0)
         self._name_room = max(1, min(longest, NAME_CELLS, width - self._cells_room - 2))
         columns = max(1, (width + GAP) // (self._piece_room + GAP))
-        pieces = [piece for title, nodes in self._groups for piece in _pieces(title, nodes)]
+        pieces = [piece for group in self._groups for piece in _pieces(group.title, group.nodes)]
         self._lines = []
         for at in range(0, len(pieces), columns):
             band = pieces[at : at + columns]
@@ -197,11 +201,10 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
             return
         line, top = self._where[self.cursor][0], self.scroll_offset.y
         if line <= top:
-            self.scroll_to(
-                y=max(0, line - 1), animate=False
-            )  # the rack's title comes into sight with its first
+            # The rack's title comes into sight with its first node.
+            self.scroll_to(y=max(0, line - 1), animate=False, immediate=True)
         elif line >= top + self.size.height:
-            self.scroll_to(y=line - self.size.height + 1, animate=False)
+            self.scroll_to(y=line - self.size.height + 1, animate=False, immediate=True)
 
     def action_down(self, by: int) -> None:
         """To the next node below (or above) in this column."""
@@ -238,8 +241,8 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
 
     def action_to(self, at: int) -> None:
         """To the first or (-1) last node."""
-        if self._cells:
-            self._set_cursor(list(self._cells)[at])
+        if self._in_order:
+            self._set_cursor(self._in_order[at])
 
     def action_open(self) -> None:
         """Say that the node was opened."""
@@ -266,7 +269,7 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
 
     def on_resize(self) -> None:
         """Flow the groups anew, the cursor in sight."""
-        if self._room != self._width:
+        if self.size.width and self._room != self._width:
             self._lay(self._room)
             self.refresh()
         self._into_sight()
@@ -291,36 +294,21 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
         for y in seen:
             self.refresh(Region(0, y, width, 1))
 
-    def _parts(self, line: int) -> list[tuple[str, tuple[str, ...]]]:
-        """One line as text and the names of its styles."""
-        parts: list[tuple[str, tuple[str, ...]]] = []
-        for spot in self._lines[line]:
-            if not spot.node:
-                parts.append((fitted(f" {spot.title}", self._piece_room), ("title",)))
+    def _parts(self, line: int) -> list[Part]:
+        parts: list[Part] = []
+        letters = self.ascii
+        for at, (title, node) in enumerate(self._lines[line]):
+            gap = " " * GAP * (at > 0)
+            if not node:
+                parts.append((gap + fitted(f" {title}", self._piece_room), ("title",)))
+                continue
+            name = fitted(node, self._name_room, cut=">" if letters else "…")
+            if node == self.cursor:
+                parts += [(gap, ()), (f">{name}", ("cursor",)), (" ", ())]
             else:
-                parts.extend(self._node_parts(spot.node))
-            parts.append((" " * GAP, ()))
-        return parts[:-1]
-
-    def _node_parts(self, node: str) -> list[tuple[str, tuple[str, ...]]]:
-        here = node == self.cursor
-        name = fitted(node, self._name_room, cut=">" if self.ascii else "…")
-        parts: list[tuple[str, tuple[str, ...]]] = [
-            ((">" if here else " ") + name, ("cursor",) if here else ()),
-            (" ", ()),
-        ]
-        cells = self._cells[node]
-        for cell, run in groupby(cells):
-            parts.append(self._run(cell, sum(1 for _ in run)))
-        parts.append((" " * (self._cells_room - len(cells)), ()))
+                parts.append((f"{gap} {name} ", ()))
+            parts += _runs(tuple(self._cells(node)), self._cells_room, letters)
         return parts
-
-    def _run(self, cell: Cell, length: int) -> tuple[str, tuple[str, ...]]:
-        level, letter = max(0, min(cell[0], 7)), fitted(cell[1], 1)
-        tone = "blind" if letter == BLIND else str(level)
-        if letter == FINE:
-            return (letter if self.ascii else BLOCKS[level]) * length, (tone,)
-        return letter * length, (tone, "found")
 
     def _style(self, names: tuple[str, ...]) -> Style:
         if names not in self._styles:
@@ -338,11 +326,9 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
         if line >= len(self._lines):
             return Strip.blank(width, self._style(()))
         if line not in self._strips:
-            segments = Segment.simplify(
-                Segment(text, self._style(names)) for text, names in self._parts(line)
-            )
-            self._strips[line] = Strip(segments).adjust_cell_length(width, self._style(()))
-        return self._strips[line]
+            strip = Strip([Segment(text, self._style(names)) for text, names in self._parts(line) if text])
+            self._strips[line] = (self._cells_in(line), strip.adjust_cell_length(width, self._style(())))
+        return self._strips[line][1]
 
     def lines(self, width: int, height: int) -> list[str]:
         """The plain text of what is in sight, were the widget of this size."""
@@ -354,6 +340,20 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
         ]
         self._lay(self._room)
         return [fitted(text, width, cut="").rstrip() for text in texts]
+
+
+@lru_cache(maxsize=4096)
+def _runs(cells: tuple[Cell, ...], room: int, letters: bool) -> tuple[Part, ...]:
+    """A node's cells in exactly so much room, equal neighbours together."""
+    parts: list[Part] = []
+    for cell, run in groupby(cells[:room]):
+        level, letter, length = max(0, min(cell[0], 7)), fitted(cell[1], 1), len(list(run))
+        tone = "blind" if letter == BLIND else str(level)
+        if letter == FINE:
+            parts.append(((letter if letters else BLOCKS[level]) * length, (tone,)))
+        else:
+            parts.append((letter * length, (tone, "found")))
+    return (*parts, (" " * (room - len(cells)), ()))
 
 
 def _readable_on(colour: ColorTriplet) -> str:

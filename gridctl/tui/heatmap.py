@@ -1,12 +1,13 @@
 """The fleet as racks of nodes of GPUs, coloured by one thing at a time."""
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from operator import attrgetter
 from statistics import median
 from string import ascii_lowercase
 
 from gridctl.model.live import LETTERS, NodeRow
+from gridctl.model.picture import Picture
 from gridctl.tui.fitting import short
 from gridctl.tui.heat import Cell, Group
 from gridctl.tui.related import jobs_of
@@ -29,17 +30,18 @@ _BLIND: Cell = (7, LETTERS["blind"])
 Cells = Callable[[NodeRow], Sequence[Cell]]
 
 
-def groups(rows: Iterable[NodeRow], mode: str) -> list[Group]:
-    """Racks by name, their nodes by name. `mode` is one of `MODES`."""
-    rows = list(rows)
-    cells = MODES[mode](rows)
-    racks: dict[str, list[tuple[str, Sequence[Cell]]]] = {}
-    for row in sorted(rows, key=attrgetter("rack", "name")):
-        racks.setdefault(row.rack, []).append((row.name, cells(row) or (_BLIND,)))
+def groups(rows: Iterable[NodeRow]) -> list[Group]:
+    """Racks by name, their nodes by name."""
+    racks: dict[str, list[str]] = {}
+    for rack, name in sorted(map(attrgetter("rack", "name"), rows)):
+        racks.setdefault(rack, []).append(name)
     return [Group(rack or "no rack", nodes) for rack, nodes in racks.items()]
 
 
-# Ten thousand nodes are looked at every second, and are nearly all alike: what was made once is used again.
+def colours(picture: Picture, mode: str) -> Callable[[str], Sequence[Cell]]:
+    """From a node's name to its cells, made when they are asked for. `mode` is one of `MODES`."""
+    cells = MODES[mode](picture)
+    return cache(lambda name: cells(picture.nodes[name]) or (_BLIND,))
 
 
 def _verdict(row: NodeRow) -> Sequence[Cell]:
@@ -55,7 +57,6 @@ def _risk(row: NodeRow) -> Sequence[Cell]:
     return (_cell(row.risk, _RISK),) * max(1, row.gpus)
 
 
-@lru_cache(maxsize=4096)
 def _cell(value: float | None, span: tuple[float, float]) -> Cell:
     """The level of a figure; its letter is that level, so that no colour is needed."""
     if value is None:
@@ -66,7 +67,8 @@ def _cell(value: float | None, span: tuple[float, float]) -> Cell:
 
 
 def _each(values: Callable[[NodeRow], list[int | None]], span: tuple[float, float]) -> Cells:
-    return lambda row: tuple(_cell(value, span) for value in values(row))
+    cell = lru_cache(maxsize=4096)(lambda value: _cell(value, span))
+    return lambda row: tuple(map(cell, values(row)))
 
 
 def _span(span: tuple[float, float], unit: str) -> str:
@@ -75,46 +77,47 @@ def _span(span: tuple[float, float], unit: str) -> str:
     return f"1 to 7: {low + (high - low) / 8:.3g} to {high - (high - low) / 8:.3g} {unit}"
 
 
-def _by_job(rows: Sequence[NodeRow]) -> Cells:
+def _by_job(picture: Picture) -> Cells:
     """A letter for each job; a node that several share has the letters of all. No rank: nothing."""
-    letters = _letters(rows)
+    letters = _letters(picture)
 
     def cells(row: NodeRow) -> Sequence[Cell]:
-        its = [letters[job] for job in jobs_of(row)] or [(0, LETTERS[""])]
+        its = [letters.get(job, _BLIND) for job in jobs_of(row)] or [(0, LETTERS[""])]
         return tuple(its[at % len(its)] for at in range(max(row.gpus, len(its))))
 
     return cells
 
 
-def _letters(rows: Iterable[NodeRow]) -> dict[str, Cell]:
+def _letters(picture: Picture) -> dict[str, Cell]:
     """Colours of jobs come from the calm end, and repeat: it is the letter that counts."""
-    jobs = sorted({job for row in rows for job in jobs_of(row)})
+    jobs = sorted(job.name for job in picture.jobs if job.ranks)
     return {job: (1 + at % 3, ascii_lowercase[at % 26]) for at, job in enumerate(jobs)}
 
 
-def _by_step(rows: Sequence[NodeRow]) -> Cells:
+def _by_step(picture: Picture) -> Cells:
     """How much slower a node's slowest rank is than the median node of its job."""
-    known: dict[str, list[float]] = {}
-    for row in rows:
-        for job in jobs_of(row):
-            known.setdefault(job, []).extend([row.step_s] * bool(row.step_s))
-    usual = {job: median(steps) for job, steps in known.items() if steps}
+    members = {job.name: job.nodes for job in picture.jobs}
+
+    @cache
+    def usual_s(job: str) -> float:
+        rows = filter(None, map(picture.nodes.get, members.get(job, ())))
+        return median([row.step_s for row in rows if row.step_s] or [0.0])
 
     def cells(row: NodeRow) -> Sequence[Cell]:
         if not row.ranks:
             return ((0, LETTERS[""]),) * max(1, row.gpus)
-        ratio = max((row.step_s / usual[job] for job in jobs_of(row) if job in usual), default=None)
+        ratio = max((row.step_s / usual_s(job) for job in jobs_of(row) if usual_s(job)), default=None)
         return (_cell(ratio if row.step_s else None, _SLOWER),) * max(1, row.gpus)
 
     return cells
 
 
-def _row_by_row(cells: Cells) -> Callable[[Sequence[NodeRow]], Cells]:
+def _row_by_row(cells: Cells) -> Callable[[Picture], Cells]:
     return lambda _: cells
 
 
-#: What colours mean: from all rows to the cells of one.
-MODES: dict[str, Callable[[Sequence[NodeRow]], Cells]] = {
+#: What colours mean: from the whole picture to the cells of one row.
+MODES: dict[str, Callable[[Picture], Cells]] = {
     "verdict": _row_by_row(_verdict),
     "risk": _row_by_row(_risk),
     "temperature": _row_by_row(_each(lambda row: row.temp_c, _TEMP_C)),
@@ -133,10 +136,10 @@ _LEGENDS = {
 }
 
 
-def legend(rows: Iterable[NodeRow], mode: str) -> str:
+def legend(picture: Picture, mode: str) -> str:
     """What the signs of a mode mean."""
     if mode == "job":
-        jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(rows).items()]
+        jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(picture).items()]
         said = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no rank is at work"
     else:
         said = _LEGENDS[mode]

@@ -7,18 +7,36 @@ from textual.binding import Binding, BindingType
 from textual.suggester import Suggester
 from textual.widgets import Input
 
+_AHEAD_S = 0.03
+
 
 class Line(Input):
-    """Behind `:` it shows what `complete` makes of what is typed, "": nothing. Tab takes it."""
+    """Behind `:` it shows what `complete` makes of what is typed, "": nothing. Tab takes it.
+
+    Behind `/` it calls `read_ahead` again and again.
+    """
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab", "complete", "Complete", show=False, id="line.complete")
     ]
 
-    def __init__(self, complete: Callable[[str], str]) -> None:
+    def __init__(self, complete: Callable[[str], str], read_ahead: Callable[[], None]) -> None:
         super().__init__(id="line", compact=True, select_on_focus=False, suggester=_Completes(complete))
         self.cursor_blink = False
-        self._complete = complete
+        self._complete, self._read_ahead = complete, read_ahead
+
+    def on_mount(self) -> None:
+        self._ahead = self.set_interval(_AHEAD_S, self._typing, pause=True)
+
+    def on_focus(self) -> None:
+        self._ahead.resume()
+
+    def on_blur(self) -> None:
+        self._ahead.pause()
+
+    def _typing(self) -> None:
+        if self.value.startswith("/"):
+            self._read_ahead()
 
     def action_complete(self) -> None:
         """Takes what is shown; Tab leads nowhere else."""

@@ -12,6 +12,7 @@ from gridctl.model.runs import ENDS, Run
 from gridctl.model.where import Where, parse
 from gridctl.tui import columns
 from gridctl.tui.kept import Liking
+from gridctl.tui.searching import Search
 from gridctl.tui.table import Table
 from gridctl.tui.view import Change, Subject, View
 
@@ -31,6 +32,7 @@ class ListView(View):
         self.faults = False
         self._due = False  #: more was told than it shows
         self.table: Table[Any] = Table(self.shown, type(self).key, stale=self._old)
+        self._search = Search(self.shown, type(self).key)
 
     def compose(self) -> ComposeResult:
         yield self.table
@@ -96,6 +98,9 @@ class ListView(View):
         self.where = parse(text, [column.key for column in self.shown])
         self._keep()
 
+    def read_ahead(self) -> None:
+        self._search.read_ahead(self.table.rows)
+
     def put(self, verb: str, value: str) -> None:
         """`sort` COLUMN [desc], or `columns` A,B,C; no value: as it was made. Raises `UsageError`."""
         words = value.replace(",", " ").split()
@@ -148,21 +153,14 @@ class ListView(View):
         return bool(self.console.lost)
 
     def _keep(self) -> None:
-        where, faults, shown = self.where, self.faults, self.shown
-        filters = where is not None and where.tree is not None
-        compared = [column for column in shown if where and column.key in where.columns]
-        read = shown if where and where.reads_text else ()
+        console, fits = self.console, None
+        if self.where is not None and self.where.tree is not None:
+            fits = self._search.test(self.where, lambda: console.picture.t_unix_s)
 
-        def keep(row: Any) -> bool:
-            if faults and self.well(row):
-                return False
-            if where is None or not filters:
-                return True
-            values = {column.key: column.value(row) for column in compared}
-            text = " ".join(column.text(column.value(row)) for column in read)
-            return where.matches(values, text, self.picture.t_unix_s)
+        def unwell(row: Any) -> bool:
+            return not self.well(row) and (fits is None or fits(row))
 
-        self.table.keep = keep if faults or filters else None
+        self.table.keep = unwell if self.faults else fits
         self.console.show_foot()
 
 

@@ -21,33 +21,31 @@ class Order(Generic[T]):
         self.keys: list[str] = []
         self.at: dict[str, int] = {}  #: where each of `keys` is
         self._key = key
-        self._places: dict[
-            str, tuple[bool, Any]
-        ] = {}  # what decides where a row is: is it kept, its sort value
+        self._values: dict[str, Any] = {}  # of the rows that are kept: what they are sorted by
 
     def take(self, rows: Sequence[T], changed: Iterable[str] | None, held: bool) -> set[str]:
         """New contents; the keys of rows that look different now. `changed` None: every row may be.
 
         Where `changed` is given, rows that are in both have the order they had.
         """
-        before, self.rows = self.rows, {self._key(row): row for row in rows}
-        gone, new = before.keys() - self.rows.keys(), self.rows.keys() - before.keys()
-        touched = set(self.rows) if changed is None else self.rows.keys() & set(changed)
-        touched |= new
+        before, self.rows = self.rows, dict(zip(map(self._key, rows), rows, strict=True))
+        same = list(before) == list(self.rows)
+        gone = set() if same else before.keys() - self.rows.keys()
+        new = set() if same else self.rows.keys() - before.keys()
+        touched = set(self.rows) if changed is None else {key for key in changed if key in self.rows} | new
         if held:
             self.gone.update((key, before[key]) for key in gone if key in self.at)
-        for key in new & self.gone.keys():
-            del self.gone[key]
+        for key in new:
+            self.gone.pop(key, None)
         for key in gone:
-            del self._places[key]
-        moved = bool(gone or new) or (changed is None and list(before) != list(self.rows))
-        for key in touched:
-            place = self._place(self.rows[key])
-            moved = moved or self._places[key] != place
-            self._places[key] = place
-        if moved:
-            touched |= gone | self.settle(held)
-        return touched
+            self._values.pop(key, None)
+        values = self._judged(touched)
+        left = [key for key in touched if key in self._values and key not in values]
+        moved = not same or bool(left) or not values.items() <= self._values.items()
+        for key in left:
+            del self._values[key]
+        self._values.update(values)
+        return touched | gone | self.settle(held) if moved else touched
 
     def settle(self, held: bool) -> set[str]:
         """Every row to its place, or, while they are held, new ones to the end. The keys of rows let go."""
@@ -62,7 +60,7 @@ class Order(Generic[T]):
 
     def sort(self) -> None:
         """Choose and sort anew, by what `keep`, `value` and `descending` are now."""
-        self._places = {key: self._place(row) for key, row in self.rows.items()}
+        self._values = self._judged(self.rows)
         self.settle(held=False)
 
     def row(self, key: str) -> T:
@@ -71,18 +69,23 @@ class Order(Generic[T]):
 
     def _arrange(self, keys: list[str]) -> None:
         self.keys = keys
-        self.at = {key: at for at, key in enumerate(keys)}
+        self.at = dict(zip(keys, range(len(keys)), strict=True))
 
-    def _place(self, row: T) -> tuple[bool, Any]:
-        value = None if self.value is None else self.value(row)
+    def _judged(self, keys: Iterable[str]) -> dict[str, Any]:
+        """Those of the rows that are kept, and what they are sorted by."""
+        rows, keep, value_of = self.rows, self.keep, self.value
+        kept = keys if keep is None else [key for key in keys if keep(rows[key])]
+        if value_of is None:
+            return dict.fromkeys(kept)
         # What is not a number is not known either; it would spoil the order of all others.
-        return self.keep is None or self.keep(row), None if value != value else value
+        return {key: value if (value := value_of(rows[key])) == value else None for key in kept}
 
     def _sorted(self) -> list[str]:
         """By value, None last in either direction; those that are equal as they came."""
-        kept = [key for key in self.rows if self._places[key][0]]
+        values = self._values
+        kept = list(filter(values.__contains__, self.rows))
         if self.value is None:
             return kept
-        known = [key for key in kept if self._places[key][1] is not None]
-        known.sort(key=lambda key: self._places[key][1], reverse=self.descending)
-        return known + [key for key in kept if self._places[key][1] is None]
+        known = [key for key in kept if values[key] is not None]
+        known.sort(key=values.__getitem__, reverse=self.descending)
+        return known + [key for key in kept if values[key] is None]

@@ -5,11 +5,14 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
+from typing import TYPE_CHECKING
 
-from gridctl.control.story import Story
 from gridctl.errors import UsageError
 from gridctl.model.live import Live
 from gridctl.model.picture import Picture, line_between
+
+if TYPE_CHECKING:  # all of detection: a console that replays nothing does without
+    from gridctl.control.story import Story
 
 SPEEDS = (1, 10, 60, 600)
 #: So often is told what has changed; a jump is told at once.
@@ -40,7 +43,7 @@ class Player:
 
     def __init__(
         self,
-        story: Story,
+        story: "Story",
         name: str,
         clock: Callable[[], float] = time.monotonic,
         done: Callable[[], object] = lambda: None,

@@ -4,7 +4,7 @@ Needs these theme variables (colours), which the app gives in `get_theme_variabl
 $bad, $blind, $dim. Everything else ($accent, $foreground, $background, $panel) is Textual's own.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
 
@@ -21,7 +21,6 @@ from textual.strip import Strip
 
 from gridctl.tui.fitting import fitted
 from gridctl.tui.order import Order
-from gridctl.tui.painted import Painted
 
 T = TypeVar("T")
 
@@ -140,7 +139,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         self._left = 0  # as many columns are moved out at the left
         self._anchor = ""
         self._layout: tuple[int, list[tuple[Column[T], int]]] = (-1, [])
-        self._rows_painted: LRUCache[tuple[str, bool], Painted] = LRUCache(1024)
+        self._rows_painted: LRUCache[tuple[str, bool], Strip] = LRUCache(1024)
         self._tones: dict[str, Style] = {}
 
     # Contents
@@ -196,6 +195,11 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
     def order(self) -> list[str]:
         """The keys of the rows as they are shown."""
         return list(self._order.keys)
+
+    @property
+    def rows(self) -> Collection[T]:
+        """All of them, shown or not."""
+        return self._order.rows.values()
 
     def unmark(self) -> None:
         """Lift all marks."""
@@ -261,7 +265,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
             return
         at, top, body = self._order.at[self.cursor], self.scroll_offset.y, max(1, self.size.height - 1)
         if not top <= at < top + body:  # by force: the scroll bar may have yet to come
-            self.scroll_to(y=at if at < top else at - body + 1, animate=False, force=True)
+            self.scroll_to(y=at if at < top else at - body + 1, animate=False, force=True, immediate=True)
 
     def action_by(self, rows: int) -> None:
         """Move the cursor by so many rows."""
@@ -352,24 +356,15 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         """Paint rows in sight that were in other places `before`, and what has changed of those touched."""
         top, now = self.scroll_offset.y, self._window()
         before = before + [""] * (len(now) - len(before))
-        stay = {key: y for y, key in enumerate(now) if key in touched and before[y] == key}
-        painted = {key: self._rows_painted.get((key, key == self.cursor)) for key in stay}
-        for key in touched:
-            self._rows_painted.discard((key, False))
-            self._rows_painted.discard((key, True))
-        for key, y in stay.items():
-            if span := self._changed(key, painted[key]):
-                self.refresh(Region(span[0], y + 1, span[1] - span[0], 1))
-        moved = {top + y for y, key in enumerate(now) if before[y] != key}
-        self._refresh_rows(moved | set(range(top + len(now), top + len(before))))
-
-    def _changed(self, key: str, before: Painted | None) -> tuple[int, int] | None:
-        """From where to where a row that was painted looks different now; None: nowhere."""
-        width = self._room
-        if before is None or width != self._layout[0]:
-            return 0, width
-        now = self._rows_painted[key, key == self.cursor] = self._row_painted(key, width)
-        return now.span_changed(before)
+        painted = [self._rows_painted.get((key, key == self.cursor)) for key in now]
+        for cached in [cached for cached in self._rows_painted.keys() if cached[0] in touched]:  # noqa: SIM118
+            self._rows_painted.discard(cached)
+        other = {
+            top + y
+            for y, key in enumerate(now)
+            if before[y] != key or (key in touched and painted[y] != self._strip(key))
+        }
+        self._refresh_rows(other | set(range(top + len(now), top + len(before))))
 
     def _refresh_rows(self, rows: set[int]) -> None:
         top, width, height = self.scroll_offset.y, self._room, self.size.height
@@ -430,12 +425,10 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         parts = [((">" if key == self.cursor else " ") + ("*" if key in self.marked else " "), "")]
         used = GUTTER
         for column, room in self._laid(width):
-            if used > GUTTER:
-                parts.append((" ", ""))
-                used += 1
-            text = fitted(column.text(column.value(row)), room, right=column.right, cut=cut)
+            gap = " " * (used > GUTTER)
+            text = gap + fitted(column.text(column.value(row)), room, right=column.right, cut=cut)
             parts.append((text, column.tone(row) if column.tone else ""))
-            used += room
+            used += len(gap) + room
         return [*parts, (" " * (width - TRAIL - used), ""), (self._trail(key, row), "")]
 
     def _trail(self, key: str, row: T) -> str:
@@ -453,7 +446,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
                 self._tones[name] = self.rich_style
         return self._tones[name]
 
-    def _row_painted(self, key: str, width: int) -> Painted:
+    def _row_painted(self, key: str, width: int) -> Strip:
         parts = self._parts(key, width)
         stale = parts[-1][0].strip()
         segments = []
@@ -466,7 +459,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
             if key == self.cursor:
                 style += self._tone("cursor")
             segments.append(Segment(text, style))
-        return Painted(parts, Strip(Segment.simplify(segments)).crop(0, width))
+        return Strip(segments).crop(0, width)  # not merged: a cell that is as it was is not sent
 
     def render_line(self, y: int) -> Strip:
         """One line: the heading, a row, or nothing."""
@@ -478,11 +471,15 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         at = self.scroll_offset.y + y - 1
         if at >= len(self._order.keys):
             return Strip.blank(width, self._tone(""))
-        cached = (self._order.keys[at], self._order.keys[at] == self.cursor)
-        painted = self._rows_painted.get(cached)
-        if painted is None:
-            painted = self._rows_painted[cached] = self._row_painted(self._order.keys[at], width)
-        return painted.strip
+        return self._strip(self._order.keys[at])
+
+    def _strip(self, key: str) -> Strip:
+        width = self._room
+        if width != self._layout[0]:
+            self._restyle_for(width)
+        if (strip := self._rows_painted.get((key, key == self.cursor))) is None:
+            strip = self._rows_painted[key, key == self.cursor] = self._row_painted(key, width)
+        return strip
 
     def _restyle_for(self, width: int) -> None:
         self._rows_painted.clear()

@@ -94,6 +94,9 @@ class View(Vertical):
     def lost(self) -> None:
         """Nothing is told any more: all that is shown is old."""
 
+    def read_ahead(self) -> None:
+        """A filter is being typed."""
+
     def nothing(self) -> str:
         """Why there is nothing to see here, and what can be done about it; "": there is something."""
         return ""

@@ -151,6 +151,16 @@ def test_a_storm_of_sizes_ends_in_a_whole_screen(tmux: Tmux) -> None:
     assert "VERDICT" in whole
 
 
+def test_what_others_write_on_it_goes_with_ctrl_l(tmux: Tmux) -> None:
+    tmux.runs("tui")
+    tmux.sees(r">n1")
+    with open(tmux("display-message", "-p", "#{pane_tty}").strip(), "w") as terminal:
+        terminal.write("\x1b[15;1HBroadcast message from root")
+    tmux.sees("Broadcast")
+    tmux.keys("C-l")
+    until("a clean screen", lambda: "Broadcast" not in tmux.screen())
+
+
 def test_no_colour_where_none_is_wanted(fleet: SwapFleet) -> None:
     made = Tmux(fleet)
     try:

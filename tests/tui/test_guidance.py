@@ -8,10 +8,11 @@ from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
 from gridctl.model.live import IncidentRow, JobRow, Live, NodeRow
+from gridctl.model.picture import Picture
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Run
 from gridctl.tui.confirm import Confirm
-from gridctl.tui.heatmap import MODES, groups, legend
+from gridctl.tui.heatmap import MODES, colours, groups, legend
 from gridctl.tui.menu import Menu
 from gridctl.tui.page import PageView
 from gridctl.tui.related import related
@@ -249,14 +250,20 @@ def test_colours_by_job_and_by_step_time() -> None:
         node("e", ["y/1"], 0.0),
     ]
 
+    jobs = [
+        JobRow(name=name, state="training", world_size=3, ranks=3, epoch=0, step=1, nodes=list(nodes))
+        for name, nodes in (("x", "abc"), ("y", "ce"))
+    ]
+    picture = Picture(nodes={row.name: row for row in rows}, jobs=jobs)
+
     def signs(mode: str) -> list[str]:
-        return ["".join(letter for _, letter in cells) for _, cells in groups(rows, mode)[0].rows]
+        return ["".join(letter for _, letter in colours(picture, mode)(row.name)) for row in rows]
 
     assert signs("job") == ["aa", "aa", "ab", "..", "bb"]
     assert signs("step time") == ["..", "..", "44", "..", "??"]
-    assert legend(rows, "job").startswith("a: x b: y")
-    assert all(legend(rows, mode) for mode in MODES)
-    assert groups([], "step time") == []
+    assert legend(picture, "job").startswith("a: x b: y")
+    assert all(legend(picture, mode) for mode in MODES)
+    assert groups([]) == []
 
 
 def test_gpus_that_nobody_hears_are_not_called_healthy() -> None:

@@ -1,7 +1,8 @@
 """The heat of a fleet in an app: what it shows, how the cursor goes, and how little it paints."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
 
 import pytest
 from bare_app import BareApp
@@ -11,6 +12,21 @@ from textual.pilot import Pilot
 from textual.strip import Strip
 
 from gridctl.tui.heat import Cell, Group, Heat
+
+
+class Rack(NamedTuple):
+    title: str
+    rows: Sequence[tuple[str, Sequence[Cell]]]
+
+
+def show(heat: Heat, racks: Sequence[Rack]) -> None:
+    """As the fleet's view does: laid out anew only for other nodes."""
+    cells = dict(row for rack in racks for row in rack.rows)
+    groups = [Group(rack.title, [name for name, _ in rack.rows]) for rack in racks]
+    if groups == heat._groups:
+        heat.colour(cells.__getitem__)
+    else:
+        heat.arrange(groups, max(map(len, cells.values()), default=0), cells.__getitem__)
 
 
 class Counted(Heat):
@@ -38,12 +54,12 @@ class HeatApp(BareApp):
 Drive = Callable[[HeatApp, Counted, Pilot[None]], Awaitable[None]]
 
 
-def run(drive: Drive, groups: list[Group], size: tuple[int, int]) -> None:
+def run(drive: Drive, groups: list[Rack], size: tuple[int, int]) -> None:
     async def play() -> None:
         heat = Counted()
         app = HeatApp(heat)
         async with app.run_test(size=size) as pilot:
-            heat.show(groups)
+            show(heat, groups)
             await pilot.pause()
             await drive(app, heat, pilot)
 
@@ -53,8 +69,8 @@ def run(drive: Drive, groups: list[Group], size: tuple[int, int]) -> None:
 CALM: tuple[Cell, ...] = ((0, "."),) * 4
 
 
-def rack(name: str, nodes: int, cells: tuple[Cell, ...] = CALM) -> Group:
-    return Group(name, [(f"{name}n{at:02}", cells) for at in range(nodes)])
+def rack(name: str, nodes: int, cells: tuple[Cell, ...] = CALM) -> Rack:
+    return Rack(name, [(f"{name}n{at:02}", cells) for at in range(nodes)])
 
 
 def screen(heat: Heat) -> list[str]:
@@ -62,9 +78,9 @@ def screen(heat: Heat) -> list[str]:
 
 
 MIXED = [
-    Group("r1", [("r1n1", ((0, "."), (3, "."), (7, "."), (5, "w"))), ("r1n2", ((7, "f"),) * 4)]),
-    Group("r2", [("r2n1", ((0, "?"),) * 4)]),
-    Group("r3", [("r3n1", ((1, "."), (1, "i")))]),
+    Rack("r1", [("r1n1", ((0, "."), (3, "."), (7, "."), (5, "w"))), ("r1n2", ((7, "f"),) * 4)]),
+    Rack("r2", [("r2n1", ((0, "?"),) * 4)]),
+    Rack("r3", [("r3n1", ((1, "."), (1, "i")))]),
 ]
 
 GOLDEN = {
@@ -112,7 +128,7 @@ def test_equal_neighbours_are_one_segment_and_what_is_found_stands_out() -> None
 
 def test_hostile_names_and_every_size() -> None:
     groups = [
-        Group(text, [(f"{at}{text}", ((99, text), (-1, "."), (3, "")))]) for at, text in enumerate(HOSTILE)
+        Rack(text, [(f"{at}{text}", ((99, text), (-1, "."), (3, "")))]) for at, text in enumerate(HOSTILE)
     ]
 
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
@@ -123,7 +139,7 @@ def test_hostile_names_and_every_size() -> None:
             for line in screen(heat):
                 assert cell_len(line) == heat.scrollable_content_region.width
                 assert line.isprintable()
-        heat.show([])
+        show(heat, [])
         await pilot.pause()
         assert app.told[-1] == ("moved", "")
         await pilot.press("G", "j", "h", "enter", "pageup")
@@ -192,13 +208,13 @@ def test_only_changed_lines_are_painted() -> None:
 
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
         heat.painted = heat.made = 0
-        heat.show(groups)
+        show(heat, groups)
         await pilot.pause()
         assert (heat.painted, heat.made) == (0, 0)
 
-        groups[1] = Group("r01", [("r01n00", ((7, "f"),) * 8), *groups[1].rows[1:]])
-        groups[39] = Group("r39", [("r39n00", ((7, "f"),) * 8), *groups[39].rows[1:]])
-        heat.show(groups)
+        groups[1] = Rack("r01", [("r01n00", ((7, "f"),) * 8), *groups[1].rows[1:]])
+        groups[39] = Rack("r39", [("r39n00", ((7, "f"),) * 8), *groups[39].rows[1:]])
+        show(heat, groups)
         await pilot.pause()
         assert (heat.painted, heat.made) == (1, 1)
 
@@ -209,7 +225,7 @@ def test_only_changed_lines_are_painted() -> None:
 
         heat.painted = heat.made = 0
         groups[0] = rack("r00", 32, ((6, "."),) * 8)
-        heat.show(groups)
+        show(heat, groups)
         await pilot.pause()
         assert heat.painted == heat.size.height
         assert heat.made == 32
@@ -220,11 +236,11 @@ def test_only_changed_lines_are_painted() -> None:
 def test_a_fleet_of_another_shape_is_laid_anew_and_the_cursor_stays() -> None:
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
         heat.move_to("r1n01")
-        heat.show([rack("r9", 5), rack("r1", 2)])
+        show(heat, [rack("r9", 5), rack("r1", 2)])
         await pilot.pause()
         assert heat.cursor == "r1n01"
         assert any(">r1n01" in line for line in screen(heat))
-        heat.show([rack("r9", 5)])
+        show(heat, [rack("r9", 5)])
         assert heat.cursor == "r9n00"
 
     run(drive, [rack("r0", 3), rack("r1", 2)], (26, 8))

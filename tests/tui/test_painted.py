@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 from bare_app import BareApp
+from test_heat import Rack, show
 from test_table import COLUMNS, Row
 from textual.pilot import Pilot
 from textual.strip import Strip
 
-from gridctl.tui.heat import Group, Heat
+from gridctl.tui.heat import Heat
 from gridctl.tui.table import Table
 
 ACTS = 60
@@ -79,7 +80,7 @@ def act_on_heat(heat: Heat, racks: list[dict[str, list[tuple[int, str]]]], chanc
         del rack[chance.choice(sorted(rack))]
     elif act == "letters":
         heat.ascii = not heat.ascii
-    heat.show([Group(f"r{at}", list(nodes.items())) for at, nodes in enumerate(racks)])
+    show(heat, [Rack(f"r{at}", list(nodes.items())) for at, nodes in enumerate(racks)])
     return act
 
 

@@ -6,12 +6,12 @@ from typing import Any, NamedTuple
 
 import pytest
 from bare_app import BareApp
+from gridctl.tui.painted import Painted
 from rich.cells import cell_len
 from test_fitting import HOSTILE
 from textual.pilot import Pilot
 from textual.strip import Strip
 
-from gridctl.tui.painted import Painted
 from gridctl.tui.table import Column, Table
 
 

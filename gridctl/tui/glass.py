@@ -1,0 +1,112 @@
+"""What stands on the terminal, so that only what differs is sent to it, as curses does.
+
+Textual sends a line from its widget's left edge on, every segment with its colours spelled out. A heat map in
+which a few GPUs of each line change would cost 100 kB a second that way, over somebody's SSH.
+
+This file alone reaches behind Textual's public names; tests/tui/test_glass.py holds it against a terminal.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from rich.cells import cell_len
+from rich.console import Console, RenderableType
+from rich.segment import Segment
+from rich.style import Style
+from textual._compositor import ChopsUpdate, CompositorUpdate, LayoutUpdate
+from textual.app import App
+from textual.screen import Screen
+from textual.strip import Strip
+
+#: Line, column, and what is to stand from there on.
+Piece = tuple[int, int, Strip]
+
+#: In the cells of a text whose letters are not one a cell. It equals nothing: such a text is always sent.
+_UNKNOWN = None
+
+
+class Glass:
+    """The cells of a terminal as they were sent last. A segment is sent whole or not at all."""
+
+    def __init__(self) -> None:
+        self._lines: dict[int, tuple[list[str | None], list[int]]] = {}  # letters; hashes of their styles
+
+    def forget(self) -> None:
+        """Anything may stand there now."""
+        self._lines.clear()
+
+    def send(self, pieces: Iterable[Piece], console: Console) -> str:
+        """Escapes that make the terminal show these pieces, which do not overlap. Each style is said once."""
+        by_style: dict[Style | None, list[str]] = {}
+        for y, begin, strip in pieces:
+            before = None
+            for x, end, text, style in self._changed(y, begin, strip):
+                move = "" if before == (x, style) else f"\x1b[{y + 1};{x + 1}H"
+                by_style.setdefault(style, []).append(move + text)
+                before = (end, style)
+        return Strip([Segment("".join(texts), style) for style, texts in by_style.items()], 0).render(console)
+
+    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, int, str, Style | None]]:
+        letters, styles = self._lines.setdefault(y, ([], []))
+        lacking = x + strip.cell_length - len(letters)
+        letters.extend([_UNKNOWN] * lacking)
+        styles.extend([0] * lacking)
+        for text, style, _ in strip:
+            simple = text.isascii() or all(cell_len(letter) == 1 for letter in set(text))
+            cells: list[str | None] = list(text) if simple else [_UNKNOWN] * cell_len(text)
+            end, looks = x + len(cells), [hash(style)] * len(cells)
+            if not simple or letters[x:end] != cells or styles[x:end] != looks:
+                letters[x:end], styles[x:end] = cells, looks
+                yield x, end, text, style
+            x = end
+
+
+class _Difference(CompositorUpdate):
+    """The glass learns of an update only when it is rendered: Textual drops some."""
+
+    def __init__(self, glass: Glass, update: ChopsUpdate | LayoutUpdate) -> None:
+        self._glass, self._update = glass, update
+
+    def render_segments(self, console: Console) -> str:
+        update = self._update
+        return self._glass.send(
+            _parts(update) if isinstance(update, ChopsUpdate) else _whole(update), console
+        )
+
+
+def _whole(update: LayoutUpdate) -> Iterator[Piece]:
+    for y, strips in enumerate(update.strips, update.region.y):
+        yield y, update.region.x, Strip.join(strips)
+
+
+def _parts(update: ChopsUpdate) -> Iterator[Piece]:
+    for y in dict.fromkeys(y for y, _, _ in update.spans):
+        spans = [(begin, end) for line, begin, end in update.spans if line == y]
+        for x, strip in update.chops[y].items():
+            if strip and any(begin < x + strip.cell_length and x < end for begin, end in spans):
+                yield y, x, strip
+
+
+class GlassApp(App[None], inherit_bindings=False):
+    """An app that sends its terminal only what does not stand there already."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._glass = Glass()
+
+    def on_resize(self) -> None:
+        """Also to the size that it had, of which Textual takes no notice: between, it may have been 1x1."""
+        self.action_repaint()
+
+    def action_repaint(self) -> None:
+        """All of the screen anew: somebody else has written on it."""
+        self._glass.forget()
+        for screen in self.screen_stack:
+            screen.refresh()
+
+    def _display(self, screen: Screen[object], renderable: RenderableType | None) -> None:
+        if screen.outer_size != self.size:
+            # Laid out for a terminal that is no more: where it ends up is not known.
+            self._glass.forget()
+        elif isinstance(renderable, ChopsUpdate | LayoutUpdate):
+            renderable = _Difference(self._glass, renderable)  # type: ignore[assignment]
+        super()._display(screen, renderable)

@@ -1,0 +1,45 @@
+"""A filter as a test of a table's rows."""
+
+from collections.abc import Callable, Collection, Sequence
+from itertools import islice
+from typing import Generic, TypeVar
+
+from gridctl.model.where import Where
+from gridctl.tui.table import Column
+
+T = TypeVar("T")
+
+#: So many rows are read ahead at a time: a key waits for no more than that, some 5 ms.
+AHEAD_ROWS = 750
+
+
+class Search(Generic[T]):
+    """Rows in words, kept while they stay the same: to word 10,000 takes longer than a key may."""
+
+    def __init__(self, columns: Sequence[Column[T]], key: Callable[[T], str]) -> None:
+        self._columns, self._key = columns, key
+        self._worded: dict[str, tuple[T, str]] = {}
+
+    def test(self, where: Where, now_unix_s: Callable[[], float]) -> Callable[[T], bool]:
+        """Whether a row fits."""
+        matches = where.matches
+        if where.reads_text:
+            return lambda row: matches({}, self._text(row), 0.0)
+        compared = [(column.key, column.value) for column in self._columns if column.key in where.columns]
+        return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
+
+    def read_ahead(self, rows: Collection[T]) -> None:
+        """Words some of the rows that are not yet, while a filter is typed."""
+        if len(self._worded) > 2 * len(rows):
+            self._worded.clear()  # most are of rows that are gone
+        new = (row for row in rows if self._worded.get(self._key(row), (None,))[0] is not row)
+        for row in islice(new, AHEAD_ROWS):
+            self._text(row)
+
+    def _text(self, row: T) -> str:
+        key = self._key(row)
+        worded = self._worded.get(key)
+        if worded is None or worded[0] is not row:
+            text = " ".join([column.text(column.value(row)) for column in self._columns])
+            worded = self._worded[key] = (row, text)
+        return worded[1]

@@ -1,0 +1,50 @@
+"""Only differences are sent, and a terminal (pyte) shows the same as one that is sent everything."""
+
+from typing import Any
+
+import pyte
+from hypothesis import given
+from hypothesis import strategies as st
+from rich.console import Console
+from rich.segment import Segment
+from rich.style import Style
+from textual.strip import Strip
+
+from gridctl.tui.glass import Glass
+
+WIDTH, HEIGHT = 12, 2
+CONSOLE = Console(color_system="truecolor")
+RED, BOLD = Style(color="#ff0000"), Style(bold=True, bgcolor="#0000ff")
+TEXTS = st.lists(st.sampled_from(["a", "b", " ", "▁", "界", "e\u0301"]), max_size=3).map("".join)
+LINES = st.lists(st.builds(Segment, TEXTS, st.sampled_from([None, RED, BOLD]), st.none()), max_size=5).map(
+    lambda segments: Strip(segments).adjust_cell_length(WIDTH)
+)
+
+
+def shown(sent: str) -> list[list[Any]]:
+    screen = pyte.Screen(WIDTH + 1, HEIGHT)
+    pyte.Stream(screen).feed(sent)
+    return [[screen.buffer[y][x] for x in range(WIDTH)] for y in range(HEIGHT)]
+
+
+@given(st.lists(st.dictionaries(st.integers(0, HEIGHT - 1), LINES), max_size=6))
+def test_like_sending_everything(frames: list[dict[int, Strip]]) -> None:
+    glass, little, everything = Glass(), "", ""
+    for frame in frames:
+        little += glass.send([(y, 0, strip) for y, strip in frame.items()], CONSOLE)
+        everything += "".join(f"\x1b[{y + 1};1H{strip.render(CONSOLE)}" for y, strip in frame.items())
+        assert shown(little) == shown(everything)
+
+
+def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
+    def line(first: str, last: str) -> str:
+        return glass.send(
+            [(0, 0, Strip([Segment(first, RED), Segment("node"), Segment(last, RED)]))], CONSOLE
+        )
+
+    glass = Glass()
+    assert "node" in line("1", "2")
+    assert line("1", "2") == ""
+    assert line("3", "4") == "\x1b[38;2;255;0;0m\x1b[1;1H3\x1b[1;6H4\x1b[0m"
+    glass.forget()
+    assert "node" in line("3", "4")
