@@ -82,7 +82,7 @@ class Month:
                 assert taken, f"{quiet.node} is no longer quiet at {second} s"
         node.beats(quiet.boot, quiet.beats[0] + quiet.lag_s, quiet.beats.step, len(quiet.beats))
         for target in quiet.targets:
-            self.watch.node(target).observers.probe(quiet.node, True, quiet.probed + quiet.lag_s)
+            self.watch.node(target).pulse.probed(quiet.node, True, quiet.probed + quiet.lag_s)
         return True
 
     def _takes(self, node: NodeWatch, body: Any, quiet: Quiet, second: int) -> bool:

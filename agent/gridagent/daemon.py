@@ -41,6 +41,7 @@ HOUSEKEEPING_S = 1.0
 RENEWAL_S = 900.0
 #: How long SIGTERM waits for operations that run.
 PATIENCE_S = 10.0
+PATH_CHARS_MAX = 4096
 
 
 class Daemon:
@@ -247,6 +248,11 @@ class Daemon:
                 return await meet_there(
                     self._client_tls, self.home.trust, self.handovers, session.id, ask.args
                 )
+            case "saved":
+                figures = {name: its for name in ("step", "bytes") if type(its := ask.args.get(name)) is int}
+                path = str(ask.args.get("path"))[:PATH_CHARS_MAX]
+                self.spool.append("checkpoint", {"job": session.job, "path": path, **figures})
+                return {}
             case "damage" if self._allow_damage:
                 return {}
             case "damage":

@@ -21,6 +21,7 @@ from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import Handovers, jobs_of, meet_here
 from gridagent.ops.log import OpLog
+from gridagent.probe import round_trip_us
 from gridagent.sessions import Sessions
 from gridagent.telemetry.metrics import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
 from gridagent.telemetry.spool import Spool
@@ -89,6 +90,7 @@ class Service:
                 web.get("/v1/ops/{id}", self._for(OPERATOR, self._op)),
                 web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
                 web.post("/v1/meet", self._for(NODE, self._meet)),
+                web.post("/v1/probe", self._for(OPERATOR, self._probe)),
                 web.put("/v1/crl", self._for(OPERATOR, self._crl)),
                 web.get("/metrics", self._for(ANY, self._metrics)),
             ]
@@ -184,6 +186,15 @@ class Service:
             return _json(await meet_here(self._node.sessions, call.request))
         except OpFailed as error:
             raise Refused("failed", str(error)) from None
+
+    async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        target, host = request.query.get("node", ""), request.query.get("host", "")
+        port = _number(request, "port", 0)
+        if not (target and host and 0 < port < 1 << 16):
+            raise Refused("bad-request", "a probe needs a node, its host and its port")
+        found = {"target": target, "rtt_us": await round_trip_us(host, port)}
+        self._node.spool.append("probe", found)
+        return _json(found)
 
     async def _crl(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         try:

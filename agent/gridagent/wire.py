@@ -78,8 +78,8 @@ class Reply(Message, tag="reply"):
 
 
 class Ask(Message, tag="ask"):
-    """The session wants of its agent: "meet" (args: `MeetRequest` fields + url) -> `MeetReply`; "damage" (a
-    drill wants to spoil what is handed over: may it?) -> {}, or a refusal."""
+    """The session wants of its agent: "meet" (args: `MeetRequest` fields + url) -> `MeetReply`; "damage"
+    (may a drill spoil what is handed over?) -> {}, or a refusal; "saved" (a checkpoint) -> {}."""
 
     id: int
     kind: str

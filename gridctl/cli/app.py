@@ -67,12 +67,13 @@ class _Commands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self._made:
             module, _, member = _COMMANDS[name].partition(":")
-            found = getattr(import_module(f"gridctl.cli.{module}"), member)
+            room = import_module(f"gridctl.cli.{module}")
+            found = getattr(room, member)
             maker = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
             if isinstance(found, typer.Typer):
                 maker.add_typer(found, name=name)
             else:
-                maker.command(name)(found)
+                maker.command(name, cls=getattr(room, "OwnParsing", None))(found)
             self._made[name] = typer.main.get_group(maker).commands[name]
         return self._made[name]
 

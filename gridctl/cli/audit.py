@@ -4,6 +4,7 @@ import select
 import signal
 import sys
 import time
+from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -70,6 +71,7 @@ def verify(
     --checkpoints and --key (`audit key`).
     """
     from gridagent.journal import segments
+    from gridctl.history import History
     from gridctl.history.audit import audit
 
     home = Console.of(context).home
@@ -83,7 +85,7 @@ def verify(
     for file in files:
         if not file.is_file():
             raise ConfigError(f"there is no file of checkpoints {file}")
-    found = audit(folder, files, key)
+    found = audit(folder, files, key, History(folder) if path else history_of(home))
     if found.ok and not segments(folder):
         raise ConfigError(f"there is no journal in {folder}: no segment, and nothing says that there was one")
     present(_audited(found), output)
@@ -180,6 +182,7 @@ def export(
     """Print the journal as JSON lines with ECS names, for a SIEM.
 
     Goes on where it stopped with --after and the `event.sequence` of the last line that was taken.
+    Ends with 7 where the chain of what it has printed breaks.
     """
     from gridctl.history.ask import moment
 
@@ -201,15 +204,29 @@ def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> No
     from gridagent.journal import Tail
     from gridctl.history.siem import ecs
 
+    if damage := _damage(journal, after):
+        say(f"the journal is damaged, and what follows may be wrong or lack something: {damage}")
     tail = Tail(journal, after, damaged=True)
     while True:
         for found in tail.new():
             if found.t_unix_s >= from_unix_s:
                 emit(as_json(ecs(found), indent=None))
         if not follow:
-            return
+            raise typer.Exit(Exit.NOT_VERIFIED if damage else 0)
         if _reader_gone(FOLLOW_S):
             raise typer.Exit(Exit.BROKEN_PIPE)
+
+
+def _damage(journal: Path, after: int) -> str:
+    """Where the chain breaks behind a record; "": nowhere."""
+    from gridagent.journal import GENESIS, JournalDamaged, read, sound
+
+    first = next(read(journal, after, damaged=True), None)
+    try:
+        deque(sound(journal, after, first.prev if first and after else GENESIS), maxlen=0)
+    except JournalDamaged as error:
+        return str(error)
+    return ""
 
 
 def _reader_gone(wait_s: float) -> bool:

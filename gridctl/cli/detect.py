@@ -79,8 +79,8 @@ def _scored(file: Path) -> tuple[Any, list[Any]]:
             for line in playback.feed(record):
                 judge.feed(line)
                 hindsight.line(line)
-        if recording.unreadable:
-            say(f"{file}: {recording.unreadable} lines could not be read and were left out")
+        for flaw in recording.flaws:
+            say(f"{file}: {flaw}")
         score = judge.score(file.name.split(".jsonl")[0], len(header.nodes), end_s)
         return score, hindsight.outcomes(truth)
     finally:

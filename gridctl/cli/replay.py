@@ -43,8 +43,8 @@ def replay(
             present(Page(data=items, columns=COLUMNS, items=items, empty="Nothing to say."), output)
     finally:
         recording.close()
-    if recording.unreadable:
-        say(f"{recording.unreadable} lines could not be read and were left out")
+    for flaw in recording.flaws:
+        say(f"{file}: {flaw}")
 
 
 def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:

@@ -2,12 +2,21 @@
 
 import time
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from gridctl.cli.console import Console
 from gridctl.cli.postmortem import Form, deliver, history_of
+
+
+class OwnParsing(TyperCommand):
+    """`--week` alone is the last one; Typer has no option whose value may be left out."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        pairs = zip(args, [*args[1:], "-"], strict=False)
+        return super().parse_args(ctx, [word for word, then in pairs if (word, then[:1]) != ("--week", "-")])
 
 
 def review(

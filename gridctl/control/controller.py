@@ -33,6 +33,7 @@ from gridctl.control.steplog import StepLog
 from gridctl.control.taps import Taps
 from gridctl.control.trustee import Trustee
 from gridctl.control.turns import turn_for_ever
+from gridctl.control.witnesses import Witnesses
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
 from gridctl.model.fleet import Node
@@ -71,6 +72,7 @@ class Controller:
         self.herald = Herald(self)
         self.notary = Notary(self)
         self.poll = Poll(self.agents)
+        self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
         self.taps = Taps(self._heard)
         self.keeper = Keeper(home, self.taps)
         self.followers = Followers(self.agents, self.taps.feed)
@@ -137,6 +139,7 @@ class Controller:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.herald.close()
         await self.poll.close()
+        await self.witnesses.close()
         await self.followers.close()
         await self.keeper.close()
         await self.sentinel.close()
@@ -179,6 +182,7 @@ class Controller:
         await self.trustee.turn(self.agents, list(self.nodes.values()), read_only=bool(self.read_only))
 
     async def _let_time_pass(self) -> None:
+        self.witnesses.turn(self.nodes)
         self.ledger.settle()
         self.sentinel.tick()
         self.assessor.turn()

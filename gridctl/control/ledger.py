@@ -13,6 +13,7 @@ from gridctl.control.incidents import Incidents
 from gridctl.detect.standing import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
+from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.notify.duty import Past
@@ -40,6 +41,7 @@ class Ledger:
         self.owed: list[dict[str, Any]] = []  #: of freezes in force: what could not be written yet
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that this has not reached yet
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
+        self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
         self.said: set[tuple[Any, ...]] = set()  #: what was journaled of the stream: never twice
@@ -186,6 +188,8 @@ class Ledger:
             self._take_audit(data)
         elif record.kind == "facts":
             self.facts[data["node"]] = data
+        elif record.kind == "checkpoint":
+            self.saved[data["job"]] = msgspec.convert(data, Saved)
         elif death := data.get("death"):
             self.deaths[data["job"]] = msgspec.convert(death, Death)
         if key := data.get("key"):

@@ -126,7 +126,7 @@ class Pictures:
         begun_s = time.monotonic()
         if begun_s < self._jobs_due_s:
             return self._made.jobs
-        rows = [job_row(job) for job in jobs(nodes)]
+        rows = [job_row(job, self._controller.ledger.saved.get(job.name)) for job in jobs(nodes)]
         self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
         return rows
 

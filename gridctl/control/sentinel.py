@@ -17,6 +17,7 @@ from gridctl.detect.standing import KINDS, RANK_DIED, RANK_SILENT, Standing
 from gridctl.detect.watch import Watch
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.fleet import Node, jobs
+from gridctl.model.live import Saved
 from gridctl.model.runs import Incident
 
 #: States of a rank whose job runs on the node.
@@ -99,6 +100,8 @@ class Sentinel:
         self._steps.feed(record)
         if record.kind == "phase":
             self._phase(record)
+        elif record.kind == "checkpoint":
+            self._checkpoint(record)
         for output in self._ingest.record(record, self._now_unix_s()):
             self._said(output)
 
@@ -106,6 +109,10 @@ class Sentinel:
         """Lets time pass: silent nodes become blind. Raises `Refused` likewise."""
         for output in self._watch.tick(self._now_unix_s()):
             self._said(output)
+
+    def unheard_s(self, node: str) -> float:
+        """For how long nothing was heard of a node; infinite: nothing ever was."""
+        return self._now_unix_s() - self._watch.heard_unix_s(node)
 
     def verdict(self, node: str) -> str:
         """What detection thinks of a node."""
@@ -156,6 +163,13 @@ class Sentinel:
         about = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
         where = {"incident": incident, "run": run, "node": record.node, "handover": handover}
         self._ledger.append("note", {**where, **about, "t_unix_s": record.t_unix_s, "key": key})
+
+    def _checkpoint(self, record: StreamRecord) -> None:
+        key = ["checkpoint", record.node, record.t_unix_s]
+        if tuple(key) not in self._ledger.said:
+            saved = msgspec.convert({**record.v, "t_unix_s": record.t_unix_s}, Saved)
+            about = {"node": record.node, "state": "told", "key": key}
+            self._ledger.append("checkpoint", {**msgspec.to_builtins(saved), **about})
 
     def _said(self, output: Output) -> None:
         data: dict[str, Any] = msgspec.to_builtins(output)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from gridctl.detect.policy import DetectPolicy, builtin
-from gridctl.detect.policy.site import OverrideError, with_overrides
+from gridctl.detect.policy.site import OverrideError, with_caps, with_overrides
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.policy import Policy, XidOverride
@@ -67,8 +67,8 @@ def load_policy(home: Home) -> Policy:
 
 
 def detect_policy(policy: Policy) -> DetectPolicy:
-    """What detection judges by: the delivered tables, with the site's own word on Xids."""
-    return with_overrides(builtin(), policy.xid)
+    """What detection judges by: the delivered tables, with the site's own word on Xids and caps."""
+    return with_caps(with_overrides(builtin(), policy.xid), policy.caps)
 
 
 def _override(path: Path, text: str, name: str, entry: Any) -> tuple[int, XidOverride]:

@@ -16,7 +16,7 @@ class Breaker:
     """
 
     def __init__(self, limits: BreakerLimits) -> None:
-        self._limits = limits
+        self.limits = limits
         self._made: deque[tuple[float, WatchedNode]] = deque(maxlen=_KEPT_MAX)
         self._waiting: set[str] = set()
 
@@ -26,7 +26,7 @@ class Breaker:
 
     def refuses(self, t_unix_s: float, facts: WatchedNode, nodes: int) -> tuple[str, str] | None:
         """The rule and the reason to hold back an eviction; None: go, and it counts from now on."""
-        limits = self._limits
+        limits = self.limits
         hour = {n.name for at, n in self._made if abs(t_unix_s - at) <= limits.fleet_window_s}
         cap = max(limits.fleet_nodes, int(limits.fleet_share * nodes))
         others = len(self._waiting - {facts.name})

@@ -8,6 +8,9 @@ from gridagent.signals.values import number
 from gridctl.detect.policy import DetectPolicy, DeviceRow
 from gridctl.model.findings import Finding
 
+#: NVML's "not available", where a reader has passed it on as a number.
+_ALL_BITS = (float(2**32 - 1), float(2**64 - 1))
+
 
 class Cleared(msgspec.Struct, frozen=True):
     """A finding of this kind no longer holds, by the word of the source that made it."""
@@ -36,7 +39,7 @@ class Device:
         self.changed = False
         for metric, row in self._policy.devices.items():
             value = number(values.get(metric))
-            if value is None:
+            if value is None or value < 0 or value in _ALL_BITS:
                 continue
             last = self._last.get(metric)
             if value == last:
@@ -159,7 +162,7 @@ class CorrectedRate:
             return "", 0.0
         last, self._last = self._last, (t_unix_s, total)
         self.changed = last is None or total != last[1]
-        loaded = load_pct is not None and load_pct >= self._limits.load_util_pct
+        loaded = load_pct is None or load_pct >= self._limits.load_util_pct
         if last is None or t_unix_s <= last[0] or total < last[1] or not loaded:
             return "", 0.0
         rate = (total - last[1]) / (t_unix_s - last[0])

@@ -69,6 +69,10 @@ class Rhythm:
         """Were there enough intervals to speak of a rhythm?"""
         return self._count >= limits.intervals_min
 
+    def overdue(self, silent_s: float, limits: Heartbeat) -> bool:
+        """Is the next one late, by more than the least spread? Without a rhythm it always is."""
+        return not self.known(limits) or silent_s > self._mean_s * (1 + limits.spread_min_share)
+
     def silent(self, silent_s: float, limits: Heartbeat) -> bool:
         """Is that too long? Never below `silent_s`; without a rhythm, that alone decides."""
         if silent_s <= limits.silent_s:
@@ -77,24 +81,30 @@ class Rhythm:
 
 
 class Observers:
-    """Who cannot reach a node at present: observer -> misses in a row. An answer to anybody ends all."""
+    """Who cannot reach a node at present. An answer to anybody ends all misses, and so does its own word."""
 
-    __slots__ = ("_misses", "answered_s")
+    __slots__ = ("_misses", "answered_s", "missed_s")
 
     def __init__(self) -> None:
-        self._misses: dict[str, int] = {}
+        self._misses: dict[str, int] = {}  #: observer -> how many in a row
         self.answered_s = -math.inf
+        self.missed_s = -math.inf  #: the first of those misses
 
-    def probe(self, observer: str, answered: bool, now_s: float) -> None:
-        """Takes one probe of the node."""
-        if answered:
+    def probe(self, observer: str, answered: bool, now_s: float, heard_s: float = -math.inf) -> None:
+        """Takes one probe of the node, which was last heard at `heard_s`."""
+        if answered or self.missed_s < heard_s:
             self._misses.clear()
+        if answered:
             self.answered_s = now_s
         elif observer in self._misses or len(self._misses) < _OBSERVERS_MAX:
+            if not self._misses:
+                self.missed_s = now_s
             self._misses[observer] = self._misses.get(observer, 0) + 1
 
-    def failing(self, misses: int) -> list[str]:
-        """The observers that have missed it so often in a row, by name."""
+    def failing(self, misses: int, heard_s: float = -math.inf) -> list[str]:
+        """The observers that have missed it so often in a row since it was heard, by name."""
+        if self.missed_s < heard_s:
+            return []
         return sorted(name for name, count in self._misses.items() if count >= misses)
 
 

@@ -34,10 +34,16 @@ class Holds(dict[str, str]):
         if self.pop("reboot", None):
             self["settling"] = "coming up after a planned reboot"
 
-    def speaks(self, t_unix_s: float, boot_unix_s: float) -> None:
+    def excuses(self, silent_s: float) -> bool:
+        """Need nobody be told of so long a silence? People take their time; a reboot does not."""
+        return bool(self.keys() - {"reboot", "settling"}) or (
+            bool(self) and silent_s < self._limits.planned_s
+        )
+
+    def speaks(self, t_unix_s: float, boot_unix_s: float, *, trains: bool) -> None:
         """The node says something in a boot that began then: what came up has settled, and a reboot that
         was planned long ago and has not come does not excuse what is wrong now."""
-        if t_unix_s - boot_unix_s >= self._limits.grace_s:
+        if trains or t_unix_s - boot_unix_s >= self._limits.grace_s:
             self.pop("settling", None)
         if "reboot" in self and t_unix_s - self._announced_unix_s >= self._limits.planned_s:
             del self["reboot"]

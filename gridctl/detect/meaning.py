@@ -54,6 +54,8 @@ _HOST_RULES = {
     "hung": "query.hung",
     "reset_required": "driver.reset_required",
     "fabric_out_of_sync": "fabric.out_of_sync",
+    "panic": "host.panic",
+    "lockup": "host.lockup",
     "gap": "log.gap",
 }
 #: What the driver says without a number, and the number that means the same.

@@ -14,12 +14,13 @@ from gridctl.detect.absent import Absent
 from gridctl.detect.blind import Blind
 from gridctl.detect.device import Cleared, Device
 from gridctl.detect.grounds import grounds, weight
-from gridctl.detect.heartbeat import Observers, Rhythm, gone, unheard
+from gridctl.detect.heartbeat import gone, unheard
 from gridctl.detect.holds import Holds
 from gridctl.detect.kernel import KernelLog, suppressed, told_late
 from gridctl.detect.levels import Levels
 from gridctl.detect.memory import Memory
 from gridctl.detect.policy import DetectPolicy
+from gridctl.detect.pulse import Pulse
 from gridctl.detect.sources import Sources
 from gridctl.detect.stale import Stale
 from gridctl.detect.still import Shape, Still, Value, comparable
@@ -42,6 +43,8 @@ _UNHEARD = ("node", "missing_data", "heartbeat")
 _OF_SILENCE = frozenset((_GONE, _UNHEARD))
 #: The kernel's log, and what sources of GPUs say: NVML tells Xids in its form where no kernel log is read.
 _KERNEL_LOGS = ("kmsg", "nvml", "amdsmi")
+#: Rules of what moves nobody, and may have ended a job all the same.
+_ENDS_A_PROCESS = ("xid.", "chain.", "oom.", "amd.")
 _DEVICES_MAX = 1024
 _BOOTS_MAX = 256
 _AGAIN_S = 3600.0
@@ -57,20 +60,16 @@ class NodeWatch:
         self.facts = facts
         self.holds = Holds(policy.thresholds.boot)
         self.verdict = "blind"
-        self.observers = Observers()
+        self.pulse = Pulse(policy.thresholds.heartbeat)
         self.findings: dict[tuple[str, str, str], Finding] = {}  #: by device, kind and layer
         self._policy = policy
         self._gate = gate
         self._boot = ""
         self._boot_unix_s = float("-inf")
         self._earlier_boots: dict[str, None] = {}
-        self.heard_unix_s = float("-inf")  #: by the reader's clock
-        self.busy_unix_s = float("-inf")  #: when a GPU was last seen in use, by the reader's clock
-        self._busy_from_unix_s: dict[str, float] = {}  #: GPU -> since when each of its samples was busy
-        self.explained_unix_s = float("-inf")  #: when something was last said that may end a job, likewise
-        self._rhythm = Rhythm()
+        #: When something was last said that may end a job, by the reader's clock.
+        self.explained_unix_s = float("-inf")
         self._stale = Stale()
-        self._beats = False
         self._forget()
 
     def _forget(self) -> None:
@@ -103,17 +102,16 @@ class NodeWatch:
         self._late_log.follow(policy)
 
     def feed(self, record: StreamRecord, now_unix_s: float) -> Iterator[Output]:
-        self.heard_unix_s = max(self.heard_unix_s, now_unix_s)
+        self.pulse.hear(now_unix_s)
         if record.boot in self._earlier_boots:
             return  # told late: it was true before the reboot
         if record.boot != self._boot:
             self._booted(record)
         calm = self._calm
-        self.holds.speaks(record.t_unix_s, self._boot_unix_s)
+        self.holds.speaks(record.t_unix_s, self._boot_unix_s, trains=record.kind == "progress")
         if record.kind == "beat":
-            self._beats = True
-            self._rhythm.beat(now_unix_s, self._policy.thresholds.heartbeat)
-        over = self.findings.keys() & _OF_SILENCE if record.kind == "beat" or not self._beats else ()
+            self.pulse.beat(now_unix_s)
+        over = self.findings.keys() & _OF_SILENCE if record.kind == "beat" or not self.pulse.beats else ()
         if over:
             for key in over:
                 del self.findings[key]
@@ -126,12 +124,11 @@ class NodeWatch:
                 device = found.device or str(record.v.get("device"))
                 self.findings.pop((device, found.kind, found.layer), None)
             elif isinstance(found, Suppressed):
-                self.explained_unix_s = self.heard_unix_s
                 yield from self._once(found)
             else:
                 yield from self._take(found)
         others = self.findings.keys() - _OF_SILENCE
-        if self.verdict == "blind" and self._beats and record.kind != "beat" and not others:
+        if self.verdict == "blind" and self.pulse.beats and record.kind != "beat" and not others:
             return  # its heart is not back yet: a log line or a step says nothing about the whole
         if calm and self._calm and self.verdict != "blind":
             return  # all is as it was when it was judged before
@@ -143,63 +140,48 @@ class NodeWatch:
             if len(self._earlier_boots) > _BOOTS_MAX:
                 del self._earlier_boots[next(iter(self._earlier_boots))]
             self._forget()
-            self._busy_from_unix_s.clear()
+            self.pulse.booted()
             self._boot_unix_s = record.t_unix_s
             self._stale.booted(record.t_unix_s)
             self.holds.booted()
         self._boot = record.boot
 
-    @property
-    def heard(self) -> bool:
-        return self.heard_unix_s > float("-inf")
+    def tick(self, now_unix_s: float, stands: str = "", goes_on: str = "") -> Iterator[Output]:
+        """Lets time pass, by the reader's clock.
 
-    def silent_s(self, now_unix_s: float) -> float:
-        """For how long nothing was heard; 0 where that is not too long, or the node was never heard of."""
-        silent_s = now_unix_s - self.heard_unix_s
-        if silent_s == float("inf"):
-            return 0.0
-        return silent_s if self._rhythm.silent(silent_s, self._policy.thresholds.heartbeat) else 0.0
-
-    def busy(self, since_unix_s: float) -> bool:
-        """Was a GPU in use at that time, in every sample since, and is that known of a sample after it?"""
-        if self.busy_unix_s < since_unix_s:
-            return False
-        return any(begin_unix_s <= since_unix_s for begin_unix_s in self._busy_from_unix_s.values())
-
-    def tick(self, now_unix_s: float, stands: str = "") -> Iterator[Output]:
-        """Lets time pass, by the reader's clock. `stands`: a job of the node that hangs since its silence."""
-        silent_s = self.silent_s(now_unix_s)
+        `stands`: a job of the node that hangs since its silence; `goes_on`: one that makes steps in it.
+        """
+        silent_s = self.pulse.silent_s(now_unix_s)
         if not silent_s:
             return
-        limits = self._policy.thresholds.heartbeat
-        heard = f"nothing was heard for {silent_s:.0f} s"
+        name, heard = self.facts.name, f"nothing was heard for {silent_s:.0f} s"
         if self.verdict != "blind":
-            phi = self._rhythm.phi(silent_s, limits)
-            why = f"{heard} (phi {phi:.1f}): unknown, which is not the same as faulty"
+            why = f"{heard} (phi {self.pulse.phi(silent_s):.1f}): unknown, which is not the same as faulty"
             yield self._verdict(now_unix_s, "blind", [why], "heartbeat.silent")
-        others = self.observers.failing(limits.misses)
-        reached = self.observers.answered_s > self.heard_unix_s + limits.silent_s
-        name = self.facts.name
-        if len(others) >= limits.observers and not reached:
+        if others := self.pulse.missed_by(now_unix_s):
             why = f"{heard}, and {', '.join(others[:8])} cannot reach it"
-            yield from self._unreachable(now_unix_s, gone(now_unix_s, name, why, "heartbeat.two-observers"))
-        elif stands and not reached:
+            yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.two-observers"), goes_on)
+        elif stands and not self.pulse.reached:
             why = f"{heard}, and {stands} makes no step since then"
-            yield from self._unreachable(now_unix_s, gone(now_unix_s, name, why, "heartbeat.job-stands"))
-        elif silent_s >= self._policy.thresholds.blind.absent_s and not (
-            self.holds or self.findings.keys() & _OF_SILENCE
-        ):
-            self.findings[_UNHEARD] = unheard(now_unix_s, name, f"{heard}: unknown")
+            yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.job-stands"), "")
+        known = self.holds.excuses(silent_s) or self.findings.keys() & _OF_SILENCE
+        if silent_s >= self._policy.thresholds.blind.absent_s and not known:
+            what = "it has not come back from a planned reboot" if self.holds else "unknown"
+            self.findings[_UNHEARD] = unheard(now_unix_s, name, f"{heard}: {what}")
             yield self.findings[_UNHEARD]
 
-    def _unreachable(self, now_unix_s: float, found: Finding) -> Iterator[Output]:
+    def _unreachable(self, found: Finding, goes_on: str) -> Iterator[Output]:
         """It asks for a swap only if that may be decided: a silence of many, or a planned one, is not."""
         if self.holds:
             why = f"the node is held: {', '.join(self.holds.values())}"
             yield from self._once(suppressed(found, why, rule="held"))
             return
+        if goes_on and not self._decided:
+            why = f"{goes_on}, which has a rank there, goes on making steps: only the way to the node is bad"
+            yield from self._once(suppressed(found, why, rule="heartbeat.job-goes-on"))
+            return
         known = self.findings.setdefault(_GONE, found)
-        decided = [] if self._decided else list(self._decide(now_unix_s, [known], found.rule))
+        decided = [] if self._decided else list(self._decide(found.t_unix_s, [known], found.rule))
         if known is found:
             moves = any(out.preempt_job for out in decided)
             yield found if moves else replace(found, preempt_job=False)
@@ -268,7 +250,7 @@ class NodeWatch:
         if not name.startswith("gpu:"):
             return levels
         if len(self._devices) < _DEVICES_MAX:
-            self._absent.seen_unix_s[name] = self.heard_unix_s
+            self._absent.seen_unix_s[name] = self.pulse.heard_unix_s
         load_pct = number(values.get("util_pct"))
         if name not in self._devices:
             if len(self._devices) >= _DEVICES_MAX:
@@ -277,20 +259,12 @@ class NodeWatch:
         if isinstance(pci := v.get("pci"), str) and len(self._device_names) < _DEVICES_MAX:
             self._named(intern(pci), name)
         if load_pct is not None:
-            self._loaded(name, load_pct >= self._policy.thresholds.progress.busy_util_pct)
+            self.pulse.loaded(name, load_pct >= self._policy.thresholds.progress.busy_util_pct)
         found = self._devices[name].feed(t_unix_s, values)
         if settling:
             return found
         answers = self._sources.sample(name, values)
         return chain(found, levels, answers, self._blind.feed(t_unix_s, name, values))
-
-    def _loaded(self, name: str, busy: bool) -> None:
-        """A GPU says whether it is in use."""
-        if busy:
-            self.busy_unix_s = self.heard_unix_s
-            self._busy_from_unix_s.setdefault(name, self.heard_unix_s)
-        else:
-            self._busy_from_unix_s.pop(name, None)
 
     def _in_full(self, name: str) -> None:
         """A sample is not passed over: what those before it said of the time is caught up on."""
@@ -328,11 +302,17 @@ class NodeWatch:
 
     def look(self, now_unix_s: float) -> Iterator[Output]:
         """Lets time pass, for what a node that speaks does not tell."""
-        if self.verdict == "blind" or self.silent_s(now_unix_s):
+        if self.verdict == "blind" or self.pulse.silent_s(now_unix_s):
             self._absent.silence(now_unix_s)
             return
         for found in self._absent.look(now_unix_s, self.facts.gpus):
             yield from self.tell(found, now_unix_s)
+
+    def resume(self, now_unix_s: float) -> None:
+        """It has spoken just now, after a time in which no node was listened to."""
+        if self.pulse.heard:
+            self.pulse.hear(now_unix_s)
+        self._absent.silence(now_unix_s)
 
     def calm(self, boot: str) -> bool:
         """Has what tells nothing new in this boot no consequence?"""
@@ -360,27 +340,26 @@ class NodeWatch:
         if body.device == "node" and not self._memory.passes(t_unix_s, free_mib):
             return False
         still.times_unix_s[still.forms.index(body.v)] = t_unix_s
-        self.heard_unix_s = max(self.heard_unix_s, now_unix_s)
+        self.pulse.hear(now_unix_s)
         load = body.v.util_pct
         if body.device.startswith("gpu:"):
-            self._absent.seen_unix_s[body.device] = self.heard_unix_s
+            self._absent.seen_unix_s[body.device] = self.pulse.heard_unix_s
             if type(load) is int:
-                self._loaded(body.device, load >= busy)
+                self.pulse.loaded(body.device, load >= busy)
         return True
 
     def beats(self, boot: str, now_unix_s: float, every_s: float = 0.0, times: int = 1) -> bool:
         """Do beats change nothing but the rhythm? Then they are taken herewith. By the reader's clock."""
         if not self.hears(boot, now_unix_s + (times - 1) * every_s):
             return False
-        self._beats = True
-        self._rhythm.beats(now_unix_s, every_s, times, self._policy.thresholds.heartbeat)
+        self.pulse.beat(now_unix_s, every_s, times)
         return True
 
     def hears(self, boot: str, now_unix_s: float) -> bool:
         """Takes that the node has told something that is not about itself; False: it is to be fed."""
         if not self.calm(boot):
             return False
-        self.heard_unix_s = max(self.heard_unix_s, now_unix_s)
+        self.pulse.hear(now_unix_s)
         return True
 
     def learn(self, line: Any, shape: Shape) -> None:
@@ -416,6 +395,8 @@ class NodeWatch:
 
     def _once(self, out: Suppressed) -> Iterator[Output]:
         """Says why something counts for nothing: the first time, and then once an hour."""
+        if out.rule.startswith(_ENDS_A_PROCESS):
+            self.explained_unix_s = self.pulse.heard_unix_s
         key = (out.device, out.kind, out.rule)
         if abs(out.t_unix_s - self._said.get(key, float("-inf"))) < _AGAIN_S:
             return
@@ -456,6 +437,8 @@ class NodeWatch:
             state, why, rule = "healthy", ["nothing that weighs is known"], ""
         if state != self.verdict:
             yield self._verdict(t_unix_s, state, why, rule)
+        if not found and _GONE not in self.findings:
+            self._decided = False  # what it was decided for is over: the next fault is another one
         if found and not self._decided:
             yield from self._decide(t_unix_s, found, "decisive" if rule != "two-layers" else rule)
         self._calm = (not found or self._decided) and "settling" not in self.holds
@@ -463,7 +446,7 @@ class NodeWatch:
     def _grounds(self) -> tuple[list[Finding], str]:
         """See `grounds`. Not that it is gone: only a lasting silence decides that, and who speaks is not."""
         present = [finding for key, finding in self.findings.items() if key not in _OF_SILENCE]
-        return grounds(present, self._policy.thresholds.two_layers.window_s)
+        return grounds(present, self._policy.thresholds.two_layers.window_s, named=bool(self._device_names))
 
     def _decide(self, t_unix_s: float, found: list[Finding], rule: str) -> Iterator[Output]:
         cause = found[0]

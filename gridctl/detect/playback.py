@@ -1,6 +1,7 @@
 """A recording through the watchdog, in its own time: records in, the lines of `gridctl replay` out."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from statistics import median_low
 from typing import Any
 
 import msgspec
@@ -42,7 +43,13 @@ class Playback:
 
     def feed(self, record: StreamRecord) -> Iterator[Line]:
         """Takes one record."""
-        yield from self.take(record, self._clock.feed(record.node, record.t_unix_s))
+        before_s = self.now_s
+        heard_s = self._clock.feed(record.node, record.t_unix_s)
+        if self._clock.leapt:  # the others have their say before the next tick
+            yield from self.tick(before_s)
+            self.watch.resume(self._clock.leapt, before_s, self.now_s)
+            self._clock.leapt, self._ticked_s = [], self.now_s
+        yield from self.take(record, heard_s)
         if self._clock.now_s >= self._ticked_s + TICK_S:
             self._ticked_s = self._clock.now_s
             yield from self.tick(self._ticked_s)
@@ -68,8 +75,8 @@ class Playback:
 class FleetClock:
     """What time it is, from nodes that each have a clock of their own.
 
-    Order holds per node only: a clock may be ahead or jump, and a file may tell of one node first and of
-    the next one later. So time is what a part of the fleet has reached, jumps of single clocks taken out.
+    Order holds per node only: a clock may be ahead or jump. So time is what a part of the fleet has reached,
+    jumps of single clocks taken out.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:
@@ -78,15 +85,22 @@ class FleetClock:
         self._own_s: dict[str, tuple[float, float]] = {}  #: node -> (its last time, the fleet's time then)
         self._ahead_s: dict[str, float] = {}  #: node -> by how much its clock is off
         self._beyond: set[str] = set()
+        self._jumped_s: dict[str, float] = {}  #: node -> how far, of all who have spoken since the first did
+        self.leapt: list[str] = []  #: who has spoken just now, and was taken for early: the reader empties it
 
     def feed(self, node: str, t_s: float) -> float:
         """Takes the time of a node's record; returns when that was, in the fleet's time."""
         last_s, at_s = self._own_s.get(node, (self.now_s, self.now_s))
+        self._own_s[node] = (t_s, self.now_s)
         jump_s = (t_s - last_s) - (self.now_s - at_s)
         if abs(jump_s) > JUMP_S:
-            ahead_s = self._ahead_s.get(node, 0.0) + jump_s
-            self._ahead_s[node] = ahead_s if abs(ahead_s) > JUMP_S else 0.0
-        self._own_s[node] = (t_s, self.now_s)
+            self._set_off(node, jump_s)
+        if jump_s > JUMP_S:
+            self._jumped_s[node] = self._jumped_s.get(node, 0.0) + jump_s
+            if 2 * len(self._jumped_s) > len(self._latest_s):
+                self._leap()
+        elif self._jumped_s and node not in self._jumped_s:
+            self._jumped_s.clear()  # for this one no such time has passed
         seen_s = t_s - self._ahead_s.get(node, 0.0)
         if seen_s > self._latest_s.get(node, -1.0):
             self._latest_s[node] = seen_s
@@ -95,8 +109,23 @@ class FleetClock:
             self._advance()
         return max(seen_s, self.now_s)
 
+    def _set_off(self, node: str, by_s: float) -> None:
+        ahead_s = self._ahead_s.get(node, 0.0) + by_s
+        self._ahead_s[node] = ahead_s if abs(ahead_s) > JUMP_S else 0.0
+
+    def _leap(self) -> None:
+        """Most clocks have jumped and none has not: that time has passed, and nothing was told in it."""
+        by_s = median_low(self._jumped_s.values())
+        self.leapt, self._jumped_s = list(self._jumped_s), {}
+        for node in self.leapt:
+            self._set_off(node, -by_s)
+        reached_s = median_low(self._own_s[node][0] - self._ahead_s[node] for node in self.leapt)
+        self.now_s, self._beyond = max(self.now_s, reached_s), set()
+        for node in self.leapt:
+            self._own_s[node] = (self._own_s[node][0], self.now_s)
+
     def _advance(self) -> None:
-        needed = max(1, min(2, len(self._latest_s)), int(len(self._latest_s) * REACHED_SHARE))
+        needed = max(1, min(2, len(self._latest_s)), int(len(self._own_s) * REACHED_SHARE))
         if len(self._beyond) < needed:
             return
         reached = sorted((self._latest_s[node] for node in self._beyond), reverse=True)

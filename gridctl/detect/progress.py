@@ -4,7 +4,7 @@ Utilisation is no progress: 512 GPUs that hung showed 100 % (github.com/marin-co
 A job whose GPUs are idle has ended, and one of whose nodes is known to be faulty or silent has its reason.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Any
 
 from gridagent.signals.values import number
@@ -14,6 +14,11 @@ from gridctl.detect.policy import Heartbeat, Progress
 from gridctl.model.findings import Finding, Suppressed
 
 _JOBS_MAX = 1024
+_RANKS_MAX = 1 << 18
+#: A rank with so many finite losses in a row tells one in every report.
+_TELLS = 2
+#: A step is told so long after it has ended at most: agents send several together.
+_TOLD_WITHIN_S = 5.0
 
 #: Is the job, which was on these nodes, still on one of them?
 Runs = Callable[[str, set[str]], bool]
@@ -27,12 +32,11 @@ class _Job:
     __slots__ = (
         "hangs",
         "lost",
-        "nans",
         "nodes",
         "pause_s",
         "pauses",
         "rhythm",
-        "seen_finite",
+        "runs",
         "step",
         "t_s",
         "unexplained",
@@ -47,9 +51,8 @@ class _Job:
         self.unexplained = False  #: it hangs, and nothing that is known of its nodes explains it
         self.pauses = 0  #: such hangs that were over by themselves
         self.pause_s = 0.0  #: the longest of them
-        self.seen_finite = False
-        self.nans = 0
-        self.lost = False
+        self.runs: dict[Hashable, int] = {}  #: rank -> finite losses in a row; below 0: others since then
+        self.lost: set[Hashable] = set()  #: ranks whose loss is no number any more
 
 
 class Jobs:
@@ -64,6 +67,7 @@ class Jobs:
             spread_min_share=limits.spread_min_share,
             observers=1,
             misses=1,
+            gone_s=limits.gone_min_s,
         )
         self._jobs: dict[str, _Job] = {}
 
@@ -77,6 +81,11 @@ class Jobs:
                 return
             job = self._jobs[name] = _Job()
         job.nodes.add(node)
+        rank = v.get("rank")
+        if self._loses(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
+            steps = self._limits.nan_steps
+            why = f"the loss of {name} was no finite number for {steps} steps, up to {step:.0f}"
+            yield _finding(t_s, "numerical_corruption", "run_ab_test", "unknown", why, "progress.no-number")
         if step == job.step:
             return
         if step < job.step:
@@ -86,17 +95,41 @@ class Jobs:
             job.pause_s = max(job.pause_s, t_s - job.t_s)
         job.rhythm.beat(t_s, self._rhythm)
         job.t_s, job.step, job.hangs, job.unexplained = t_s, step, False, False
-        yield from self._loss(t_s, name, job, number(v.get("loss")))
 
-    def _loss(self, t_s: float, name: str, job: _Job, loss: float | None) -> Iterator[Finding]:
+    def _loses(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
+        """Is this the first rank whose loss has stopped being a number?
+
+        A loss that was not reported looks the same, so it counts only of a rank that told one step by step.
+        """
+        run = job.runs.get(rank, 0)
         if loss is not None:
-            job.seen_finite, job.nans, job.lost = True, 0, False
-            return
-        job.nans += job.seen_finite
-        if job.nans >= self._limits.nan_steps and not job.lost:
-            job.lost = True
-            why = f"the loss of {name} was no finite number for {job.nans} steps, up to {job.step:.0f}"
-            yield _finding(t_s, "numerical_corruption", "run_ab_test", "unknown", why, "progress.no-number")
+            if run < _TELLS and (rank in job.runs or len(job.runs) < _RANKS_MAX):
+                job.runs[rank] = _TELLS if run < 0 and rank not in job.lost else max(run, 0) + 1
+                job.lost.discard(rank)
+            return False
+        if not run:
+            return False
+        job.runs[rank] = 0 if 0 < run < _TELLS else min(run, 0) - 1
+        if -job.runs[rank] != self._limits.nan_steps:
+            return False
+        job.lost.add(rank)
+        return len(job.lost) == 1
+
+    def resume(self, from_s: float, now_s: float) -> None:
+        """See `Watch.resume`."""
+        for job in self._jobs.values():
+            if job.t_s >= from_s:
+                job.t_s = now_s
+
+    def going_on(self, names: Iterable[str], node: str, missed_s: float, now_s: float) -> str:
+        """Which of these jobs has made steps since others first missed its node, and still does; or ""."""
+        for name in names:
+            job = self._jobs.get(name)
+            if job and node in job.nodes and job.t_s > missed_s + _TOLD_WITHIN_S:
+                still_s = now_s - job.t_s
+                if still_s < _TOLD_WITHIN_S or not job.rhythm.overdue(still_s, self._rhythm):
+                    return name
+        return ""
 
     def hanging(
         self, names: Iterable[str], node: str, heard_s: float, now_s: float, busy: Busy

@@ -58,9 +58,8 @@ class Watch:
         self._quiet: dict[str, list[tuple[float, str]]] = {}  #: place ("": any) -> since when who is quiet
         self._together_unix_s: dict[str, float] = {}  #: node -> when its silence was last one of many
         self._looked_unix_s = float("-inf")
-        self._due: list[
-            tuple[float, str]
-        ] = []  #: heap: when each node that is not silent can be at the earliest
+        #: A heap: when each node that is not silent can be at the earliest.
+        self._due: list[tuple[float, str]] = []
         for node in fleet:
             self.update(node)
 
@@ -71,18 +70,17 @@ class Watch:
         """
         node = self.node(record.node)
         now_unix_s = record.t_unix_s if now_unix_s is None else now_unix_s
-        if not node.heard:
+        if not node.pulse.heard:
             self._ask_after(node.facts.name, now_unix_s)
         target = record.v.get("target")
         if record.kind == "probe" and isinstance(target, str) and target in self._nodes:
             answered = record.v.get("rtt_us") is not None
-            self._nodes[target].observers.probe(record.node, answered, now_unix_s)
+            self._nodes[target].pulse.probed(record.node, answered, now_unix_s)
         outputs: list[Output] = []
         if record.kind not in _OF_OTHERS or not node.hears(record.boot, now_unix_s):
             outputs += self._noted(node, list(node.feed(record, now_unix_s)))
         if record.kind == "progress":
-            if self._jobs:
-                outputs += self._progress.feed(now_unix_s, record.node, record.v)
+            outputs += self._progress.feed(now_unix_s, record.node, record.v)
             for name, found in list(self._steps.feed(record.t_unix_s, record.node, record.v)):
                 outputs += self._told(name, found, record.t_unix_s)
         elif record.kind == "phase":
@@ -106,22 +104,29 @@ class Watch:
             outputs += self._told(name, found, now_unix_s)
         return outputs + list(self._progress.tick(now_unix_s, self._runs, self._reason, self._busy))
 
+    def resume(self, names: Iterable[str], from_unix_s: float, now_unix_s: float) -> None:
+        """The reader's clock has leapt: what these nodes have just told was taken for `from_unix_s`."""
+        for name in names:
+            self.node(name).resume(now_unix_s)
+        self._progress.resume(from_unix_s, now_unix_s)
+
     def _silence_of(self, node: NodeWatch, now_unix_s: float) -> list[Output]:
         """What the silence of a node means; that its job hangs says nothing where others are silent, too."""
-        name, heard_unix_s = node.facts.name, node.heard_unix_s
+        name, heard_unix_s = node.facts.name, node.pulse.heard_unix_s
         jobs = () if self._cut_off(node.facts, now_unix_s) else sorted(self._jobs.get(name, ()))
         job, step_unix_s = self._progress.hanging(jobs, name, heard_unix_s, now_unix_s, self._busy)
-        went_on = node.silent_s(step_unix_s) > 0  # it made steps while nobody heard of this node
-        return list(node.tick(now_unix_s, "" if went_on else job))
+        went_on = node.pulse.silent_s(step_unix_s) > 0  # it made steps while nobody heard of this node
+        goes_on = self._progress.going_on(jobs, name, node.pulse.observers.missed_s, now_unix_s)
+        return list(node.tick(now_unix_s, "" if went_on else job, goes_on))
 
     def _look_for_silence(self, now_unix_s: float) -> None:
         """Who is silent now; of those that were not, none is asked before it can be."""
         asked = set(self._silent)
         while self._due and self._due[0][0] < now_unix_s:
             asked.add(heappop(self._due)[1])
-        self._silent = {name for name in asked if self._nodes[name].silent_s(now_unix_s)}
+        self._silent = {name for name in asked if self._nodes[name].pulse.silent_s(now_unix_s)}
         for name in asked - self._silent:
-            self._ask_after(name, self._nodes[name].heard_unix_s)
+            self._ask_after(name, self._nodes[name].pulse.heard_unix_s)
 
     def _ask_after(self, name: str, heard_unix_s: float) -> None:
         heappush(self._due, (heard_unix_s + self._policy.thresholds.heartbeat.silent_s, name))
@@ -137,7 +142,7 @@ class Watch:
         return any(name not in self._jobs or job in self._jobs[name] for name in names)
 
     def _busy(self, names: set[str], since_unix_s: float) -> bool:
-        return any(self._nodes[name].busy(since_unix_s) for name in names if name in self._nodes)
+        return any(self._nodes[name].pulse.busy(since_unix_s) for name in names if name in self._nodes)
 
     def _reason(self, names: set[str], since_unix_s: float) -> str:
         """Why a job may have stopped: what is known of its nodes."""
@@ -154,7 +159,8 @@ class Watch:
         self.node(node.name).update(node)
 
     def follow(self, policy: DetectPolicy) -> None:
-        """What Xids mean from now on; what was found stays, and so do thresholds."""
+        """What Xids mean and the breaker allows from now on; what was found stays."""
+        self._breaker.limits = policy.thresholds.breaker
         self._policy = policy
         for node in self._nodes.values():
             node.follow(policy)
@@ -171,6 +177,10 @@ class Watch:
     def verdict(self, node: str) -> str:
         """healthy, suspect, faulty or blind; a node that was never heard of is blind."""
         return self._nodes[node].verdict if node in self._nodes else "blind"
+
+    def heard_unix_s(self, node: str) -> float:
+        """When a node was heard last, by the reader's clock; minus infinity: never."""
+        return self._nodes[node].pulse.heard_unix_s if node in self._nodes else float("-inf")
 
     def findings(self, node: str) -> list[Finding]:
         """What holds for a node at present, the first cause first."""
@@ -214,9 +224,9 @@ class Watch:
             return
         quiet_since_unix_s = now_unix_s - limits.heartbeat.silent_s * _QUIET_SHARE
         for name, node in self._nodes.items():
-            if node.heard and node.heard_unix_s <= quiet_since_unix_s:
+            if node.pulse.heard_unix_s <= quiet_since_unix_s and node.pulse.overdue(now_unix_s):
                 for place in ("", *self._places(node.facts)):
-                    self._quiet.setdefault(place, []).append((node.heard_unix_s, name))
+                    self._quiet.setdefault(place, []).append((node.pulse.heard_unix_s, name))
         for quiet in self._quiet.values():
             quiet.sort()
         for name in self._silent:
@@ -232,7 +242,7 @@ class Watch:
         together_unix_s = self._together_unix_s.get(name, float("-inf"))
         ago_s = now_unix_s - together_unix_s
         if (
-            self._nodes[name].heard_unix_s > together_unix_s
+            self._nodes[name].pulse.heard_unix_s > together_unix_s
             or ago_s > self._policy.thresholds.shared_fate.return_s
         ):
             return ""
@@ -258,7 +268,7 @@ class Watch:
     def _cut_off(self, facts: WatchedNode, now_unix_s: float) -> str:
         """Why a silence is not the node's own: its rack, or much of the fleet, is (nearly) silent, too."""
         limits = self._policy.thresholds.shared_fate
-        silent_s = now_unix_s - self._nodes[facts.name].heard_unix_s
+        silent_s = now_unix_s - self._nodes[facts.name].pulse.heard_unix_s
         since_unix_s = (now_unix_s - silent_s * _QUIET_SHARE, "\U0010ffff")
         many = bisect(self._quiet.get("", []), since_unix_s)
         if many >= max(limits.nodes, limits.silent_share * len(self._nodes)):

@@ -21,10 +21,18 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 
 #: A hand-over is one act: who confirmed it, where the state came from and went to, and what it was.
 _ACTS = """
-    SELECT seq, t_unix_s, what, coalesce(who, actor) AS who, node, NULL::VARCHAR[] AS to_nodes, incident, run,
-           state, coalesce(text, reason, value) AS text, NULL::JSON AS digests, NULL::JSON AS key_ids,
-           NULL::VARCHAR[] AS attestation, NULL::BIGINT AS state_bytes
-    FROM audit
+    SELECT seq, t_unix_s, what, coalesce(who, actor) AS who, coalesce(a.node, i.node) AS node,
+           NULL::VARCHAR[] AS to_nodes, incident, run, a.state,
+           coalesce(text, nullif(concat_ws(': ', nullif(value, ''), reason), '')) AS text,
+           NULL::JSON AS digests, NULL::JSON AS key_ids, NULL::VARCHAR[] AS attestation,
+           NULL::BIGINT AS state_bytes
+    FROM audit a LEFT JOIN incident_states i USING (incident)
+    UNION ALL BY NAME
+    SELECT seq, recorded_unix_s AS t_unix_s, who, node, incident,
+           CASE WHEN merged_into <> '' THEN 'merge' WHEN state = 'open' THEN 'reopen' ELSE 'close' END
+               AS what,
+           concat_ws(': ', verdict, merged_into, reason) AS text
+    FROM row_incidents WHERE who <> '' AND reason <> ''
     UNION ALL BY NAME
     SELECT g.seq, g.t_unix_s, 'confirm' AS what, g.who, p.node, g.incident, g.run, NULL AS state,
            'plan ' || g.plan || ': ' || g.reason AS text

@@ -7,6 +7,8 @@ import msgspec
 
 from gridagent.journal import GENESIS, Verification, read, verify
 from gridctl.history.catalog import Catalog, CatalogError
+from gridctl.history.copies import first_unlike
+from gridctl.history.reader import History, HistoryError
 from gridctl.history.store import LocalStore
 from gridctl.trust import checkpoints
 from gridctl.trust.checkpoints import Checkpoint
@@ -32,10 +34,11 @@ class Audited(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]  #: what is no damage, and worth knowing
 
 
-def audit(journal: Path, files: Iterable[Path], public: str = "") -> Audited:
+def audit(journal: Path, files: Iterable[Path], public: str = "", history: History | None = None) -> Audited:
     """Checks every byte. `public`: the only key whose checkpoints count; else each vouches for itself.
 
     The history beside the journal is a witness too: nobody signs it, and it knows how far it has sealed.
+    `history`: every record and row that it would answer from is held against the journal as well.
     """
     chain = verify(journal)
     try:
@@ -53,13 +56,22 @@ def audit(journal: Path, files: Iterable[Path], public: str = "") -> Audited:
             f"{len(wrong)} checkpoints do not count: not signed, or by another key (record {wrong[0].seq})"
         )
     first, what = _contradiction(journal, chain, sound, sealed)
+    if history is not None and chain.ok:
+        try:
+            unlike = first_unlike(journal, chain.records, history)
+        except HistoryError as error:
+            notes.append(str(error))
+        else:
+            first, what = unlike if unlike and (first is None or unlike[0] < first) else (first, what)
+    if public and not sound:
+        what = what or "the key that was given has signed nothing of this journal"
     if not sound:
         none = "is signed by the key that was given" if public else "is known"
         behind = f" behind record {sealed.sealed_seq}, the last one sealed," if sealed.sealed_seq else ""
         notes.append(f"no checkpoint {none}: a loss at the end{behind} would not show")
     newest = max((one for one in sound if one.seq <= chain.records), key=lambda one: one.seq, default=None)
     return Audited(
-        ok=first is None,
+        ok=not what,
         path=str(journal),
         records=chain.records,
         first_bad=first,

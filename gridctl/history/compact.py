@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gridctl.history.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
+from gridctl.history.salvage import salvaged
 from gridctl.history.seal import Sealer, SealError, check_same
 from gridctl.history.store import Store, StoreError, store_at
 from gridctl.history.tables import about_files, quoted
@@ -55,8 +56,9 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
     """
     import duckdb
 
-    with working(place) as (sealer, telemetry, _):
-        sealer.catalog = before = _catalog(place.store, rebuild)
+    with working(place) as (sealer, telemetry, database):
+        _take_up(place.store, sealer, database, rebuild)
+        before = sealer.catalog
         damaged = _start_anew(place, sealer) if rebuild or _rotten(place.store, before) else []
         telemetry.clear(place.spool, time.time() - GRACE_S)
         try:
@@ -73,6 +75,7 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
         telemetry.thin(kept, time.time())
         sealer.tidy()
     catalog = sealer.catalog
+    damaged += [file for file in catalog.files if not place.store.whole(file)]
     return Compacted(
         records=max(0, catalog.sealed_seq - before.sealed_seq),
         sealed_seq=catalog.sealed_seq,
@@ -86,8 +89,8 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
 
 def retain(place: Place, kept: Kept) -> list[tuple[File, int]]:
     """Puts telemetry into the tiers of its age; returns what was not in its tier. Raises like `compact`."""
-    with working(place) as (sealer, telemetry, _):
-        sealer.catalog = place.store.catalog()
+    with working(place) as (sealer, telemetry, database):
+        _take_up(place.store, sealer, database, rebuild=False)
         found = due(sealer.catalog, kept, time.time())
         telemetry.thin(kept, time.time())
         sealer.tidy()
@@ -123,13 +126,15 @@ def _seal(sealer: Sealer, journal: Path) -> str:
     return ""
 
 
-def _catalog(store: Store, rebuild: bool) -> Catalog:
+def _take_up(store: Store, sealer: Sealer, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
+    """The sealer builds on the store's catalog; where that is lost, on what the files say of themselves."""
     try:
-        return store.catalog()
+        sealer.catalog = store.catalog()
     except CatalogError as error:
         if not rebuild or isinstance(error, NewerCatalog):
             raise
-        return Catalog()
+    if sealer.catalog == Catalog() and (found := salvaged(store, database)):
+        sealer.commit(found, [])
 
 
 def _rotten(store: Store, catalog: Catalog) -> bool:

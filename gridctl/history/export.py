@@ -47,8 +47,11 @@ def export(place: Place, target: Path) -> Exported:
     made = target.with_name(f"{target.name}.part")
     made.unlink(missing_ok=True)
     try:
-        database = History(place.journal, place.store, place.spool).unlocked()
+        history = History(place.journal, place.store, place.spool)
+        database = history.unlocked()
         try:
+            if history.damage:
+                raise ExportError(f"nothing was exported, since no import would take it: {history.damage}")
             database.execute(f"ATTACH {quoted(str(made))} AS export (STORAGE_VERSION '{STORAGE}')")
             for table in (RECORDS, *(f"row_{name}" for name in rows()), *ORDERS):
                 order = ORDERS.get(table, "seq")

@@ -89,13 +89,13 @@ class ObjectStore:
         with self._speaking(path), contextlib.suppress(FileNotFoundError):
             obstore.delete(self._store, path)
 
-    def paths(self) -> list[str]:
-        """See `Store`: without new ones, which another writer may be about to name."""
+    def paths(self, *, young: bool = False) -> list[str]:
+        """See `Store`: another writer may be about to name a young one."""
         import obstore
 
         with self._speaking(""):
             found = [its for part in obstore.list(self._store) for its in part]
-        before = time.time() - STRAY_S
+        before = float("inf") if young else time.time() - STRAY_S
         return [
             its["path"]
             for its in found

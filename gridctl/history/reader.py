@@ -1,7 +1,7 @@
 """Questions about what was, in SQL, over the journal and what the nodes' streams told.
 
 Sealed files and the journal's newest records are read as they are, without a lock, by any number of readers
-beside the writers. A line that is torn or damaged is left out here; `gridctl journal verify` speaks of it.
+beside the writers. A line that is no record is left out, with a warning that the chain breaks there.
 Queries can only read, and see nothing but the tables and views that `views.sql` describes.
 """
 
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gridagent.journal import segments
+from gridagent.journal import JournalDamaged, segments, sound
 from gridctl.errors import GridctlError
 from gridctl.history.catalog import Catalog, CatalogError, File
 from gridctl.history.seal import RECORDS
@@ -73,6 +73,8 @@ class History:
         self._folder = Path(journal)
         self._store = store or LocalStore(self._folder.parent / "history")
         self._spool = spool or self._folder.parent / "spool"
+        self.damage = ""  #: where the chain of what is not sealed yet breaks, as of the last question
+        self._checked = (0, "")  #: the last record of which that is known not to be so, and its hash
         self._guard = threading.Lock()
         self._seen: object = None
         self._bad: set[str] = set()  #: paths of sealed files that are not what the catalog says
@@ -234,9 +236,21 @@ class History:
             catalog = Catalog(files=kept, spooled=catalog.spooled, risen=catalog.risen)
         database = duckdb.connect(":memory:", config=_NO_OUTSIDE)
         self._store.attach(database)
+        self._check_tail(catalog)
         fresh = lines(segments(self._folder, catalog.sealed_seq), exact=exact)
         database.execute(f"CREATE TABLE tail AS SELECT * FROM ({fresh}) WHERE seq > {catalog.sealed_seq}")
         return database, {**self._of_journal(catalog, bad), **self._of_telemetry(catalog, bad, error)}
+
+    def _check_tail(self, catalog: Catalog) -> None:
+        """What is sealed was checked then. Nobody takes answers from the rest for sound if it is not."""
+        seq, head = max(self._checked, (catalog.sealed_seq, catalog.sealed_hash))
+        try:
+            for record, _ in sound(self._folder, seq, head):
+                self._checked = (record.seq, record.hash)
+        except JournalDamaged as error:
+            if self.damage != str(error):
+                log.warning("the journal is damaged, and answers may be wrong or lack something: %s", error)
+            self.damage = str(error)
 
     def _catalog(self) -> tuple[Catalog, str]:
         """The catalog, or what is wrong with it: then the journal has everything but telemetry."""

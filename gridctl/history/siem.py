@@ -1,6 +1,7 @@
 """Records of the journal in the Elastic Common Schema, one JSON object each: what a SIEM takes in.
 
-Names: elastic.co/docs/reference/ecs, version 8. What has no name there stands below `gridctl`.
+Names: elastic.co/docs/reference/ecs, version 8. What has no name there stands below `gridctl`, each name
+with one type, as an index needs it: `plan` is an id, `planned` the plan itself.
 """
 
 from datetime import UTC, datetime
@@ -56,7 +57,11 @@ def ecs(record: Record) -> dict[str, Any]:
         "related": {"hosts": _hosts(data, plan, node), "user": [who] if who else []},
         "rule": {"name": data["rule"]} if data.get("rule") else None,
         "observer": {"product": "gridctl", "vendor": "gridctl"},
-        "gridctl": {"kind": record.kind, "prev": record.prev, **data},
+        "gridctl": {
+            **data,
+            "prev": record.prev,
+            **({"plan": plan.get("id"), "planned": plan} if plan else {}),
+        },
     }
     found["event"] = _without_none(found["event"])
     return _without_none(found)

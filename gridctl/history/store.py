@@ -47,8 +47,8 @@ class Store(Protocol):
     def delete(self, path: str) -> None:
         """No error where it is gone."""
 
-    def paths(self) -> list[str]:
-        """Every Parquet file below the store, named by a catalog or not."""
+    def paths(self, *, young: bool = False) -> list[str]:
+        """Every Parquet file, named by a catalog or not; `young`: one that was just put, too."""
 
     def url(self, path: str) -> str:
         """What DuckDB reads it by; of all of the store for an empty path."""
@@ -125,7 +125,7 @@ class LocalStore:
         with contextlib.suppress(FileNotFoundError):
             (self.root / path).unlink()
 
-    def paths(self) -> list[str]:
+    def paths(self, *, young: bool = False) -> list[str]:
         """See `Store`."""
         return [str(path.relative_to(self.root)) for path in self.root.glob("[a-z]*/*.parquet")]
 

@@ -58,6 +58,8 @@ RISE = {
 }
 #: What streams told, by table; each rests on those before it.
 TELEMETRY = {"samples": SAMPLE, "progress": PROGRESS, "rises": RISE}
+#: So many steps before a hand-over, and from it on, stand in a report and are kept for ever.
+BOUNDARY_STEPS = 5
 #: Counters of network adapters that stand still while all is well.
 _ERRORS = (
     "link_downed_total link_error_recovery_total local_integrity_total symbol_err_total rcv_err_total"

@@ -1,6 +1,7 @@
 """The spool -> Parquet, and Parquet -> coarser Parquet as it gets older: 1 s, then 1 min, then 1 h.
 
-Samples keep mean, lowest, highest, last and count of each span; progress keeps the last step of each span.
+Samples keep mean, lowest, highest, last and count of each span; progress keeps the last step of each span,
+and the steps on both sides of a hand-over: they are its proof.
 A day is in one tier at a time: it is put into the next as a whole, once all of it is old enough.
 """
 
@@ -11,7 +12,7 @@ from gridctl.history.catalog import Catalog, File
 from gridctl.history.seal import Sealer, day_of
 from gridctl.history.spool import spooled
 from gridctl.history.store import Store
-from gridctl.history.tables import newest, parquet, rising, spooled_progress, spooled_samples
+from gridctl.history.tables import BOUNDARY_STEPS, newest, parquet, rising, spooled_progress, spooled_samples
 from gridctl.model.policy import Kept
 
 if TYPE_CHECKING:
@@ -115,9 +116,14 @@ def _coarser(source: str, span_s: int) -> str:
 
 
 def _last(source: str, span_s: int) -> str:
+    near = (
+        "PARTITION BY job, rank ORDER BY t_unix_s, step "
+        f"ROWS BETWEEN {BOUNDARY_STEPS} PRECEDING AND {BOUNDARY_STEPS} FOLLOWING"
+    )
     return (
         f"SELECT * FROM {source} QUALIFY row_number() OVER "
-        f"(PARTITION BY node, job, rank, floor(t_unix_s / {span_s}) ORDER BY t_unix_s DESC, step DESC) = 1"
+        f"(PARTITION BY node, job, rank, floor(t_unix_s / {span_s}) ORDER BY t_unix_s DESC, step DESC) = 1 "
+        f"OR min(epoch) OVER ({near}) <> max(epoch) OVER ({near})"
     )
 
 

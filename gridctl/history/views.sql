@@ -51,7 +51,7 @@ WITH begun AS (
            arg_max(kind, seq)     AS kind,
            arg_max(node, seq)     AS node,
            arg_max(job, seq)      AS job,
-           arg_max(title, seq)    AS title,
+           coalesce(arg_max(title, seq) FILTER (state = 'open'), arg_max(title, seq)) AS title,
            arg_min(t_unix_s, seq) AS opened_unix_s,
            arg_min(recorded_unix_s, seq) FILTER (state = 'closed' AND seq > opened_seq)
                AS ended_unix_s,
@@ -364,15 +364,15 @@ SELECT incident, arg_min(job, t_unix_s) AS job, arg_min(node, t_unix_s) AS node,
 FROM told
 GROUP BY incident, run, until_unix_s;
 
--- checkpoints: what is known of checkpoints of jobs
+-- checkpoints: those that training scripts have told of, by `session.saved`
 --   seq             number of its record
 --   t_unix_s        when
 --   job             whose
 --   step            of the job
 --   path            where it lies
---   bytes           its size
---   sha256          over its bytes
---   state           as journaled
+--   bytes           its size, where the script has told it
+--   sha256          over its bytes; null: gridctl has not read it
+--   state           told: the script says that it is written, and nobody has verified it
 CREATE VIEW checkpoints AS SELECT seq, t_unix_s, job, step, path, bytes, sha256, state FROM row_checkpoints;
 
 -- node_spans: what a node was, and from when to when; a time before its first facts has none

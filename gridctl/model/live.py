@@ -41,6 +41,16 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     stale_since_unix_s: float = 0.0  #: since when its GPUs tell nothing; 0: they do
 
 
+class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A checkpoint of `step` steps, by the word of the script that wrote it."""
+
+    job: str
+    step: int
+    path: str
+    t_unix_s: float
+    bytes: int | None = None
+
+
 class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One job. Its ranks one by one are asked for when somebody looks at it."""
 
@@ -54,6 +64,7 @@ class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     loss: float | None = None  #: the newest that a rank told
     nodes: list[str] = []
     missing: list[str] = []  #: ranks that are not at work, "3:lost"
+    saved: Saved | None = None  #: its newest checkpoint
 
 
 class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -6,7 +6,7 @@ from typing import Any
 
 from gridctl.model.findings import SEVERITIES, Finding, worse
 from gridctl.model.fleet import AT_WORK, Job, Node, Sample, at_work, state_of
-from gridctl.model.live import LETTERS, IncidentRow, JobRow, NodeRow
+from gridctl.model.live import LETTERS, IncidentRow, JobRow, NodeRow, Saved
 from gridctl.model.runs import Incident
 
 #: Samples come every second to every minute; what is older than this says nothing of the present.
@@ -114,7 +114,7 @@ def _values(heard: Sequence[dict[str, Any] | None], name: str) -> list[int | Non
     return found
 
 
-def job_row(job: Job) -> JobRow:
+def job_row(job: Job, saved: Saved | None = None) -> JobRow:
     """A job in a line."""
     working = [rank for rank in job.ranks if rank.state in AT_WORK]
     newest = max(working, key=lambda rank: rank.step, default=None)
@@ -129,6 +129,7 @@ def job_row(job: Job) -> JobRow:
         loss=newest.loss if newest else None,
         nodes=sorted({rank.node for rank in job.ranks}),
         missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*AT_WORK, "finished")],
+        saved=saved,
     )
 
 

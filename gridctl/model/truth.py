@@ -7,8 +7,8 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One fault. `t` is its begin, `decisive_t` when a perfect watchdog could have known of it."""
 
     t: float
-    node: str
-    device: str
+    node: str = ""  #: "": see `nodes`
+    device: str = ""
     kind: str
     fault: str
     preempt_job: bool
@@ -18,7 +18,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     pci: str = ""
     preempt_from: float | None = None  #: the earliest defensible preemption
     any_kind: bool = False  #: any preemption counts as having found it
-    group_cap: bool = False
+    group_cap: bool | int = False  #: a cap holds some of its nodes back
     until_t: float | None = None  #: when it was repaired; nothing: it lasts
     signal: str = ""  #: "streamed" (a line tells of it) or "polled" (values, silence)
     cause: str = ""  #: the class of the simulator that made it

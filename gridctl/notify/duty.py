@@ -153,10 +153,10 @@ def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, pas
         if now_unix_s >= joined[0].opened_unix_s + route.wait_s:
             names = [subject.id for subject in joined]
             since_unix_s = min(past.untold.get(name, inf) for name in names)
-            thread = Thread(id=names[0], route=route.name, incidents=names, opened_unix_s=since_unix_s)
+            thread = Thread(id=names[0], route=route.name, incidents=names)
             for receiver in route.receivers:
                 yield _notice(thread, receiver, "opened", names)
-            yield from _escalated(now_unix_s, route, thread, names)
+            yield from _escalated(now_unix_s - since_unix_s, route, thread, names)
 
 
 def _new_groups(
@@ -195,15 +195,16 @@ def _going_on(
             yield _notice(thread, receiver, "opened", names)
     if now_unix_s >= thread.grown_unix_s + route.again_s:
         for receiver in sorted(thread.told):
-            if set(names) - thread.told[receiver]:
+            if set(names) - thread.told[receiver] or receiver in thread.acked:  # new, or open again
                 yield _notice(thread, receiver, "grown", names)
-    yield from _escalated(now_unix_s, route, thread, names)
+    # What came after the others were acknowledged has its own time to be.
+    came_unix_s = min(-inf if one.id == thread.id else one.opened_unix_s for one in unacked)
+    yield from _escalated(now_unix_s - max(thread.opened_unix_s, came_unix_s), route, thread, names)
 
 
-def _escalated(now_unix_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:
+def _escalated(waited_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:
     for level, step in enumerate(route.escalate, 1):
-        late = now_unix_s >= thread.opened_unix_s + step.after_s
-        for receiver in step.receivers if late else ():
+        for receiver in step.receivers if waited_s >= step.after_s else ():
             if receiver not in thread.told:
                 yield _notice(thread, receiver, "opened", names, level)
 

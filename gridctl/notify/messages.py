@@ -20,6 +20,7 @@ LINES_MAX = 20
 _PAGERDUTY = {"info": "info", "warning": "warning", "critical": "error", "fatal": "critical"}
 #: An alert that nobody tells of any more ends after this: a controller that is away is blind, and ends none.
 _ALERT_LASTS_S = 86400.0
+_ACKED = "acknowledged by "
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,8 +60,9 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
     if len(subjects) > LINES_MAX:
         lines.append(f"... and {len(subjects) - LINES_MAX} more")
     if notice.event in ("opened", "grown"):
-        lines.append(f"look: gridctl incident show {notice.thread}")
-        lines.append(f"take it: gridctl incident ack {notice.thread}")
+        waiting = [one.id for one in subjects if not (one.acked_by or one.closed)] or [notice.thread]
+        lines.append(f"look: gridctl incident show {waiting[0]}")
+        lines += [f"take it: gridctl incident ack {name}" for name in waiting[:LINES_MAX]]
     return Message(
         notice=notice,
         severity=severity,
@@ -135,8 +137,36 @@ def alerts(message: Message, now_unix_s: float) -> list[dict[str, Any]]:
     ]
 
 
+class Held(msgspec.Struct, frozen=True, rename="camel"):
+    """An alert or a silence that an Alertmanager has."""
+
+    starts_at: str = ""
+    labels: dict[str, str] = {}
+    id: str = ""
+    comment: str = ""
+    matchers: list[dict[str, Any]] = []
+    status: dict[str, Any] = {}
+
+
+def alerts_over(told: list[dict[str, Any]], held: list[Held], now_unix_s: float) -> list[dict[str, Any]]:
+    """The ends of alerts that these take the place of: with another severity or kind one is another alert."""
+    labels = {(one["labels"]["route"], one["labels"]["incident"]): one["labels"] for one in told}
+    return [
+        {"labels": one.labels, "startsAt": one.starts_at, "endsAt": utc(now_unix_s)}
+        for one in held
+        if labels.get((one.labels.get("route"), one.labels.get("incident")), one.labels) != one.labels
+    ]
+
+
+def silences_over(message: Message, held: list[Held]) -> list[str]:
+    """Ids of our own silences of incidents that nobody has in hand any more. People's silences stay."""
+    free = [one.id for one in message.subjects if not one.acked_by]
+    ours = (one for one in held if one.comment.startswith(_ACKED) and one.status.get("state") == "active")
+    return [one.id for one in ours if any(matcher.get("value") in free for matcher in one.matchers)]
+
+
 def alert_labels(notice: Notice, one: Subject) -> dict[str, str]:
-    """What makes an alert the same alert: labels that do not change while an incident lasts."""
+    """Labels of an alert, but for its severity."""
     fixed = {
         name: one_line(one.labels[name]) for name in ("incident", "kind", "node", "rack", "job", "owner")
     }
@@ -155,7 +185,7 @@ def alert_silence(message: Message, now_unix_s: float, until_unix_s: float) -> l
             "startsAt": utc(now_unix_s),
             "endsAt": utc(until_unix_s),
             "createdBy": message.acked_by or "gridctl",
-            "comment": f"acknowledged by {message.acked_by}",
+            "comment": f"{_ACKED}{message.acked_by}",
         }
         for one in message.subjects
     ]

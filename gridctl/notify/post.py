@@ -12,7 +12,7 @@ import time
 from email.message import EmailMessage
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import msgspec
 
@@ -30,8 +30,9 @@ WHOLE_S = 30.0  #: for all of it: one that answers a byte a second is not waited
 _SAID_BYTES_MAX = 200
 #: A receiver that asks for more time than this is asked before.
 _AGAIN_MAX_S = 3600.0
-#: An acknowledged alert is silenced for so long in Alertmanager, or until it is over.
+#: An acknowledged alert is silenced for so long in Alertmanager, or until its incident is opened again.
 ACKED_S = 7 * 86400.0
+_HELD_BYTES_MAX = 4 << 20
 _SECRET_BYTES_MAX = 64 * 1024
 
 
@@ -89,13 +90,8 @@ async def send(receiver: Receiver, message: Message) -> None:
 async def _post(
     http: "httpx.AsyncClient", receiver: Receiver, message: Message, url: str, secret: str
 ) -> None:
-    now_unix_s = time.time()
     if receiver.kind == "alertmanager":
-        root = url.rstrip("/")
-        await _ask(http, f"{root}/api/v2/alerts", messages.alerts(message, now_unix_s), secret)
-        if message.notice.event == "acked":
-            for body in messages.alert_silence(message, now_unix_s, now_unix_s + ACKED_S):
-                await _ask(http, f"{root}/api/v2/silences", body, secret)
+        await _alertmanager(http, f"{url.rstrip('/')}/api/v2", message, secret)
     elif receiver.kind == "pagerduty":
         await _ask(http, url, messages.pagerduty(message, secret))
     elif receiver.kind == "slack":
@@ -104,26 +100,64 @@ async def _post(
         await _ask(http, url, messages.webhook(message), signing=secret)
 
 
-async def _ask(
-    http: "httpx.AsyncClient", url: str, body: Any, bearer: str = "", *, signing: str = ""
-) -> None:
-    content = msgspec.json.encode(body)
+async def _alertmanager(http: "httpx.AsyncClient", root: str, message: Message, secret: str) -> None:
+    """Tells the alerts; then ends what it holds of these incidents from before and is true no more."""
+    now_unix_s = time.time()
+    told = messages.alerts(message, now_unix_s)
+    await _ask(http, f"{root}/alerts", told, secret)
+    if message.notice.event == "acked":
+        for body in messages.alert_silence(message, now_unix_s, now_unix_s + ACKED_S):
+            await _ask(http, f"{root}/silences", body, secret)
+    its = f'incident=~"{"|".join(one.id for one in message.subjects)}"'
+    if over := messages.alerts_over(told, await _held(http, f"{root}/alerts", its, secret), now_unix_s):
+        await _ask(http, f"{root}/alerts", over, secret)
+    silences = await _held(http, f"{root}/silences", 'alertname="gridctl_incident"', secret)
+    for name in messages.silences_over(message, silences):
+        await _ask(http, f"{root}/silence/{quote(name, safe='')}", None, secret, method="DELETE")
+
+
+async def _held(http: "httpx.AsyncClient", url: str, which: str, bearer: str) -> list[messages.Held]:
+    """What an Alertmanager has; nothing where it does not say: some let others write and not read."""
+    async with http.stream("GET", url, params={"filter": which}, headers=_headers(bearer)) as answer:
+        said = await _begin_of(answer, _HELD_BYTES_MAX)
+    try:
+        return msgspec.json.decode(said, type=list[messages.Held])
+    except msgspec.MsgspecError:
+        return []
+
+
+def _headers(bearer: str) -> dict[str, str]:
     headers = {"Content-Type": "application/json", "User-Agent": "gridctl", "Accept-Encoding": "identity"}
-    if bearer:
-        if not (bearer.isascii() and bearer.isprintable()):
-            raise NotTold("its secret has characters that no header can carry")
-        headers["Authorization"] = f"Bearer {bearer}"
+    if not (bearer.isascii() and bearer.isprintable()):
+        raise NotTold("its secret has characters that no header can carry")
+    return headers | {"Authorization": f"Bearer {bearer}"} if bearer else headers
+
+
+async def _begin_of(answer: "httpx.Response", bytes_max: int) -> bytes:
+    said = bytearray()
+    async for part in answer.aiter_raw():
+        said += part
+        if len(said) >= bytes_max:
+            break
+    return bytes(said[:bytes_max])
+
+
+async def _ask(
+    http: "httpx.AsyncClient",
+    url: str,
+    body: Any,
+    bearer: str = "",
+    *,
+    signing: str = "",
+    method: str = "POST",
+) -> None:
+    content, headers = b"" if body is None else msgspec.json.encode(body), _headers(bearer)
     if signing:
         headers["X-Gridctl-Signature"] = f"sha256={hmac.digest(signing.encode(), content, 'sha256').hex()}"
-    async with http.stream("POST", url, content=content, headers=headers) as answer:
+    async with http.stream(method, url, content=content, headers=headers) as answer:
         if answer.is_success:
             return
-        said = bytearray()
-        async for part in answer.aiter_raw():
-            said += part
-            if len(said) >= _SAID_BYTES_MAX:
-                break
-        text = messages.one_line(said[:_SAID_BYTES_MAX].decode(errors="replace"))
+        text = messages.one_line((await _begin_of(answer, _SAID_BYTES_MAX)).decode(errors="replace"))
         wait = answer.headers.get("Retry-After", "")
         again_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
         raise NotTold(f"{_place(url)} answers {answer.status_code}: {text}", min(again_s, _AGAIN_MAX_S))

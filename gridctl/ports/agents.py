@@ -3,6 +3,7 @@
 import ssl
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -93,6 +94,12 @@ class Agents:
     async def put_crl(self, url: str, pem: bytes) -> None:
         """Gives the agent a revocation list; it refuses one that is older than its own."""
         await self._call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
+
+    async def probe(self, url: str, node: str, its_url: str) -> None:
+        """Has the agent try to reach another node; what comes of it stands in its stream."""
+        there = urlsplit(its_url)
+        asked = {"node": node, "host": there.hostname, "port": there.port or 443}
+        await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=asked)
 
     async def freeze(self, url: str, request: FreezeRequest) -> FreezeReply:
         return await self._call("POST", f"{url}/v1/freeze", FreezeReply, body=request)

@@ -141,6 +141,13 @@ def drawn(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
     return before + told + [point for point in points.points if point.t_unix_s > last]
 
 
+def _checkpoint(row: JobRow) -> str:
+    if row.saved is None:
+        return "not known: the script tells of none (session.saved)"
+    behind = row.step - row.saved.step
+    return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, not verified: {row.saved.path}"
+
+
 def _head(row: JobRow) -> Iterator[str]:
     facts = (
         ("job", row.name),
@@ -152,7 +159,7 @@ def _head(row: JobRow) -> Iterator[str]:
         ("step time", f"{row.step_s:.3f} s, of the slowest rank" if row.step_s else "not known"),
         ("loss", "none was told, or it is no number" if row.loss is None else f"{row.loss:.6g}"),
         ("nodes", f"{len(row.nodes)}: Enter lists them; {' '.join(row.nodes[:RANKS_MAX])}"),
-        ("checkpoints", "not known: nobody tells gridctl of them"),
+        ("checkpoint", _checkpoint(row)),
     )
     return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
 

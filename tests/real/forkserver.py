@@ -55,7 +55,6 @@ PROGRAMS = (
     "gridctl.control.server",
     "gridctl.history.reader",
     "httpx",
-    "pydantic.plugin._schema_validator",
     "yaml",
 )
 JOBS = Path(__file__).with_name("jobs")

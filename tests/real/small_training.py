@@ -1,6 +1,7 @@
 """A small training job for tests: DDP, dropout, AdamW. usage: small_training.py FOLDER
 
 Every rank appends "STEP LOSS_HEX" to FOLDER/rank-R.txt and ends when FOLDER/stop exists.
+FOLDER/save asks for a checkpoint.
 """
 
 import os
@@ -40,6 +41,10 @@ def main(folder: Path) -> None:
             with (folder / f"rank-{rank}.txt").open("a") as file:
                 print(session.step, float.hex(loss.item()), file=file)
         session.end_step(loss=loss.item(), grad_norm=norm.item())
+        if rank == 0 and session.is_owner and (folder / "save").exists():
+            (folder / "save").unlink()
+            torch.save(model.state_dict(), folder / "model.pt")
+            session.saved(folder / "model.pt")
         time.sleep(float(os.environ.get("OMP_STEP_S", "0.03")))
     session.close()
     dist.destroy_process_group()

@@ -101,3 +101,14 @@ def test_the_controller_tells_findings_of_a_node_and_steps_of_a_job(fleet: SwapF
     assert client(fleet).one("steps", "no such job", list[StepEntry]) == []
     with pytest.raises(Refused, match="no node 'n9'"):
         client(fleet).one("findings", "n9", list[Finding])
+
+
+def test_a_checkpoint_that_the_script_tells_of_is_in_console_and_history(fleet: SwapFleet) -> None:
+    (fleet.out / "save").touch()
+    terminal = console(fleet)
+    terminal.presses(":job lm\r")
+    terminal.sees(r"checkpoint: +step \d+")
+    terminal.presses("q")
+    terminal.ends()
+    told = gridctl(fleet.root, "sql", "SELECT job, path, state FROM checkpoints", "-o", "csv").stdout
+    assert told.split()[1:] == [f"lm,{fleet.out / 'model.pt'},told"]

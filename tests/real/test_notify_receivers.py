@@ -227,6 +227,11 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
         (silence,) = httpx.get(f"{alertmanager}/api/v2/silences").json()
         assert (silence["createdBy"], silence["comment"]) == ("ann", "acknowledged by ann")
         world.incident("closed", "repaired")
+        await world.until(lambda: alerts() == [] and not world.herald.past.threads)
+        world.incident()
+        await world.until(lambda: [a["status"]["state"] for a in alerts()] == ["active"])
+        world.finding("fatal")
+        world.incident("closed", "repaired")
         await world.until(lambda: alerts() == [])
         await world.close()
 

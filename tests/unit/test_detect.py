@@ -206,10 +206,10 @@ def test_corrected_errors_under_load_are_watched_then_grave_and_never_alone_a_sw
     assert node.verdict == "healthy"
 
 
-def test_corrected_errors_that_do_not_last_or_are_idle_or_unknown_count_for_nothing() -> None:
+def test_corrected_errors_that_do_not_last_or_are_idle_count_for_nothing() -> None:
     assert rates(Node(), 50, 50) == []
     assert rates(Node(), 9000, 50, util_pct=0) == []
-    assert rates(Node(), 9000, 50, util_pct=None) == []
+    assert rates(Node(), 9000, 50, util_pct=None), "a load that is not told is not idleness"
     node = Node()
     assert [
         out for total in (0, 9000, 9000, 9000, 9000, 9000) for out in rates(node, 0, 1, start=total)

@@ -110,7 +110,7 @@ def state(watch: Watch) -> Any:
     return (
         watch.verdict("n1"),
         watch.findings("n1"),
-        node.busy_unix_s,
+        node.pulse.busy_unix_s,
         node.holds,
         node.silent_s(START_S + 1e6),
     )
@@ -159,7 +159,7 @@ def test_equal_samples_are_passed_over_and_time_goes_on() -> None:
         one = record(float(second), "sample", {"device": "gpu:0", "v": values})
         ingest.feed("n1", msgspec.json.encode(one))
     assert len(full) < 10
-    assert watch.node("n1").busy_unix_s == START_S + 59
+    assert watch.node("n1").pulse.busy_unix_s == START_S + 59
 
 
 def test_what_was_passed_over_counts_for_the_time_of_the_next_rate() -> None:

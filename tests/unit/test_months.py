@@ -33,7 +33,15 @@ def told(months: ModuleType, who: Fleet, hours: float, times: float, *, whole: b
     lines = [str(line) for line in month.lines(hours, whole=whole)]
     nodes = [month.watch.node(node.name) for node in who.nodes]
     return lines, [
-        (n.verdict, n.findings, n.holds, n.heard_unix_s, n.busy_unix_s, n.observers.answered_s) for n in nodes
+        (
+            n.verdict,
+            n.findings,
+            n.holds,
+            n.pulse.heard_unix_s,
+            n.pulse.busy_unix_s,
+            n.pulse.observers.answered_s,
+        )
+        for n in nodes
     ]
 
 

@@ -332,3 +332,17 @@ def test_without_a_file_nobody_is_told(tmp_path: Path) -> None:
     assert due(world.now_s, world.subjects, load(tmp_path / "notify.toml"), world.past) == []
     assert CONFIG.owner_of("llm-7") == "team-a"
     assert CONFIG.owner_of("") == ""
+
+
+def test_what_joins_an_acknowledged_group_has_its_own_time_until_it_is_escalated() -> None:
+    grave = msgspec.structs.replace(CONFIG.route[1], group_by=["rack"], again_s=0.0)
+    config, world = msgspec.structs.replace(CONFIG, route=[grave]), World()
+    world.opens("i-1")
+    world.run(60)
+    world.change("i-1", acked_by="ann")
+    world.run(1000)
+    world.opens("i-2", node="n2")
+    notices = due(world.now_s + 899, world.subjects, config, world.past)
+    assert {notice.receiver for notice in notices} == {"page", "chat"}
+    assert messages.write(notices[0], list(world.subjects.values())).text.endswith("incident ack i-2")
+    assert "lead" in {n.receiver for n in due(world.now_s + 900, world.subjects, config, world.past)}

@@ -1,9 +1,7 @@
 """Reading recordings, and playing them: torn, packed, unordered between nodes, from a newer writer."""
 
 import gzip
-import importlib.util
 import json
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -17,7 +15,7 @@ from gridctl.detect.playback import FleetClock, Playback
 from gridctl.detect.policy import builtin
 from gridctl.errors import ConfigError
 from gridctl.model.findings import WatchedNode
-from gridctl.ports.recording import Job, Recording, job_members
+from gridctl.ports.recording import Job, Recording, job_members, packing, truth_of
 
 HEADER = {"recording": 1, "name": "own", "nodes": [{"name": "a7", "gpus": 2, "later": 1}], "jobs": []}
 BEAT = {"t": 1.5, "node": "a7", "kind": "beat", "boot": "b-1", "seq": 1}
@@ -55,17 +53,26 @@ def test_a_packed_file_that_ends_early_is_read_up_to_there(tmp_path: Path) -> No
     assert 100 < len(found) < 4000
 
 
-def test_zstandard_is_read_where_a_library_is_there_or_refused_with_a_remedy(tmp_path: Path) -> None:
-    if shutil.which("zstd") is None:
-        pytest.skip("no zstd to pack with")
-    path = write(tmp_path / "r.jsonl", HEADER, BEAT)
-    subprocess.run(["zstd", "-q", str(path)], check=True)
-    packed = path.with_suffix(".jsonl.zst")
-    if any(importlib.util.find_spec(name) for name in ("zstandard", "pyzstd")):
-        assert read(packed) == ([(1.5, "a7", "beat")], 0)
-    else:
-        with pytest.raises(ConfigError, match="zstandard"):
-            read(packed)
+@pytest.mark.parametrize("name", ["r.jsonl.gz", "r.jsonl.zst"])
+def test_what_is_packed_is_read_and_damage_is_told(tmp_path: Path, name: str) -> None:
+    path = tmp_path / name
+    with path.open("wb") as raw, packing(path, raw) as out:
+        out.write(write(tmp_path / "plain", HEADER, BEAT, BEAT | {"t": 10**400}).read_bytes())
+    whole = path.read_bytes()
+    assert not whole.startswith(b"{")
+    assert read(path) == ([(1.5, "a7", "beat")], 1)
+    path.write_bytes(whole + whole[:10] + b"\xff" * 50)
+    recording = Recording(path)
+    assert len(list(recording.records())) == 1
+    recording.close()
+    assert "breaks off" in recording.flaws[-1]
+
+
+def test_null_in_a_truth_is_as_good_as_left_out(tmp_path: Path) -> None:
+    fault = {"t": 1, "decisive_t": 1, "kind": "gpu_lost", "fault": "node", "preempt_job": True}
+    fault |= {"node": None, "nodes": ["a7"], "device": None, "pci": None, "group_cap": 2}
+    write(tmp_path / "r.truth.json", {"faults": [fault]})
+    assert truth_of(tmp_path / "r.jsonl").faults[0].members() == ["a7"]
 
 
 @pytest.mark.parametrize("text", ["", "\n", "{}\n", "[1]\n", '{"recording": "x"}\n', "\x1f\x8b"])

@@ -23,6 +23,10 @@ _HEAT = re.compile(
 _HUNG = re.compile(
     r"INFO: task (?P<task>.{1,32}):[0-9]{1,10} blocked for more than (?P<seconds>[0-9]{1,6}) seconds"
 )
+_STUCK = re.compile(
+    r"(?P<panic>Kernel panic - not syncing)"
+    r"|(?:(?:NMI )?watchdog: )?(?:BUG: soft lockup - CPU|Watchdog detected hard LOCKUP)"
+)
 _SLOT = re.compile(
     r"mlx5_core (?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.[0-7])[: ].{0,80}?"
     r"Detected insufficient power on the PCIe slot \((?P<watts>[0-9]{1,4})W\)"
@@ -72,7 +76,8 @@ _GAP = re.compile(r"/dev/kmsg buffer overrun, some messages lost|(?:imjournal|im
 
 class HostEvent(msgspec.Struct, frozen=True, kw_only=True):
     """`says`: boot, ce, ue, hot, cool, hung, slot_power, nic_dead, nic_back, port_down, port_up, cable, oom,
-    drive_lost, drive_error, files_away, files_back, reset_required, fabric_out_of_sync, gap."""
+    drive_lost, drive_error, files_away, files_back, reset_required, fabric_out_of_sync, panic, lockup,
+    gap."""
 
     says: str
     unit: str = ""  #: the DIMM, CPU, task, device, drive or server that is meant
@@ -93,6 +98,8 @@ def host_event(message: str) -> HostEvent | None:
         )
     if match := _HUNG.match(message):
         return HostEvent(says="hung", unit=match["task"], count=int(match["seconds"]))
+    if match := _STUCK.match(message):
+        return HostEvent(says="panic" if match["panic"] else "lockup")
     if match := _SLOT.match(message):
         return HostEvent(says="slot_power", unit=match["pci"].lower(), count=int(match["watts"]))
     if match := _FIRMWARE.match(message):

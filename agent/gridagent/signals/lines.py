@@ -70,12 +70,12 @@ _RFC5424 = re.compile(
     rf"1 {_ISO} (?P<host>\S{{1,255}}) (?P<program>\S{{1,64}}) \S{{1,128}} \S{{1,32}} "
     r"(?:-|(?:\[[^\]]{0,500}\]){1,8})(?: \ufeff?|$)"
 )
-#: What tools put before a line: a name (grep, pdsh), a number (cat -n, less -N), an engine's mark (docker,
+#: What tools put before a line: a name (grep, pdsh), a number (cat -n, srun -l), an engine's mark (docker,
 #: containerd, kubectl), labels (logcli), another time (ts), the blanks and marks of a quotation; only where a
 #: wrapper follows that has a time, so no text can pass for one.
 _PREFIX = re.compile(
     r"(?:(?P<name>[\w.+@/-]{1,200}):(?:[0-9]{1,9}:)? {0,2}"
-    r"| {0,8}[0-9]{1,9}(?:\t| {1,2})"
+    r"| {0,8}[0-9]{1,9}(?:\t|:? {1,2})"
     rf"|{_ISO} (?:std(?:out|err) [FP]|\{{[^{{}}]{{0,500}}\}}) "
     r"|[\w.-]{1,100} {1,40}\| |\[pod/[\w./-]{1,300}\] "
     rf"|{_WORD} [ 0-9][0-9] [0-9:]{{8}} (?=\[)"

@@ -25,7 +25,8 @@ _SXID = re.compile(
 )
 #: fabricmanager.log; what it says of an SXid the driver says, too, if the kernel's log is at hand.
 _MANAGER = re.compile(
-    r"\[[A-Z][a-z]{2} [0-9]{2} [0-9]{4} [0-9:]{8}\] \[[A-Z]{4,8}\] \[tid [0-9]{1,10}\] detected NVSwitch "
+    r"(?:\[[A-Z][a-z]{2} [0-9]{2} [0-9]{4} [0-9:]{8}\] )?\[[A-Z]{4,8}\] (?:\[tid [0-9]{1,10}\] )?"
+    r"detected NVSwitch "
     r"(?P<word>non-fatal|fatal) error (?P<sxid>[0-9]{1,6}) on .{1,40}? pci bus id "
     r"(?P<pci>[0-9A-Fa-f:.]{7,20})(?: physical id (?P<switch>[0-9]{1,3}))?(?: port (?P<link>[0-9]{1,3}))?"
 )

@@ -166,6 +166,19 @@ class Session:
         elif self.attention:
             self._at_boundary()
 
+    def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
+        """Tells console and history that a checkpoint of the steps done so far is written; one rank does.
+
+        Nothing is read or verified, and nothing waits. While the agent is away, the word is lost.
+        """
+        if self._link is not None and self.is_owner:
+            told = {
+                "step": self.step,
+                "path": os.fsencode(path).decode(errors="replace"),
+                "bytes": size_bytes,
+            }
+            self._link.send(wire.Ask(id=0, kind="saved", args=told))
+
     def close(self) -> dict[str, str]:
         """Ends the session after the last step. Returns the digests of the final state, by category.
 

@@ -23,6 +23,7 @@ from gridctl.model.diagnosis import Diagnosis
 WORDS = (
     "NVRM", "fallen off", "installed in", "nvswitch", "AER: ", "PCIe Bus Error", "] error status", ":   [",
     ":    [", "DPC: ", "pciehp", "EDAC ", " temperature", "blocked for more", "power on the PCIe slot",
+    "Kernel panic", "soft lockup", "hard LOCKUP",
     "mlx5_core", "Link is ", "Link down", "Link up", "nfs: server", "Lustre", "detected NVSwitch",
     "ut of memory", "nvme", ", dev ", "filesystem", "forced readonly", "amdgpu", "[drm] VRAM",
     "Linux version", "-- Boot ", "-- Reboot ", "messages lost", "imjournal", "imuxsock",

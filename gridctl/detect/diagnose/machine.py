@@ -17,7 +17,7 @@ _FEW = 3
 _OVER = {"nic_back": "nic_dead", "port_up": "port_down", "files_back": "files_away"}
 _BACK = {begun: over for over, begun in _OVER.items()}
 #: What no boot outlives; worn memory and drives stay worn.
-_OF_A_BOOT = ("hung", "reset_required", "cable", *_BACK)
+_OF_A_BOOT = ("hung", "lockup", "reset_required", "cable", *_BACK)
 #: Namespaces and partitions are of the drive whose name they begin with.
 _PARTITION = re.compile(r"^(nvme[0-9]+)n[0-9]+(?:p[0-9]+)?$")
 

@@ -256,7 +256,7 @@ def _state_says(port: Port, ports: dict[tuple[str, str, str], Port]) -> Diagnosi
     if port.readings == 1 and len(siblings) >= 3 and all(other.up for other in siblings):
         what = f"{port.name()} is down while the {len(siblings)} other ports of the host are up"
         return rule_says("nic.port-down-alone", [what], events=[event])
-    return rule_says("nic.port-unused", [f"{port.name()} was never up"], events=[event], event_count=0)
+    return rule_says("nic.port-unused", [f"{port.name()} is up in no reading"], events=[event], event_count=0)
 
 
 def _drops_say(port: Port) -> Diagnosis | None:

@@ -132,6 +132,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     spread_min_share: float
     observers: int
     misses: int
+    gone_s: float
 
 
 class Blindness(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -13,7 +13,7 @@ import msgspec
 from gridctl.detect.policy import WHEN, DetectPolicy, XidRow, said, site_source, xid_row
 from gridctl.detect.policy.rows import all_rows
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.policy import XidOverride
+from gridctl.model.policy import Caps, XidOverride
 
 #: Numbers that programs cause (NVIDIA Xid catalogue): whatever a file says, they never move a job alone.
 APPLICATIONS = (13, 31, 43, 45, 68)
@@ -36,6 +36,21 @@ def with_overrides(policy: DetectPolicy, overrides: Mapping[int, XidOverride]) -
     return msgspec.structs.replace(policy, xids={**policy.xids, **rows}, overrides=dict(overrides))
 
 
+def with_caps(policy: DetectPolicy, caps: Caps) -> DetectPolicy:
+    """Where a site allows more hand-overs than the breaker would decide on, the breaker gives way.
+
+    Lower caps leave it as it is: they hold back acts, and a person should still get the plan.
+    """
+    limits, replace = policy.thresholds.breaker, msgspec.structs.replace
+    limits = replace(
+        limits,
+        fleet_nodes=max(limits.fleet_nodes, caps.fleet_hour_min),
+        fleet_share=max(limits.fleet_share, caps.fleet_hour_share),
+        group_nodes=max(limits.group_nodes, caps.rack_hour, caps.nvlink_domain_hour),
+    )
+    return replace(policy, thresholds=replace(policy.thresholds, breaker=limits))
+
+
 def _merged(policy: DetectPolicy, xid: int, override: XidOverride) -> XidRow:
     if not 0 < xid <= _XID_MAX:
         raise OverrideError(xid, "", f"an Xid is a number from 1 to {_XID_MAX}")
@@ -50,6 +65,10 @@ def _merged(policy: DetectPolicy, xid: int, override: XidOverride) -> XidRow:
     if (row.preempt == "no") == (row.when == "now"):
         says = "does not move a job" if row.preempt == "no" else "moves the job"
         raise OverrideError(xid, "when", f"when is {row.when!r}, but preempt {says}: set both, or neither")
+    if row.preempt != "no" and row.severity == "info":
+        raise OverrideError(
+            xid, "severity", "info moves nobody, but preempt does: set preempt = false as well"
+        )
     return row
 
 

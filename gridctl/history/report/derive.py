@@ -238,6 +238,7 @@ def _cuts(folded: _Folded) -> Iterator[facts.Cut]:
 
 
 def _cut(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -> facts.Cut:
+    ranks = len({member.rank for member in plan.members})
     said = {
         "run": run.id,
         "outcome": value.get("outcome", ""),
@@ -253,7 +254,8 @@ def _cut(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -
         "attestation": _attestation(plan),
         "step_s_before": watched.get("step_s_before"),
         "step_s_after": watched.get("step_s_after"),
-        "ranks": len({member.rank for member in plan.members}),
+        "ranks": ranks,
+        "gpus": ranks * max([1, *(len(move.gpus) for move in plan.moves[:1])]),
     }
     return msgspec.convert(said, facts.Cut)
 
@@ -319,13 +321,13 @@ def _run(folded: _Folded, name: str) -> Run:
 def _cost(cuts: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None) -> facts.Cost | None:
     if not cuts:
         return None
-    waited = [(cuts[-1].ranks, stood_s)] if stood_s is not None else [(c.ranks, c.pause_s) for c in cuts]
-    gpu_h = sum(ranks * seconds for ranks, seconds in waited) / HOUR_S
+    waited = [(cuts[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cuts]
+    gpu_h = sum(gpus * seconds for gpus, seconds in waited) / HOUR_S
     priced = [(o.usd, o.gpu_h) for c in choices for o in c.options if o.usd and o.gpu_h]
     price = priced[-1][0] / priced[-1][1] if priced else None
     return facts.Cost(
         gpu_h=gpu_h,
-        how=" + ".join(f"{ranks} ranks x {seconds:.3f} s" for ranks, seconds in waited) + ", a GPU a rank",
+        how=" + ".join(f"{gpus} GPUs x {seconds:.3f} s" for gpus, seconds in waited),
         usd=None if price is None else gpu_h * price,
         usd_per_gpu_h=price,
     )

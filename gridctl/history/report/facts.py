@@ -123,6 +123,7 @@ class Cut(msgspec.Struct, frozen=True, kw_only=True):
     step_s_before: float | None
     step_s_after: float | None
     ranks: int  #: that waited
+    gpus: int  #: of those ranks, as the view `handovers` counts them
 
 
 class Phase(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,7 +9,7 @@ from gridagent.journal import Record
 from gridctl.errors import Refused
 from gridctl.history import History, HistoryError
 from gridctl.history.report.shapes import sound
-from gridctl.history.tables import quoted
+from gridctl.history.tables import BOUNDARY_STEPS, quoted
 
 #: A plot shows so much before the first line and after the last record.
 MARGIN_S = 600.0
@@ -20,7 +20,7 @@ POINTS_MAX = 400
 BEFORE_S = 3600.0
 #: A node that was away may tell of a phase so long after the incident was closed.
 LATE_S = 86400.0
-BOUNDARY_STEPS = 5
+_SPAN_MAX_S = 3600.0
 EARLIER_MAX = 10
 
 Row = dict[str, Any]
@@ -221,10 +221,12 @@ def _within(window: tuple[float, float]) -> str:
 
 def _samples(node: str, window: tuple[float, float]) -> str:
     names = ", ".join(map(quoted, METRICS))
-    t = f"floor(t_unix_s / {_bucket_s(window)!r}) * {_bucket_s(window)!r}"
+    # A row of an hour may have begun before the window.
+    then = f"{_within((window[0] - _SPAN_MAX_S, window[1]))} AND t_unix_s + span_s > {window[0]!r}"
+    t = f"floor(greatest(t_unix_s, {window[0]!r}) / {_bucket_s(window)!r}) * {_bucket_s(window)!r}"
     return (
         f"SELECT device, metric, {t} AS t, avg(value) AS value FROM samples WHERE node = {quoted(node)}"
-        f" AND metric IN ({names}) AND {_within(window)} GROUP BY ALL ORDER BY metric, device, t"
+        f" AND metric IN ({names}) AND {then} GROUP BY ALL ORDER BY metric, device, t"
     )
 
 

@@ -51,13 +51,22 @@ def _left(row: Row) -> Open:
         kind=row["kind"],
         node=row["node"] or "",
         opened_unix_s=row["opened_unix_s"],
-        acked=row["acked_unix_s"] is not None,
+        acked=row["held_unix_s"] is not None,
     )
 
 
 _KINDS = "SELECT kind, count(*) AS n FROM incidents WHERE {opened_unix_s} GROUP BY kind ORDER BY n DESC, kind"
 _OPEN = """
-    SELECT incident, kind, node, opened_unix_s, acked_unix_s FROM incidents
+    WITH held AS (  -- who had it in hand before it was closed has it no more
+        SELECT incident, max(a.t_unix_s) AS held_unix_s FROM audit a
+        WHERE what = 'ack' AND a.t_unix_s < {end} AND NOT EXISTS (
+            FROM row_incidents r
+            WHERE r.incident = a.incident AND r.seq > a.seq AND r.state = 'closed'
+              AND r.recorded_unix_s < {end})
+        GROUP BY incident
+    )
+    SELECT incident, kind, node, opened_unix_s, held_unix_s
+    FROM incident_states LEFT JOIN held USING (incident)
     WHERE opened_unix_s < {end} AND (closed_unix_s IS NULL OR closed_unix_s >= {end})
     ORDER BY opened_unix_s, incident
 """
@@ -89,7 +98,7 @@ _CHOSEN = """
         SELECT incident, min(started_unix_s) AS t_unix_s, arg_min(who, started_unix_s) AS who
         FROM handovers GROUP BY incident
     )
-    SELECT i.incident, i.node, i.state, i.closed_unix_s, c.action, c.t_unix_s AS chosen_unix_s,
+    SELECT i.incident, i.node, i.state, i.closed_unix_s, i.verdict_by, c.action, c.t_unix_s AS chosen_unix_s,
            m.t_unix_s AS moved_unix_s, m.who
     FROM incidents i JOIN chosen c USING (incident) LEFT JOIN moved m USING (incident)
 """
@@ -164,7 +173,7 @@ class _Asked:
             by = row["verdict_by"] or "somebody"
             found.append(_override(row, f"{by} says that it was a false alarm, and a decision had been made"))
         for row in self.rows(_CHOSEN):
-            if row["moved_unix_s"] is None and row["action"] in _MOVING and row["closed_unix_s"] is not None:
+            if row["moved_unix_s"] is None and row["action"] in _MOVING and row["verdict_by"]:
                 text = f"gridctl would have it: {row['action']}; the incident was closed without a hand-over"
                 found.append(_override({**row, "t_unix_s": row["closed_unix_s"]}, text))
             elif row["moved_unix_s"] is not None and row["action"] not in _MOVING and row["who"] != _POLICY:

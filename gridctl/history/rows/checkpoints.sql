@@ -1,4 +1,4 @@
--- A checkpoint of a job. Nothing writes any yet.
+-- A checkpoint of a job.
 SELECT seq,
        coalesce(TRY_CAST(data ->> '$.t_unix_s' AS DOUBLE), t_unix_s) AS t_unix_s,
        t_unix_s                                            AS recorded_unix_s,

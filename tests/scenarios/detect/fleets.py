@@ -71,6 +71,12 @@ def gone(nodes: set[str], begin_s: float, end_s: float = END_S, boot: str = "") 
     return change
 
 
+def dead(name: str, begin_s: float) -> Change:
+    """It is gone, and its job makes no step without it."""
+    away, stands = gone({name}, begin_s), without({"progress"}, set(JOBS), begin_s)
+    return lambda line: (left for heard in away(line) for left in stands(heard))
+
+
 def ahead(name: str, by_s: float) -> Change:
     def change(line: Line) -> Iterator[Line]:
         at_s, node, kind, v = line
@@ -107,7 +113,7 @@ SCENARIOS: dict[str, tuple[Change, list[Line]]] = {
     "clock-ahead": (ahead("v2", 7200.0), []),
     "bus-loss": (same, [kmsg(150.5, "v2", LOST)]),
     "bus-loss-of-a-spare": (same, [kmsg(150.5, "w4", LOST)]),
-    "node-gone": (gone({"v2"}, 150), []),
+    "node-gone": (dead("v2", 150), []),
     "rack-silent": (gone({"v1", "v2", "v3", "v4"}, 150, 300), []),
     "planned-reboot": (
         gone({"v2"}, 150, 300, boot="boot-next"),
