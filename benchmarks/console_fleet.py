@@ -2,9 +2,11 @@
 
 Everything is the controller's own but the nodes: they are not asked. Each second every GPU tells a sample
 that differs from the one before by as much as a training GPU's does, and every other node its ranks' steps.
+Of a fleet of more nodes than the controller tells of in a second, as many change as it does tell of.
 """
 
 import asyncio
+import gc
 import os
 import random
 import time
@@ -16,6 +18,7 @@ from aiohttp import web
 
 from gridagent.wire import NodeStatus, RankStatus, SpareStatus, StreamRecord
 from gridctl.control.controller import Controller
+from gridctl.control.live import ROWS_MAX
 from gridctl.control.server import Service
 from gridctl.home import Home
 from gridctl.model.fleet import Node
@@ -64,9 +67,10 @@ class Fleet:
 
     def turn(self, part: int) -> None:
         """A part of what a second brings."""
-        for at in range(part % TURNS, len(self.names), TURNS):
+        parts = TURNS * -(-len(self.names) // ROWS_MAX)
+        for at in range(part % parts, len(self.names), parts):
             self._tell_samples(at)
-            if at % 2 == part // TURNS % 2:
+            if at % 2 == part // parts % 2:
                 self._tell_status(at)
 
     def _record(self, at: int, kind: str, values: dict[str, object]) -> StreamRecord:
@@ -146,6 +150,7 @@ def serve(home: Path, nodes: int) -> None:
 
 async def _serve(home: Path, nodes: int) -> None:
     fleet = Fleet(home, nodes)
+    gc.freeze()
     runner = web.AppRunner(Service(fleet.controller, asyncio.Event()).application(), access_log=None)
     await runner.setup()
     draft = home / "draft.sock"

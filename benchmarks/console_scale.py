@@ -25,10 +25,13 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import islice
 from pathlib import Path
 
 import console_fleet
 
+from gridctl.control import connect
+from gridctl.home import Home
 from gridctl.tui.columns import NODES
 from gridctl.tui.heatmap import MODES
 
@@ -39,7 +42,7 @@ PAGES = 20  #: 1,250 nodes have as many, and some more
 DOWN, PAGE_DOWN, PAGE_UP = b"\x1b[B", b"\x1b[6~", b"\x1b[5~"
 FILTERS = ("r003", "", "risk>9", "")
 #: Rows of a cursor, and what the foot and the heading say when a filter or an order holds.
-CURSOR = re.compile(rb">\s?(r\d+-n\d+)")
+CURSOR = re.compile(rb"(?:>\s?|\x1b\[7;[0-9;]*m\x1b\[[0-9;]*H)(r\d+-n\d+)")  # or its name alone, reversed
 SORTED = (re.compile("▼".encode()), re.compile("▲".encode()))
 SETTLE_S = 4.0
 ANSWER_S = 60.0
@@ -249,6 +252,13 @@ def datatable(home: Path, seconds: float) -> Figures:
     return found
 
 
+def lines_per_s(home: Path, seconds: float) -> float:
+    """Whether who serves keeps up: a console that is told less has less to do."""
+    with connect(Home.at(home)) as client:
+        came_s = [time.monotonic() for _ in islice(client.live(), int(seconds) + 2)][1:]
+    return (len(came_s) - 1) / (came_s[-1] - came_s[0])
+
+
 def listeners(home: Path, server: int, seconds: float) -> list[float]:
     """CPU % of a core of the process that serves, with none, one and `LISTENERS` who listen."""
     found, opened = [], []
@@ -279,6 +289,7 @@ def aim(nodes: int, name: str) -> str:
 
 def measure(nodes: int, seconds: float) -> None:
     with fleet(nodes) as (home, server):
+        rate = lines_per_s(home, seconds)
         ours = console(home, nodes, seconds)
         theirs = datatable(home, seconds) if nodes <= COMPARED_MAX else {}
         none, one, many = listeners(home, server, seconds)
@@ -286,6 +297,7 @@ def measure(nodes: int, seconds: float) -> None:
     for name, value in ours.items():
         beside = f"{theirs[name]:.1f}" if name in theirs else "-"
         print(f"| {name} | {value:.1f} | {beside} | {aim(nodes, name)} |")
+    print(f"| lines that it is told, a second | {rate:.2f} | - | 1 |")
     each = (many - one) / (LISTENERS - 1)
     print(f"| who serves it: the first listener, CPU % of a core | {one - none:.1f} | - | - |")
     print(f"| each further one | {each:.1f} | - | - |", flush=True)

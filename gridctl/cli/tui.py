@@ -17,6 +17,7 @@ from gridctl.errors import UsageError
 if TYPE_CHECKING:
     from gridctl.control.client import Client
     from gridctl.model.live import Live
+    from gridctl.model.policy import Policy
 
 _PR_SET_PDEATHSIG = 1
 #: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting.
@@ -90,6 +91,8 @@ def tui(
         _die_with_parent()
     else:
         refuse_no_terminal()
+        for name in ("COLUMNS", "LINES"):  # where a shell exports them, Textual would never see another size
+            os.environ.pop(name, None)
     raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))
 
 
@@ -97,7 +100,6 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
     os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
     gc.set_threshold(_GC_OBJECTS)
-    from gridctl.control.settings import load_policy
     from gridctl.tui.app import ConsoleApp
     from gridctl.tui.kept import Kept
     from gridctl.tui.keys import keymap
@@ -118,13 +120,18 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
         with client() as controller:
             yield from controller.live()
 
+    def policy() -> "Policy":
+        from gridctl.control.settings import load_policy
+
+        return load_policy(console.home)
+
     seat = Seat(
         who=who(),
         why_not=console.why_read_only,
         theme=theme,
         kept=Kept(console.home.state / "console.json"),
         keys=keymap(console.home.config / "keys.toml", known_keys()),
-        policy=lambda: load_policy(console.home),
+        policy=policy,
         play=lambda what: player_of(console.home, what),
         ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )

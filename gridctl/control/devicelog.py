@@ -1,5 +1,9 @@
 """What every device has told of itself last, and what it is, as the nodes' streams have it."""
 
+from collections.abc import Iterable
+from statistics import fmean
+
+from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.model.fleet import Sample
 
@@ -34,6 +38,12 @@ class DeviceLog:
     def of(self, node: str) -> dict[str, Sample]:
         """The devices of a node, each with its newest sample."""
         return dict(self._newest.get(node, {}))
+
+    def gpu_power_w(self, nodes: Iterable[str]) -> float | None:
+        """The mean of what the GPUs of these nodes told last; None: none tells it."""
+        gpus = (its for node in nodes for device, its in self.of(node).items() if device.startswith("gpu:"))
+        told = [power_w for sample in gpus if (power_w := number(sample.values.get("power_w"))) is not None]
+        return round(fmean(told), 1) if told else None
 
     def identities(self, node: str) -> dict[str, dict[str, str]]:
         """The devices of a node that have said what they are: uuid, serial, pci, name, as far as known."""

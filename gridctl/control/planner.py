@@ -127,7 +127,10 @@ def _open(world: World, incident: Incident) -> None:
 
 
 def _written(world: World, plan: Plan) -> Plan:
-    world.ledger.append("plan", {"incident": plan.incident, "plan": msgspec.to_builtins(plan)})
+    # Samples are thinned to hours, and a year's take seconds to read: what costs energy is noted here.
+    power_w = world.devices.gpu_power_w(plan.nodes)
+    about = {"incident": plan.incident, "gpu_power_w": power_w}
+    world.ledger.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
     return plan
 
 

@@ -192,6 +192,7 @@ FROM row_decisions;
 --   p_fault_basis   what that rests on
 --   now_gpu_h       expected cost of acting now, in GPU-hours
 --   deferred_gpu_h  expected cost of waiting, in GPU-hours
+--   gpu_power_w     mean of the GPUs of all its nodes when it was made; null where none told it
 --   created_unix_s  when it was made
 --   expires_unix_s  until when it could be confirmed
 --   action          of a reset: what it is
@@ -203,8 +204,8 @@ CREATE VIEW plans AS
 SELECT plan, incident, runbook, node, job, who, devices, handover, epoch_from, epoch_to, standing,
        assume_dead,
        bit_identical, ranks_moved, origins, targets, ranks, ranks * gpus_a_rank AS gpus, pause_estimate_s,
-       steps_lost, state_bytes, p_fault, p_fault_basis, now_gpu_h, deferred_gpu_h, created_unix_s,
-       expires_unix_s,
+       steps_lost, state_bytes, p_fault, p_fault_basis, now_gpu_h, deferred_gpu_h, gpu_power_w,
+       created_unix_s, expires_unix_s,
        action, waiver, relied_on, notes, digest
 FROM row_plans;
 

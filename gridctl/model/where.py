@@ -138,11 +138,17 @@ def compiled(tree: Tree) -> Test:
             tests = [compiled(part) for part in parts]
             return lambda row, text, now: any(test(row, text, now) for test in tests)
         case Text(regex):
-            search = pattern(regex).search
-            return lambda row, text, now: search(text) is not None
+            return _found(regex)
         case Fuzzy(letters):
             wanted = letters.casefold().split()
             return lambda row, text, now: _alike(wanted, text.casefold().split())
+
+
+def _found(regex: str) -> Test:
+    search, word = pattern(regex).search, regex.lower()
+    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # as most are; `re` takes ten times as long to ignore case
+        return lambda row, text, now: word in text.lower() if text.isascii() else search(text) is not None
+    return lambda row, text, now: search(text) is not None
 
 
 def complete(text: str, columns: Iterable[str]) -> list[str]:

@@ -24,7 +24,7 @@ from gridctl.model.picture import Picture
 from gridctl.tui.acting import Acting
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
 from gridctl.tui.chooser import Chooser
-from gridctl.tui.clipboard import cut, hint
+from gridctl.tui.clipboard import copy
 from gridctl.tui.colourless import Colourless, Letters
 from gridctl.tui.commands import Commands
 from gridctl.tui.edges import counted, hints, last_lines
@@ -39,6 +39,7 @@ from gridctl.tui.lists import ListView, NodesView
 from gridctl.tui.palette import Ours
 from gridctl.tui.replay import Player
 from gridctl.tui.seat import Seat
+from gridctl.tui.sheet import CoveredScreen, CoveredSwitcher
 from gridctl.tui.table import Table
 from gridctl.tui.themes import DEFAULT, MONO
 from gridctl.tui.trail import Trail
@@ -63,13 +64,13 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
 
     COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {Ours}
     CSS = """
-    Screen { overflow: hidden; }
+    Screen { overflow: hidden; layers: default above; }
     ContentSwitcher { height: 1fr; }
     #top, #foot { height: auto; background: $panel; text-wrap: nowrap; text-overflow: ellipsis; }
     #top.replay { background: $accent; color: $background; text-style: bold; }
     #top.old { background: $blind; color: $background; text-style: bold; }
     #nothing { height: auto; padding: 1 2; }
-    #line { display: none; height: 1; border: none; padding: 0; }
+    #line { display: none; height: 1; border: none; padding: 0; layer: above; dock: bottom; offset-y: -1; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [*BINDINGS]
 
@@ -118,10 +119,14 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         fewer: list[LineFilter] = [Colourless()] if os.environ.get("NO_COLOR") else []
         return [*super().get_line_filters(), *fewer, *([Letters()] if View.ascii else [])]
 
+    def get_default_screen(self) -> CoveredScreen:
+        """All but questions are on it."""
+        return CoveredScreen(id="_default")
+
     def compose(self) -> ComposeResult:
         yield self._top
         yield self._nothing
-        with ContentSwitcher(initial=self._trail.at[0]):
+        with CoveredSwitcher(initial=self._trail.at[0]):
             yield from self.views.values()
         yield self._line
         yield self._foot
@@ -406,21 +411,11 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
 
     def action_copy(self) -> None:
         """What the cursor is at; in a view in words all of it."""
-        text = self.seen.copied()
-        self._copy(text, f"{len(text)} characters" if "\n" in text else text)
+        self.say(copy(self, self.seen.copied()))
 
     def action_copy_command(self) -> None:
         """The command that prints what is shown."""
-        self._copy(self.seen.twin(), self.seen.twin())
-
-    def _copy(self, text: str, name: str) -> None:
-        if not text:
-            self.say("there is nothing to copy here")
-            return
-        fits = cut(text)
-        self.copy_to_clipboard(fits)
-        rest = f", the first {len(fits)} characters of it" if fits != text else ""
-        self.say(f"copied: {name[:60]}{rest}{hint()}")
+        self.say(copy(self, self.seen.twin()))
 
     # A replay
 

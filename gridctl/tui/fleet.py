@@ -13,6 +13,7 @@ from gridctl.tui.view import Change, Subject, View
 class FleetView(View):
     """Coloured by one of `MODES`."""
 
+    BLANK = True  # the heat covers it
     name = "fleet"
     hints = {**View.hints, "console.acts": "act", "heat.open": "open", "console.mode": "colours"}
 

@@ -16,13 +16,13 @@ from rich.segment import Segment
 from rich.style import Style
 from textual import events
 from textual.binding import Binding, BindingType
-from textual.geometry import Region, Size
+from textual.geometry import Size
 from textual.message import Message
 from textual.reactive import var
-from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
 from gridctl.tui.fitting import fitted
+from gridctl.tui.sheet import Sheet
 
 #: How hot, 0 (calm) to 7, and the letter that says it; "." is fine.
 Cell = tuple[int, str]
@@ -34,8 +34,6 @@ FINE, BLIND = ".", "?"
 NAME_CELLS = 20  #: longer names of nodes are cut
 PIECE_ROWS = 32  #: a group with more nodes goes on in the next column
 GAP = 2
-
-WHOLE_REPAINT_SHARE = 0.3  #: see gridctl.tui.table
 
 
 @dataclass(frozen=True)
@@ -53,7 +51,7 @@ class Spot(NamedTuple):
     node: str = ""
 
 
-class Heat(ScrollView, can_focus=True, inherit_bindings=False):
+class Heat(Sheet, inherit_bindings=False):
     """Every GPU of a fleet, with a cursor that goes from node to node.
 
     A cell that is not fine shows its letter whatever the glyphs, and the height of a block says its level:
@@ -133,7 +131,7 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
         """Other nodes, each with room for so many GPUs; `cells` as for `colour`."""
         self._groups, self._cells_room, self._cells = groups, gpus, cells
         self._in_order = [node for group in groups for node in group.nodes]
-        self._lay(self._room)
+        self._lay(self.room)
         if self.cursor not in self._where:
             self._set_cursor(next(iter(self._in_order), ""))
         self.refresh()
@@ -269,8 +267,8 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
 
     def on_resize(self) -> None:
         """Flow the groups anew, the cursor in sight."""
-        if self.size.width and self._room != self._width:
-            self._lay(self._room)
+        if self.size.width and self.room != self._width:
+            self._lay(self.room)
             self.refresh()
         self._into_sight()
 
@@ -278,21 +276,10 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
         """It takes a cell of every line."""
         self.on_resize()
 
-    @property
-    def _room(self) -> int:
-        """Cells of a line: the scroll bar has its own."""
-        return self.size.width - self.scrollbar_size_vertical
-
     def _repaint(self, lines: set[int]) -> None:
         for line in lines:
             self._strips.pop(line, None)
-        top, width, height = self.scroll_offset.y, self._room, self.size.height
-        seen = [line - top for line in lines if 0 <= line - top < height]
-        if len(seen) > WHOLE_REPAINT_SHARE * height:
-            self.refresh()
-            return
-        for y in seen:
-            self.refresh(Region(0, y, width, 1))
+        self.repaint(lines)
 
     def _parts(self, line: int) -> list[Part]:
         parts: list[Part] = []
@@ -322,7 +309,7 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
 
     def render_line(self, y: int) -> Strip:
         """One line of racks side by side."""
-        width, line = self._room, self.scroll_offset.y + y
+        width, line = self.room, self.scroll_offset.y + y
         if line >= len(self._lines):
             return Strip.blank(width, self._style(()))
         if line not in self._strips:
@@ -338,7 +325,7 @@ class Heat(ScrollView, can_focus=True, inherit_bindings=False):
             "".join(text for text, _ in self._parts(line))
             for line in range(top, min(top + height, len(self._lines)))
         ]
-        self._lay(self._room)
+        self._lay(self.room)
         return [fitted(text, width, cut="").rstrip() for text in texts]
 
 

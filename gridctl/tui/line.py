@@ -7,7 +7,7 @@ from textual.binding import Binding, BindingType
 from textual.suggester import Suggester
 from textual.widgets import Input
 
-_AHEAD_S = 0.03
+_AHEAD_S = 0.025
 
 
 class Line(Input):

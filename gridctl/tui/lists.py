@@ -20,6 +20,7 @@ from gridctl.tui.view import Change, Subject, View
 class ListView(View):
     """A table of what the picture has under `name`."""
 
+    BLANK = True  # the table covers it
     key: Callable[[Any], str]
     shown: tuple[Any, ...]
     command = ""  #: its twin

@@ -5,8 +5,6 @@ from typing import Any
 
 import msgspec
 
-from gridctl.control.settings import detect_policy
-from gridctl.detect.policy.rows import all_rows
 from gridctl.errors import GridctlError
 from gridctl.model.picture import Picture
 from gridctl.model.policy import Policy
@@ -33,6 +31,10 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
 
 def rows(policy: Policy) -> Iterator[Row]:
     """What the site has set comes first, then what is delivered."""
+    # The parsers come with these: 40 ms that a console does without until somebody looks here.
+    from gridctl.control.settings import detect_policy
+    from gridctl.detect.policy.rows import all_rows
+
     settings = list(_settings("", policy, Policy()))
     rules = [
         Row(

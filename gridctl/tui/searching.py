@@ -9,8 +9,8 @@ from gridctl.tui.table import Column
 
 T = TypeVar("T")
 
-#: So many rows are read ahead at a time: a key waits for no more than that, some 5 ms.
-AHEAD_ROWS = 750
+#: So many rows are read ahead at a time: a key waits for no more than that, some 6 ms.
+AHEAD_ROWS = 1000
 
 
 class Search(Generic[T]):

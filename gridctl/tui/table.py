@@ -13,22 +13,20 @@ from rich.style import Style
 from textual import events
 from textual.binding import Binding, BindingType
 from textual.cache import LRUCache
-from textual.geometry import Region, Size
+from textual.geometry import Size
 from textual.message import Message
 from textual.reactive import var
-from textual.scroll_view import ScrollView
 from textual.strip import Strip
 
 from gridctl.tui.fitting import fitted
 from gridctl.tui.order import Order
+from gridctl.tui.sheet import Sheet
 
 T = TypeVar("T")
 
 OVERLAYS = ("cursor", "marked", "stale")
 TONES = ("", "good", "warn", "bad", "blind", "dim", "accent")
 
-#: Beyond this share of changed lines one whole repaint costs less than many small ones.
-WHOLE_REPAINT_SHARE = 0.3
 GUTTER = 2  #: cells before a row: cursor, mark
 TRAIL = 2  #: cells after it: a space; stale or gone
 
@@ -54,7 +52,7 @@ class Column(Generic[T]):
     tone: Callable[[T], str] | None = None  #: one of `TONES`
 
 
-class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
+class Table(Sheet, Generic[T], inherit_bindings=False):
     """Rows under a heading, with a cursor, marks, a sort order and a filter.
 
     While rows are marked, or `frozen` is set, no row moves: new ones come at the end and those that are gone
@@ -285,7 +283,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
     def action_columns(self, by: int) -> None:
         """Move the columns that are not pinned to the side."""
         loose = sum(not column.pinned for column in self._chosen())
-        hidden = self._hidden_right(self._room)
+        hidden = self._hidden_right(self.room)
         if by < 0 or hidden:
             self._left = max(0, min(self._left + by, loose - 1))
             self._restyle()
@@ -343,11 +341,6 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         self._rows_painted.clear()
         self.refresh()
 
-    @property
-    def _room(self) -> int:
-        """Cells of a line: the scroll bar has its own."""
-        return self.size.width - self.scrollbar_size_vertical
-
     def _window(self) -> list[str]:
         top = self.scroll_offset.y
         return self._order.keys[top : top + max(0, self.size.height - 1)]
@@ -367,13 +360,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         self._refresh_rows(other | set(range(top + len(now), top + len(before))))
 
     def _refresh_rows(self, rows: set[int]) -> None:
-        top, width, height = self.scroll_offset.y, self._room, self.size.height
-        lines = [row - top + 1 for row in rows if 0 < row - top + 1 < height]
-        if len(lines) > WHOLE_REPAINT_SHARE * height:
-            self.refresh()
-            return
-        for y in lines:
-            self.refresh(Region(0, y, width, 1))
+        self.repaint({row + 1 for row in rows})  # below the heading
 
     def _chosen(self) -> list[Column[T]]:
         if self._columns_shown is None:
@@ -463,7 +450,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
 
     def render_line(self, y: int) -> Strip:
         """One line: the heading, a row, or nothing."""
-        width = self._room
+        width = self.room
         if width != self._layout[0]:
             self._restyle_for(width)
         if y == 0:
@@ -474,7 +461,7 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
         return self._strip(self._order.keys[at])
 
     def _strip(self, key: str) -> Strip:
-        width = self._room
+        width = self.room
         if width != self._layout[0]:
             self._restyle_for(width)
         if (strip := self._rows_painted.get((key, key == self.cursor))) is None:
@@ -493,5 +480,5 @@ class Table(ScrollView, Generic[T], can_focus=True, inherit_bindings=False):
             self._heading(width),
             *("".join(text for text, _ in self._parts(key, width)) for key in rows),
         ]
-        self._restyle_for(self._room)
+        self._restyle_for(self.room)
         return [fitted(text, width, cut="").rstrip() for text in texts[:height]]

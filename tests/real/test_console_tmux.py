@@ -47,7 +47,7 @@ class Tmux:
 
     def __init__(self, fleet: SwapFleet) -> None:
         self._socket = str(fleet.root / f"tmux-{time.monotonic_ns()}")
-        more = {"SHELL": "/bin/sh", "PS1": "ready> ", "LC_ALL": "C.UTF-8"}
+        more = {"SHELL": "/bin/sh", "PS1": "ready> ", "LC_ALL": "C.UTF-8", "COLUMNS": "80", "LINES": "24"}
         self._environ = environment(fleet.root, TERM="xterm-256color", **more)
         self._environ.pop("TMUX", None)
         self("-f", "/dev/null", "new-session", "-d", "-x", "100", "-y", "30", "/bin/sh")

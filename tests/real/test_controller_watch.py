@@ -7,7 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from agents import DEADLINE_S
+from command_line import data
 from swap_fleet import SwapFleet, ended, gate, parked, swap_fleet, training, wait_for
 
 from gridagent.journal import Tail, read
@@ -73,6 +75,10 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         (cut,) = made.cuts
         assert (cut.outcome, cut.ranks, set(cut.digests)) == ("commit", 3, {"1"})
         assert made.cost is not None
+        (cost,) = data(fleet.root, "ask", "recovered-cost")
+        assert 50 < cost["mean_power_w"] < 1000, "as the recording's GPUs told it"
+        kwh = cost["gpu_h_per_recovered_gpu_h"] * cost["mean_power_w"] / 1000
+        assert cost["kwh_per_recovered_gpu_h"] == pytest.approx(kwh)
         assert made.cost.gpu_h == 3 * cut.pause_s / 3600
         assert {phase.phase for phase in made.phases} >= {"armed", "prepared", "committed", "running"}
         assert made.follow_ups[0].what.startswith("n2 is cordoned")

@@ -52,7 +52,7 @@ def forge(place: Place, table: str, select: str) -> None:
     """Writes a sealed file anew, and the catalog to fit."""
     path = Path(place.store.url("catalog.json"))
     catalog = json.loads(path.read_bytes())
-    (file,) = (file for file in catalog["files"] if file["table"] == table)
+    (file,) = (f for f in catalog["files"] if f["table"] == table and f["first"] <= GATE <= f["last"])
     url = place.store.url(file["path"])
     with duckdb.connect() as database:
         database.execute(f"CREATE TABLE it AS FROM '{url}'; COPY ({select}) TO '{url}' (FORMAT parquet)")

@@ -53,7 +53,7 @@ def test_a_terminal_that_can_nothing_asks_before_it_acts(fleet: SwapFleet) -> No
     terminal.types("a test")
     terminal.sees(r"fleet: frozen")
     terminal.types("thaw fleet --yes --reason over")
-    terminal.sees(r"fleet: thawed")
+    terminal.sees(r"fleet: thawed\s+gridctl> ")
     terminal.interrupts()
     assert terminal.ends() == Exit.INTERRUPTED
 

@@ -16,13 +16,15 @@
 --   gpu_h   GPU-hours of those; null where none is known
 --   usd     the same in money; null without a price
 --   note    what to know about these figures
-WITH cut AS (
+WITH stood AS MATERIALIZED (
+    SELECT incident, run, from_unix_s, until_unix_s FROM stands
+), cut AS (
     SELECT s.scope, s.incident, h.state, h.outcome, coalesce(h.standing, false) AS standing,
            h.gpus * h.pause_ms / 3.6e6 AS pause_gpu_h,
            h.gpus * lasted(t.from_unix_s, t.until_unix_s) / 3600 AS stood_gpu_h
     FROM subject s
     JOIN handovers h ON h.incident = s.incident AND h.outcome IS NOT NULL
-    LEFT JOIN stands t ON t.run = h.run
+    LEFT JOIN stood t ON t.run = h.run
 ), lost AS (
     SELECT scope,
            CASE WHEN outcome <> 'commit' THEN 'turned back' WHEN standing THEN 'standing' ELSE 'pause' END
@@ -33,7 +35,7 @@ WITH cut AS (
     FROM cut
     UNION ALL
     SELECT s.scope, 'stood and not brought on', NULL
-    FROM subject s JOIN stands t ON t.incident = s.incident AND t.run IS NULL
+    FROM subject s JOIN stood t ON t.incident = s.incident AND t.run IS NULL
     WHERE s.merged_into IS NULL
     UNION ALL
     SELECT scope, 'failed after the cut', NULL FROM cut WHERE outcome = 'commit' AND state = 'failed'

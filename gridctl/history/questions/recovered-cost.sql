@@ -5,7 +5,7 @@
 --   that stood: the choice to watch, a restart from a checkpoint). Spent are the measured pause, or of a job
 --   that stood the time until it went on, times all its GPUs, and the GPUs of the moved ranks for as long as
 --   the run prepared them. Money by price_usd_per_gpu_h of policy.toml; energy by the mean of power_w of the
---   GPUs of the nodes left and taken during the runs.
+--   GPUs of the job's nodes and of the spares when the plans were made.
 -- unknown: What would have happened without the move nobody knows: recovered hours are an expectation, often
 --   from a base rate. Prices of spares that stand by are not in it (`gridctl ask spare-use`).
 -- columns:
@@ -19,13 +19,12 @@
 --   kwh_per_recovered_gpu_h    energy; null where no sample tells the power
 --   note             what to know about these figures
 WITH waited AS (
-    SELECT incident, arg_max(TRY_CAST(list_filter(TRY_CAST(alternatives AS JSON[]),
-               lambda a: a ->> '$.action' = 'watch')[1] ->> '$.cost.gpu_h' AS DOUBLE), seq) AS watch_gpu_h
-    FROM decisions
+    SELECT incident, arg_max(watch_gpu_h, seq) AS watch_gpu_h
+    FROM row_decisions
     WHERE type = 'choice' AND action = 'swap_now'
     GROUP BY incident
 ), moved AS (
-    SELECT s.scope, s.run, s.node, s.targets, s.started_unix_s, s.ended_unix_s,
+    SELECT s.scope, p.gpu_power_w,
            CASE WHEN s.standing THEN w.watch_gpu_h ELSE p.deferred_gpu_h END AS recovered_gpu_h,
            s.gpus * CASE WHEN s.standing THEN lasted(f.from_unix_s, f.until_unix_s)
                          ELSE s.pause_ms / 1000 END / 3600
@@ -36,14 +35,8 @@ WITH waited AS (
     LEFT JOIN stands f ON f.run = s.run
     LEFT JOIN waited w ON w.incident = s.incident
     WHERE s.outcome = 'commit'
-), powered AS (
-    SELECT m.scope, sum(x.value * x.n) / sum(x.n) AS mean_power_w
-    FROM (SELECT scope, started_unix_s, ended_unix_s, unnest(list_append(targets, node)) AS node FROM moved) m
-    JOIN samples x ON x.node = m.node AND x.metric = 'power_w' AND x.device LIKE 'gpu:%'
-                  AND x.t_unix_s + x.span_s > m.started_unix_s AND x.t_unix_s <= m.ended_unix_s
-    GROUP BY m.scope
 ), summed AS (
-    SELECT scope, count(*) AS all_swaps,
+    SELECT scope, count(*) AS all_swaps, avg(gpu_power_w) AS mean_power_w,
            count(*) FILTER (recovered_gpu_h + spent_gpu_h IS NOT NULL)             AS swaps,
            sum(recovered_gpu_h) FILTER (spent_gpu_h IS NOT NULL)                   AS recovered_gpu_h,
            sum(spent_gpu_h) FILTER (recovered_gpu_h IS NOT NULL)                   AS spent_gpu_h
@@ -63,5 +56,4 @@ SELECT s.scope, swaps, recovered_gpu_h, spent_gpu_h,
            CASE WHEN mean_power_w IS NULL THEN 'no sample tells the power' END,
            'recovered hours are an expectation'), '') AS note
 FROM asked, summed s
-LEFT JOIN powered w ON w.scope IS NOT DISTINCT FROM s.scope
 ORDER BY s.scope

@@ -20,6 +20,8 @@ SELECT seq,
        TRY_CAST(data -> '$.rules' AS VARCHAR[])    AS rules,
        data ->> '$.severity'                       AS severity,
        data -> '$.alternatives'                    AS alternatives,
+       TRY_CAST(list_filter(TRY_CAST(data -> '$.alternatives' AS JSON[]),
+           lambda a: a ->> '$.action' = 'watch')[1] ->> '$.cost.gpu_h' AS DOUBLE) AS watch_gpu_h,
        TRY_CAST(data -> '$.why' AS VARCHAR[])      AS why,
        data
 FROM records

@@ -1,0 +1,53 @@
+"""What fills the console line by line, and what lies unseen below it: neither is painted for nothing."""
+
+from textual import events
+from textual.geometry import Region
+from textual.screen import Screen
+from textual.scroll_view import ScrollView
+from textual.widgets import ContentSwitcher
+
+#: Beyond this share of changed lines one whole repaint costs less than many small ones.
+WHOLE_REPAINT_SHARE = 0.3
+
+
+class Sheet(ScrollView, can_focus=True, inherit_bindings=False):
+    """Lines that scroll. They look the same with the focus and without it."""
+
+    @property
+    def room(self) -> int:
+        """Cells of a line: the scroll bar has its own."""
+        return self.size.width - self.scrollbar_size_vertical
+
+    def repaint(self, lines: set[int]) -> None:
+        """Those of these lines that are in sight, counted from the very first."""
+        top, width, height = self.scroll_offset.y, self.room, self.size.height
+        seen = [line - top for line in lines if 0 <= line - top < height]
+        if len(seen) > WHOLE_REPAINT_SHARE * height:
+            self.refresh()
+        elif seen:
+            self.refresh(*(Region(0, y, width, 1) for y in seen))
+
+    def watch_has_focus(self, _has_focus: bool) -> None:
+        """Textual would work out all its styles anew."""
+
+    def on_focus(self, event: events.Focus) -> None:
+        """Textual would paint all of it anew."""
+        self.has_focus = True
+        event.prevent_default()
+
+    def on_blur(self, event: events.Blur) -> None:
+        """Likewise."""
+        self.has_focus = False
+        event.prevent_default()
+
+
+class CoveredScreen(Screen[None]):
+    """Its children leave nothing of it in sight."""
+
+    BLANK = True
+
+
+class CoveredSwitcher(ContentSwitcher):
+    """Likewise."""
+
+    BLANK = True
