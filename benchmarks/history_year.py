@@ -175,6 +175,8 @@ def commands(home: Path) -> None:
         print(f"{line(command, [took for took, _, _ in runs])}{mib:8.0f}", flush=True)
     with Client(Home.at(home)) as client:
         pid = client.health()["pid"]
+        peak_kib = Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]
+        print(f"that controller's peak of memory: {int(peak_kib) / 1024:.0f} MiB")
         client.stop()
     while (Path("/proc") / str(pid)).exists():
         time.sleep(0.1)

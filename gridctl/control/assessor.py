@@ -79,8 +79,7 @@ class Assessor:
 
     def turn(self) -> None:
         """Writes down what changed in the choices about open incidents. Raises `Refused` if it cannot."""
-        all_of_them = self._world.ledger.incidents.all()
-        open_ones = [i for i in all_of_them if i.state == "open" and i.kind != "manual"]
+        open_ones = [i for i in self._world.ledger.incidents.open() if i.kind != "manual"]
         if open_ones:
             scene = _Scene(self._world, time.time())
             for incident in open_ones:
@@ -130,9 +129,8 @@ class _Scene:
         self._own = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
             i.node
-            for i in world.ledger.incidents.all()
-            if i.state == "open"
-            and i.decision.get("decision") == "swap_now"
+            for i in world.ledger.incidents.open()
+            if i.decision.get("decision") == "swap_now"
             and i.decision.get("action") != RECOVER  # which says nothing of the node
         }
 

@@ -1,5 +1,6 @@
 """Incidents, a fold over the journal: what was seen, decided, planned, confirmed and done, a line each."""
 
+import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -12,23 +13,37 @@ from gridctl.model.runs import Incident, Moment
 
 #: What a person did to an incident, by the audit's `what`.
 SAYS = {"note": "notes", "link": "links", "ack": "has it in hand", "assign": "assigns it to"}
+_DAY_S = 86400.0
 
 
 class Incidents:
-    """All incidents of a journal, the oldest first."""
+    """All incidents of a journal, the oldest first.
+
+    One that was closed more than a day ago is packed: as objects, a year of a large fleet takes 400 MB.
+    """
 
     def __init__(self) -> None:
-        self._all: dict[str, Incident] = {}
+        self._names: list[str] = []
+        self._recent: dict[str, Incident] = {}
+        self._packed: dict[str, bytes] = {}
+        self._packed_unix_s = 0.0
 
-    def all(self) -> list[Incident]:
-        return list(self._all.values())
+    def all(self, newest: int = 0) -> list[Incident]:
+        """Only so many of the `newest`, unless that is 0."""
+        return list(filter(None, map(self.get, self._names[-newest:])))
+
+    def recent(self, now_unix_s: float) -> list[Incident]:
+        """Those that are open, or were within the last day."""
+        return [incident for incident in self._recent.values() if not _past(incident, now_unix_s)]
 
     def open(self) -> list[Incident]:
         """Those that are not closed."""
-        return [incident for incident in self._all.values() if incident.state == "open"]
+        return [incident for incident in self._recent.values() if incident.state == "open"]
 
     def get(self, incident: str) -> Incident | None:
-        return self._all.get(incident)
+        if packed := self._packed.get(incident):
+            return msgspec.json.decode(zlib.decompress(packed), type=Incident)
+        return self._recent.get(incident)
 
     def open_on(self, node: str, job: str = "") -> Incident | None:
         """The newest open incident of a node that began with a finding and is of no other job than `job`."""
@@ -56,7 +71,7 @@ class Incidents:
         ]
 
     def _open(self) -> Iterator[Incident]:
-        return (incident for incident in reversed(self._all.values()) if incident.state == "open")
+        return (incident for incident in reversed(self._recent.values()) if incident.state == "open")
 
     def take(self, record: Record) -> None:
         """Folds one record in. One that belongs to no incident is passed over."""
@@ -64,11 +79,11 @@ class Incidents:
         name = data.get("incident")
         if not name:
             return
-        if name not in self._all:
+        if (incident := self.get(name)) is None:
             if record.kind != "incident":
                 return
-            self._all[name] = _opened(name, record)
-        incident = self._all[name]
+            incident = self._put(_opened(name, record))
+            self._names.append(name)
         changes = _changes(incident, record)
         moment = Moment(
             t_unix_s=data.get("t_unix_s", record.t_unix_s),
@@ -77,15 +92,31 @@ class Incidents:
             seq=record.seq,
         )
         timeline = sorted([*incident.timeline, moment], key=lambda moment: (moment.t_unix_s, moment.seq))
-        self._all[name] = msgspec.structs.replace(incident, timeline=timeline, **changes)
-        self._merged(name, incident.merged_into, self._all[name].merged_into)
+        now = self._put(msgspec.structs.replace(incident, timeline=timeline, **changes))
+        self._merged(name, incident.merged_into, now.merged_into)
+        if abs(record.t_unix_s - self._packed_unix_s) > _DAY_S:
+            self._pack(record.t_unix_s)
+
+    def _put(self, incident: Incident) -> Incident:
+        self._packed.pop(incident.id, None)
+        self._recent[incident.id] = incident
+        return incident
+
+    def _pack(self, now_unix_s: float) -> None:
+        self._packed_unix_s = now_unix_s
+        for name in [name for name, incident in self._recent.items() if _past(incident, now_unix_s)]:
+            self._packed[name] = zlib.compress(msgspec.json.encode(self._recent.pop(name)), 1)
 
     def _merged(self, name: str, before: str, now: str) -> None:
         """The incident that another one went into, or does not belong to any more, says so as well."""
         for other, belongs in ((before, False), (now, True)):
-            if before != now and (whole := self._all.get(other)):
+            if before != now and (whole := self.get(other)):
                 parts = [part for part in whole.merged if part != name] + [name] * belongs
-                self._all[other] = msgspec.structs.replace(whole, merged=parts)
+                self._put(msgspec.structs.replace(whole, merged=parts))
+
+
+def _past(incident: Incident, now_unix_s: float) -> bool:
+    return incident.state == "closed" and now_unix_s - incident.closed_unix_s >= _DAY_S
 
 
 def _opened(name: str, record: Record) -> Incident:

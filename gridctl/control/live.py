@@ -25,7 +25,6 @@ RISK_S = 60.0
 RISKS_MAX = 250
 #: Making rows of jobs takes at most this share of the time: a look at all ranks of 10,000 nodes takes 0.2 s.
 JOBS_SHARE = 0.1
-DAY_S = 86400.0
 #: Ended runs that a console still shows.
 RUNS_ENDED_MAX = 20
 
@@ -65,9 +64,7 @@ class Pictures:
         now_unix_s = time.time()
         nodes = [controller.nodes[name] for name in sorted(controller.nodes)]
         parked = spares(nodes)
-        shown = [
-            i for i in ledger.incidents.all() if i.state == "open" or now_unix_s - i.closed_unix_s < DAY_S
-        ]
+        shown = ledger.incidents.recent(now_unix_s)
         unended = set(ledger.unended())
         hidden = set([run for run in ledger.runs if run not in unended][:-RUNS_ENDED_MAX])
         return Picture(

@@ -135,8 +135,8 @@ class Sentinel:
         """Closes the incidents of deaths whose job goes on or is over; a run that has not ended closes its
         own."""
         unended = set(self._ledger.unended())
-        for incident in self._ledger.incidents.all():
-            if incident.state != "open" or incident.kind not in KINDS or not incident.job:
+        for incident in self._ledger.incidents.open():
+            if incident.kind not in KINDS or not incident.job:
                 continue
             if incident.reopened_by:
                 continue

@@ -112,7 +112,7 @@ class Service:
             "nodes": lambda: nodes,
             "jobs": lambda: jobs(nodes),
             "spares": lambda: spares(nodes),
-            "incidents": lambda: ledger.incidents.all()[-_limit(request) :],
+            "incidents": lambda: ledger.incidents.all(_limit(request)),
             "open-incidents": ledger.incidents.open,
             "plans": lambda: list(ledger.plans.values()),
             "runs": ledger.all_runs,
@@ -173,10 +173,11 @@ class Service:
         await response.prepare(request)
         with suppress(ConnectionError):
             while True:
+                next_s = time.monotonic() + LIVE_S
                 now = self._pictures.now()
                 await response.write(msgspec.json.encode(line_between(told, now)) + b"\n")
                 told = now
-                await asyncio.sleep(LIVE_S)
+                await asyncio.sleep(max(next_s - time.monotonic(), LIVE_S / 2))
         return response
 
     async def _evidence(self, request: web.Request) -> web.StreamResponse:

@@ -127,7 +127,7 @@ class ObjectStore:
         """See `Store`: DuckDB's own way, httpfs, would have to be downloaded."""
         from obstore.fsspec import FsspecStore
 
-        database.register_filesystem(FsspecStore(self.where.partition("://")[0]))
+        database.register_filesystem(FsspecStore(self.where.partition("://")[0]))  # type: ignore[call-overload]
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[Path]:

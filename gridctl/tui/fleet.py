@@ -66,4 +66,4 @@ class FleetView(View):
             self.heat.colour(cells)
         else:
             self._shape = shape
-            self.heat.arrange(groups(rows), max([1, *(row.gpus for row in rows)]), cells)
+            self.heat.place(groups(rows), max([1, *(row.gpus for row in rows)]), cells)

@@ -127,7 +127,7 @@ class Heat(Sheet, inherit_bindings=False):
 
     # Contents
 
-    def arrange(self, groups: Sequence[Group], gpus: int, cells: Callable[[str], Sequence[Cell]]) -> None:
+    def place(self, groups: Sequence[Group], gpus: int, cells: Callable[[str], Sequence[Cell]]) -> None:
         """Other nodes, each with room for so many GPUs; `cells` as for `colour`."""
         self._groups, self._cells_room, self._cells = groups, gpus, cells
         self._in_order = [node for group in groups for node in group.nodes]

@@ -11,8 +11,9 @@ import pytest
 from command_line import data, gridctl
 from incident_story import NOW, STORY, write
 
-from gridagent.journal import Journal
+from gridagent.journal import Journal, Tail
 from gridagent.wire import StreamRecord
+from gridctl.control.incidents import Incidents
 from gridctl.history import History
 from gridctl.history.audit import audit
 from gridctl.history.compact import Place, compact
@@ -140,3 +141,19 @@ def test_verdicts_are_acts_and_the_title_stays(tmp_path: Path) -> None:
     assert (act["what"], act["text"]) == ("close", "false_alarm: looked")
     assert History(tmp_path / "journal").incident(INCIDENT)["title"] == "ecc_dbe on gpu:3 of n2"
     assert gridctl(tmp_path, "review", "--week", "-f", "md").stdout.startswith("#")
+
+
+def test_an_incident_of_long_ago_is_what_it_was_and_can_be_opened_again(tmp_path: Path) -> None:
+    opened = {"node": "n2", "kind": "ecc_dbe", "title": "again", "state": "open"}
+    later = [(9e6, "incident", opened | {"incident": name}) for name in ("i-2", INCIDENT)]
+    write(tmp_path, *later)
+    *story, other, again = Tail(tmp_path).new()
+    incidents = Incidents()
+    for record in story:
+        incidents.take(record)
+    (before,) = incidents.all()
+    incidents.take(other)
+    assert [its.id for its in incidents.recent(NOW)] == ["i-2"], "the first is packed"
+    assert incidents.all()[0] == before
+    incidents.take(again)
+    assert incidents.open()[-1].timeline[:-1] == before.timeline

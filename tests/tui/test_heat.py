@@ -26,7 +26,7 @@ def show(heat: Heat, racks: Sequence[Rack]) -> None:
     if groups == heat._groups:
         heat.colour(cells.__getitem__)
     else:
-        heat.arrange(groups, max(map(len, cells.values()), default=0), cells.__getitem__)
+        heat.place(groups, max(map(len, cells.values()), default=0), cells.__getitem__)
 
 
 class Counted(Heat):

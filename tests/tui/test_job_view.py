@@ -55,7 +55,7 @@ def test_plots_ranks_and_hand_overs_and_the_way_to_its_nodes(size: tuple[int, in
             "epoch 1 -> 2, at step 8",
             "r-1: DONE, from n2, by ann",
             "commit: epoch 1 from step 60 on, pause 0.125 s",
-            "checkpoints: not known",
+            "checkpoint:  not known",
         ):
             assert words in text, (words, text)
         assert text.index("LOST") < text.index("training     "), "what does not train comes first"

@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 
 import pytest
 from bare_app import BareApp
-from gridctl.tui.painted import Painted
 from rich.cells import cell_len
 from test_fitting import HOSTILE
 from textual.pilot import Pilot
@@ -42,7 +41,7 @@ class Counted(Table[Row]):
         self.painted += 1
         return super().render_line(y)
 
-    def _row_painted(self, key: str, width: int) -> Painted:
+    def _row_painted(self, key: str, width: int) -> Strip:
         self.built += 1
         return super()._row_painted(key, width)
 
