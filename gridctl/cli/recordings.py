@@ -1,5 +1,6 @@
 """Recordings for the console: a file, or what is kept of an incident."""
 
+import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -17,7 +18,7 @@ def player_of(home: Home, what: str) -> "Player":
     """A player of a file, or of an incident by its id. Raises `GridctlError`."""
     from gridctl.tui.replay import Player
 
-    path = Path(what).expanduser()
+    path = Path(os.path.expanduser(what))  # which leaves an unknown ~user as it is
     try:
         if path.exists() or not what.startswith("i-"):
             return Player(_story(home, path), path.name)

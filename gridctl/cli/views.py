@@ -76,6 +76,8 @@ NODES = (
     Column("frozen", lambda h: h.node.status.frozen if h.node.status else []),
     Column("skew_s", lambda h: round(h.node.skew_s, 3), lambda skew: f"{skew:+.3f} s"),
     Column("seen_unix_s", lambda h: h.node.seen_unix_s, lambda t: f"{age(t)} ago" if t else "never"),
+    Column("verdict", lambda h: h.node.verdict),
+    Column("risk", lambda h: h.node.risk),
     Column("why", _why),
 )
 
@@ -162,7 +164,7 @@ def nodes(
     console = Console.of(context)
 
     def fetch() -> list[Hosted]:
-        found = [node for node in console.controller.view("nodes", Node) if name in ("", node.name)]
+        found = [node for node in console.controller.view("judged-nodes", Node) if name in ("", node.name)]
         if name and not found:
             raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
         return hosted(found, console.controller.view("jobs", Job))

@@ -66,6 +66,11 @@ class Assessor:
         scene = _Scene(self._world, time.time())
         return {name: self._glance(scene, name) for name in names}
 
+    def judged(self, nodes: list[Node]) -> list[Node]:
+        """These nodes with their verdicts and indices."""
+        glances, verdict = self.glance(node.name for node in nodes), self._world.sentinel.verdict
+        return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=glances[n.name][0]) for n in nodes]
+
     def one(self, node: str) -> NodeRisk:
         """Raises `Refused` for a node that the fleet has not."""
         if node not in self._world.nodes:

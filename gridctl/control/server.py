@@ -110,6 +110,7 @@ class Service:
         nodes = [controller.nodes[name] for name in sorted(controller.nodes)]
         views: dict[str, Callable[[], Any]] = {
             "nodes": lambda: nodes,
+            "judged-nodes": lambda: controller.assessor.judged(nodes),
             "jobs": lambda: jobs(nodes),
             "spares": lambda: spares(nodes),
             "incidents": lambda: ledger.incidents.all(_limit(request)),

@@ -20,8 +20,8 @@ from pathlib import Path
 import msgspec
 
 from gridctl.errors import ConfigError, UsageError
-from gridctl.history import VIEWS, History, HistoryError
-from gridctl.history.condition import condition, literal, regexes
+from gridctl.history import VIEWS, History
+from gridctl.history.condition import condition
 from gridctl.model import where
 from gridctl.model.policy import Policy
 
@@ -193,15 +193,7 @@ def expression(history: History, question: Question, asked: Asked) -> str:
         types = {name: spans[column] for name, column in _OF_NODE.items()} | types
     tree = where.parse(asked.where, types).tree
     assert tree is not None, "nothing is asked for"
-    sql = condition(tree, types, asked.until_unix_s)
-    for regex in regexes(tree):
-        try:
-            history.query(f"SELECT regexp_matches('', {literal(regex)}, 'i')")
-        except HistoryError:
-            raise UsageError(
-                f"{regex!a} is no regex of DuckDB's: no look-around, no back-reference"
-            ) from None
-    return sql
+    return condition(tree, types, asked.until_unix_s)
 
 
 def _types(history: History, view: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """A filter as a condition of SQL, which the same rows match as `gridctl.model.where` says."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from gridctl.errors import UsageError
 from gridctl.history.tables import quoted
@@ -27,18 +27,6 @@ def condition(tree: Tree, types: Mapping[str, str], now_unix_s: float) -> str:
             return _comparison(tree, types[tree.column], now_unix_s)
         case Text() | Fuzzy():
             raise UsageError(f"--where compares columns here, like rack=r1, and {str(tree)[:200]!a} does not")
-
-
-def regexes(tree: Tree) -> Iterator[str]:
-    """Those that the condition has."""
-    match tree:
-        case Not(part):
-            yield from regexes(part)
-        case And(parts) | Or(parts):
-            for part in parts:
-                yield from regexes(part)
-        case Compare(_, "~=" | "!~", value):
-            yield value.text
 
 
 def literal(text: str) -> str:

@@ -22,6 +22,8 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     #: Ranks that it once told of and does not know any more (its agent, or all of it, began anew), as long as
     #: others of their job are in the same epoch: where such a rank was is known from nobody else.
     missed: list[RankStatus] = []
+    verdict: str = ""  #: of detection; like `risk`, only in the view `judged-nodes`
+    risk: int | None = None  #: index, 0 to 100
 
     @property
     def asked(self) -> bool:

@@ -144,19 +144,30 @@ def name(column: str) -> str:
     return column if plain else _in_quotes(column)
 
 
-def pattern(regex: str) -> re.Pattern[str]:
-    """The regex as it is searched for. Raises `ValueError` that says what is wrong with it."""
+def pattern(regex: str) -> Callable[[str], bool]:
+    """Whether the regex is found in a text. Raises `ValueError` that says what is wrong with it.
+
+    RE2 searches: `re` can take years over one row. But `re` says better where a regex is wrong.
+    """
+    import re2
+
+    options = re2.Options()
+    options.case_sensitive, options.log_errors, options.never_capture = False, False, True
     if len(regex) > REGEX_MAX:
         raise ValueError(f"the regex is longer than {REGEX_MAX} characters")
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # what a later Python may take for a set is one character here
-            return re.compile(regex, re.IGNORECASE)
+            re.compile(regex)
+        search = re2.compile(regex.encode(errors="replace"), options).search
+    except re2.error:
+        raise ValueError("no regex of RE2, which neither looks around nor refers back") from None
     except re.error as error:
         where = "" if error.pos is None else f" at its character {error.pos + 1}"
         raise ValueError(f"no regex{where}: {error.msg}; write \\ before a sign that means itself") from None
     except (OverflowError, RecursionError) as error:
         raise ValueError(f"no regex: {error}") from None
+    return lambda text: search(text.encode(errors="replace")) is not None
 
 
 def is_moment(column: str) -> bool:

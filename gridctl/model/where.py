@@ -145,10 +145,10 @@ def compiled(tree: Tree) -> Test:
 
 
 def _found(regex: str) -> Test:
-    search, word = pattern(regex).search, regex.lower()
-    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # as most are; `re` takes ten times as long to ignore case
-        return lambda row, text, now: word in text.lower() if text.isascii() else search(text) is not None
-    return lambda row, text, now: search(text) is not None
+    search, word = pattern(regex), regex.lower()
+    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # as most are; as a regex it takes ten times as long
+        return lambda row, text, now: word in text.lower() if text.isascii() else search(text)
+    return lambda row, text, now: search(text)
 
 
 def complete(text: str, columns: Iterable[str]) -> list[str]:
@@ -196,8 +196,8 @@ def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[objec
     if wanted.kind == "none":
         return lambda value, now: unknown(value)
     if wanted.kind == "regex":
-        search = pattern(wanted.text).search
-        return lambda value, now: not unknown(value) and search(as_text(value)) is not None
+        search = pattern(wanted.text)
+        return lambda value, now: not unknown(value) and search(as_text(value))
     if wanted.kind == "text":
         word = wanted.text
         said = word if compare.value.quoted else BOOLEANS.get(word.lower(), word)

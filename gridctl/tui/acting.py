@@ -206,11 +206,11 @@ class Acting:
                 + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
             ),
             age=self._age,
-            why_not=lambda: self._why_not(verb, subjects),
+            why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "the arming has ended",
         )
 
         def answered(said: dict[str, str] | None) -> None:
-            if said is None:
+            if said is None or not self.arming.left_s:
                 self._app.say("nothing was done")
                 return
             self._app.say(f"{verb.name} ...")

@@ -252,6 +252,8 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         """Writes the first line: whose fleet, how old all of this is, how it is."""
         top, health = self._top, self.picture.health
         old = bool(self.lost) or self.age_s > OLD_S
+        if old and health and not (self.lost or self.player):
+            self.on_lost(Lost(self._feed, "the controller is silent"))
         top.set_class(old and health is not None, "old")
         top.set_class(bool(self.player), "replay")
         if health is None:
@@ -260,8 +262,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
             text = f"{self.player.told}  {counted(self.picture)}  {short(self.replaying, _WHY_CELLS)}"
         else:
             age = f"{self.age_s:.0f} s"
-            why = short(self.lost or "the controller is silent", _WHY_CELLS)
-            told = f"STALE {age}: {why}" if old else f"{age} old"
+            told = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
             text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {told}  {counted(self.picture)}"
         top.update(visible(f" {text}"), layout=False)
         self.show_foot()

@@ -25,7 +25,10 @@ class Colourless(LineFilter):
 class Letters(LineFilter):
     """Puts letters in the place of signs that a terminal without UTF-8 has not, wherever they come from."""
 
-    _SIGNS: ClassVar[dict[int, int]] = str.maketrans("…╭╮╰╯─│▁▂▃▄▅▆▇█", ">++++-|        ")
+    _SIGNS: ClassVar[dict[int, int | str]] = {
+        **str.maketrans("…╭╮╰╯─│▔▁▂▃▄▅▆▇█", ">++++-|-        "),
+        ord("🔎"): "> ",
+    }
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
         """As many cells as before."""

@@ -25,7 +25,7 @@ class Field:
     label: str
     wanted: tuple[str, ...] = ()
     begins: str = ""
-    unwanted: str = ""  #: an answer that will not do
+    unwanted: str = ""  #: a name that will not do, on whichever host
 
     def wrong(self, text: str) -> str:
         """What is wrong with an answer, "" if nothing is."""
@@ -33,7 +33,7 @@ class Field:
         if not text:
             choices = f" ({' or '.join(self.wanted)})" if len(self.wanted) > 1 else ""
             return f"{self.label}: not said yet{choices}"
-        if text == self.unwanted:
+        if self.unwanted and text.partition("@")[0].casefold() == self.unwanted.casefold():
             return f"{self.label}: somebody else's"
         if self.wanted and text not in self.wanted:
             return f"{self.label}: {' or '.join(self.wanted)}"

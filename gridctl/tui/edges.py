@@ -2,22 +2,25 @@
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from itertools import chain
 from operator import attrgetter
 
 from textual.keys import format_key
 
 from gridctl.model.live import LETTERS
 from gridctl.model.picture import Picture
+from gridctl.tui.fitting import short
 from gridctl.tui.hanging import hanging
 from gridctl.tui.keys import known
 from gridctl.visible import visible
 
 #: A long answer takes more lines than one, and no more than these.
 _SAID_LINES_MAX = 5
+_SCOPES_CELLS = 20
 
 
 def counted(picture: Picture) -> str:
-    """Nodes by verdict, the worst first; GPUs of which nothing is heard, where no verdict says so."""
+    """What is frozen; nodes by verdict, the worst first; unheard GPUs, where no verdict says so."""
     verdicts: Counter[str] = Counter()
     unheard = 0
     alike = Counter(map(attrgetter("verdict", "devices"), picture.nodes.values()))
@@ -31,7 +34,9 @@ def counted(picture: Picture) -> str:
     ]
     wrong += [f"{unheard} GPUs UNHEARD"] * bool(unheard)
     unclosed = sum(incident.state == "open" for incident in picture.incidents)
-    return f"{verdicts.total()} nodes: {', '.join(wrong) or 'all healthy'}  {unclosed} open incidents"
+    scopes = sorted(set(chain.from_iterable(map(attrgetter("frozen"), picture.nodes.values()))))
+    frozen = f"FROZEN: {short(' '.join(scopes), _SCOPES_CELLS)}  " * bool(scopes)
+    return f"{frozen}{verdicts.total()} nodes: {', '.join(wrong) or 'all healthy'}  {unclosed} open incidents"
 
 
 def last_lines(said: str, rest: Iterable[str], room: int) -> str:

@@ -6,6 +6,7 @@ which a few GPUs of each line change would cost 100 kB a second that way, over s
 This file alone reaches behind Textual's public names; tests/tui/test_glass.py holds it against a terminal.
 """
 
+import re
 from collections.abc import Iterable, Iterator
 
 from rich.cells import cell_len
@@ -20,15 +21,15 @@ from textual.strip import Strip
 #: Line, column, and what is to stand from there on.
 Piece = tuple[int, int, Strip]
 
-#: In the cells of a text whose letters are not one a cell. It equals nothing: such a text is always sent.
-_UNKNOWN = None
+#: Letters of whose width a terminal may think otherwise than we do: all but Latin ones and our own signs.
+_UNSURE = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
 
 
 class Glass:
     """The cells of a terminal as they were sent last. A segment is sent whole or not at all."""
 
     def __init__(self) -> None:
-        self._lines: dict[int, tuple[list[str | None], list[int]]] = {}  # letters; hashes of their styles
+        self._lines: dict[int, tuple[list[str], list[int]]] = {}  # letters; hashes of their styles
 
     def forget(self) -> None:
         """Anything may stand there now."""
@@ -37,27 +38,42 @@ class Glass:
     def send(self, pieces: Iterable[Piece], console: Console) -> str:
         """Escapes that make the terminal show these pieces, which do not overlap. Each style is said once."""
         by_style: dict[Style | None, list[str]] = {}
+        in_order: list[Segment] = []
         for y, begin, strip in pieces:
+            if _UNSURE.search(strip.text):
+                self._lines.pop(y, None)
+                in_order += _placed(y, begin, strip)
+                continue
             before = None
-            for x, end, text, style in self._changed(y, begin, strip):
-                move = "" if before == (x, style) else f"\x1b[{y + 1};{x + 1}H"
-                by_style.setdefault(style, []).append(move + text)
-                before = (end, style)
-        return Strip([Segment("".join(texts), style) for style, texts in by_style.items()], 0).render(console)
+            for x, (text, style, _) in self._changed(y, begin, strip):
+                by_style.setdefault(style, []).append(text if before == (x, style) else _to(y, x) + text)
+                before = (x + len(text), style)
+        together = [Segment("".join(texts), style) for style, texts in by_style.items()]
+        return Strip(in_order + together, 0).render(console)
 
-    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, int, str, Style | None]]:
+    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, Segment]]:
         letters, styles = self._lines.setdefault(y, ([], []))
         lacking = x + strip.cell_length - len(letters)
-        letters.extend([_UNKNOWN] * lacking)
+        letters.extend([""] * lacking)
         styles.extend([0] * lacking)
-        for text, style, _ in strip:
-            simple = text.isascii() or all(cell_len(letter) == 1 for letter in set(text))
-            cells: list[str | None] = list(text) if simple else [_UNKNOWN] * cell_len(text)
-            end, looks = x + len(cells), [hash(style)] * len(cells)
-            if not simple or letters[x:end] != cells or styles[x:end] != looks:
+        for segment in strip:
+            cells = list(segment.text)
+            end, looks = x + len(cells), [hash(segment.style)] * len(cells)
+            if letters[x:end] != cells or styles[x:end] != looks:
                 letters[x:end], styles[x:end] = cells, looks
-                yield x, end, text, style
+                yield x, segment
             x = end
+
+
+def _placed(y: int, x: int, strip: Strip) -> Iterator[Segment]:
+    """Every segment at its own place, on blanks: one that is narrower or wider there shifts no other."""
+    for text, style, _ in strip:
+        yield Segment(_to(y, x) + " " * cell_len(text) + _to(y, x) + text, style)
+        x += cell_len(text)
+
+
+def _to(y: int, x: int) -> str:
+    return f"\x1b[{y + 1};{x + 1}H"
 
 
 class _Difference(CompositorUpdate):

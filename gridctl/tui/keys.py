@@ -13,7 +13,7 @@ from pathlib import Path
 
 from textual.binding import Binding
 from textual.dom import DOMNode
-from textual.keys import _character_to_key
+from textual.keys import Keys, _character_to_key, key_to_character
 
 from gridctl.errors import ConfigError
 
@@ -59,6 +59,8 @@ def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
         if not isinstance(keys, str) or not all(key.strip() for key in keys.split(",")):
             raise ConfigError(f'{file}: "{name}" = {str(keys)[:60]!a} is no key: write "x", "f2" or "x,f2"')
         for key in _split(keys):
+            if not _is_key(key):
+                raise ConfigError(f'{file}: "{name}": {key[:60]!a} is no key: write "x", "f2" or "ctrl+x"')
             if key in TAKEN:
                 raise ConfigError(
                     f'{file}: "{name}": {key} is taken by terminals, tmux or screen: choose another'
@@ -79,10 +81,17 @@ def _refuse_clash(file: Path, known: Mapping[str, Binding], said: Mapping[str, s
             owners[group, key] = name
 
 
+def _is_key(key: str) -> bool:
+    *held, last = key.split("+")
+    # Textual takes any name that Unicode has; no keyboard has a banana.
+    named = last in {each.value for each in Keys} or (key_to_character(last) or "\uffff") < "\u2000"
+    return named and set(held) <= {"ctrl", "alt", "shift"}
+
+
 def _group(name: str) -> str:
     """Views' and the console's own are in force everywhere."""
     head = name.partition(".")[0]
-    return "" if head in ("console", "view") else head
+    return "" if head in ("console", "view", "replay") else head
 
 
 def _split(keys: str) -> list[str]:

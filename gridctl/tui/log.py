@@ -101,7 +101,9 @@ class LogView(ListView):
         return Subject("incident", row.incident) if row is not None and row.incident else None
 
     def told(self, change: Change) -> None:
-        """The picture has nothing of it."""
+        """The picture has nothing of it, but that the controller is heard again."""
+        if change.whole and self.in_sight:
+            self._paint()
 
     def open(self, about: str) -> None:
         if self._thread is None and not self.console.replaying:
@@ -139,7 +141,7 @@ class LogView(ListView):
     def _paint(self) -> None:
         order = self.table.order
         at_end = not order or self.table.cursor == order[-1]
-        self.table.show(list(self._lines))
+        self.table.show(self._rows(self.picture))
         if at_end and self.table.order and not self.table.frozen:
             self.table.move_to(self.table.order[-1])
 
@@ -166,4 +168,4 @@ class LogView(ListView):
             self._over.wait(AGAIN_S)
 
     def _rows(self, picture: Picture) -> list[Any]:
-        return list(self._lines)
+        return [] if self.console.replaying else list(self._lines)

@@ -13,6 +13,11 @@ def moment(t_unix_s: float) -> str:
     return f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', utc)} ({time.strftime('%H:%M:%S %z', here)})"
 
 
+def utc(t_unix_s: float) -> str:
+    """Date and time by UTC alone."""
+    return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(t_unix_s)) if _told(t_unix_s) else "-"
+
+
 def day(t_unix_s: float) -> str:
     """The day by UTC."""
     return time.strftime("%Y-%m-%d UTC", time.gmtime(t_unix_s)) if _told(t_unix_s) else "no time"

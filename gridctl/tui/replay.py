@@ -4,12 +4,12 @@ import queue
 import re
 import time
 from collections.abc import Callable, Iterator
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
 from gridctl.model.live import Live
 from gridctl.model.picture import Picture, line_between
+from gridctl.tui.moments import utc
 
 if TYPE_CHECKING:  # all of detection: a console that replays nothing does without
     from gridctl.control.story import Story
@@ -108,6 +108,6 @@ class Player:
         """Whose time it is, and how it goes on."""
         story = self._story
         how = "ENDED" if story.ended else "PAUSED" if self.paused else f"x{self.speed}"
-        clock = f"{datetime.fromtimestamp(story.start_unix_s + story.t_s, UTC):%Y-%m-%d %H:%M:%SZ}"
+        clock = utc(story.start_unix_s + story.t_s)
         minutes, seconds = divmod(int(story.t_s), 60)
         return f"REPLAY {clock}  +{minutes}:{seconds:02}  {how}"

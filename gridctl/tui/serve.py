@@ -78,7 +78,7 @@ class Served(Server):
         return response
 
     def _is_token(self, text: str) -> bool:
-        return hmac.compare_digest(text.encode(), self._token.encode())
+        return hmac.compare_digest(text.encode(errors="replace"), self._token.encode())
 
 
 def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> None:

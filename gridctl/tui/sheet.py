@@ -22,7 +22,7 @@ class Sheet(ScrollView, can_focus=True, inherit_bindings=False):
         """Those of these lines that are in sight, counted from the very first."""
         top, width, height = self.scroll_offset.y, self.room, self.size.height
         seen = [line - top for line in lines if 0 <= line - top < height]
-        if len(seen) > WHOLE_REPAINT_SHARE * height:
+        if not height or len(seen) > WHOLE_REPAINT_SHARE * height:  # hidden, it keeps what it painted last
             self.refresh()
         elif seen:
             self.refresh(*(Region(0, y, width, 1) for y in seen))

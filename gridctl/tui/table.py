@@ -215,6 +215,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         self._order.sort()
         self._arranged(before, was_at, set())
+        if hidden := self.marked - self._order.at.keys():  # nothing is done to what one does not see
+            self.marked -= hidden
+            self._marks_changed(hidden)
         self.refresh()
 
     def _settle(self, touched: set[str]) -> None:

@@ -154,6 +154,7 @@ def test_a_storm_of_sizes_ends_in_a_whole_screen(tmux: Tmux) -> None:
 def test_what_others_write_on_it_goes_with_ctrl_l(tmux: Tmux) -> None:
     tmux.runs("tui")
     tmux.sees(r">n1")
+    assert tmux("display-message", "-p", "#{mouse_any_flag}").strip() == "0", "the mouse stays the terminal's"
     with open(tmux("display-message", "-p", "#{pane_tty}").strip(), "w") as terminal:
         terminal.write("\x1b[15;1HBroadcast message from root")
     tmux.sees("Broadcast")

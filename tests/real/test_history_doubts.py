@@ -151,9 +151,10 @@ def test_an_incident_of_long_ago_is_what_it_was_and_can_be_opened_again(tmp_path
     incidents = Incidents()
     for record in story:
         incidents.take(record)
-    (before,) = incidents.all()
+    before = incidents.get(INCIDENT)
+    assert before is not None
     incidents.take(other)
-    assert [its.id for its in incidents.recent(NOW)] == ["i-2"], "the first is packed"
-    assert incidents.all()[0] == before
+    assert before not in incidents.recent(NOW), "it is packed"
+    assert before in incidents.all()
     incidents.take(again)
     assert incidents.open()[-1].timeline[:-1] == before.timeline

@@ -65,3 +65,8 @@ def test_a_terminal_that_can_nothing_asks_before_it_acts(fleet: SwapFleet) -> No
 )  # fmt: skip
 def test_what_words_stand_for(typed: str, meant: str) -> None:
     assert " ".join(command(typed.split())) == meant
+
+
+def test_nodes_are_filtered_by_verdict_and_risk_as_in_the_console(fleet: SwapFleet) -> None:
+    told = gridctl(fleet.root, "tui", "--plain", types="nodes risk<=100 & rack~=r1 & verdict!=faulty\n")
+    assert all(word in told.stdout for word in ("VERDICT", "n1", "n2"))

@@ -48,3 +48,11 @@ def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
     assert line("3", "4") == "\x1b[38;2;255;0;0m\x1b[1;1H3\x1b[1;6H4\x1b[0m"
     glass.forget()
     assert "node" in line("3", "4")
+
+
+def test_a_name_that_is_wider_on_the_terminal_spoils_nothing_else() -> None:
+    glass, sent = Glass(), ""
+    for name in ("n1", "👍🏽", "n2"):  # two cells by Rich, four by most terminals
+        strip = Strip([Segment(name), Segment(" faulty", RED)])
+        sent += glass.send([(0, 0, strip)], CONSOLE).replace("👍🏽", "wwww")
+        assert "".join(cell.data for cell in shown(sent)[0])[2:9] == " faulty"

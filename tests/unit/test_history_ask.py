@@ -290,7 +290,7 @@ def test_where_takes_an_expression_and_nothing_else(history: History, text: str)
         ("verdict=true_fault & rack=r1 OR 1=1", "no column '1'"),
         ("n1", "compares columns here, like rack=r1, and 'n1' does not"),
         ("~n1", "compares columns here"),
-        ('kind~="(?=x)"', "no regex of DuckDB's"),
+        ('kind~="(?=x)"', "no regex of RE2"),
         ('kind="\0"', "signs that no text has"),
     ],
 )

@@ -33,7 +33,9 @@ def outcomes(found: Found) -> set[str]:
     return {outcome for outcome, _ in found.endings}
 
 
-@pytest.mark.parametrize(("survivors", "pairs", "faults"), [(2, 1, 1), (1, 1, 2), (1, 2, 1)])
+@pytest.mark.parametrize(
+    ("survivors", "pairs", "faults"), [(2, 1, 1), (1, 1, 2), pytest.param(1, 2, 1, marks=pytest.mark.matrix)]
+)
 def test_no_interleaving_breaks_a_rule(survivors: int, pairs: int, faults: int) -> None:
     assert outcomes(explored(survivors, pairs, faults)) == OUTCOMES
 

@@ -69,7 +69,7 @@ def matches(text: str, row: dict[str, object] = ROW) -> bool:
             "!!!x",
             r"6.\s+llm",
         ),
-        *("(?=n17)", "n17|n18", "(?!x)n"),
+        *("(?:n17)", "n17|n18"),
     ],
 )
 def test_it_matches(text: str) -> None:

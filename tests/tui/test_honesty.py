@@ -1,0 +1,83 @@
+"""What is painted is what holds now, and nothing is done that the screen has not allowed."""
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from test_acting import asked, painted
+from test_console import NODES, T0, WHOLE, World, play
+from textual.pilot import Pilot
+from textual.widgets import Input
+
+from gridctl.errors import ConfigError
+from gridctl.model.live import Live
+from gridctl.tui.confirm import Field
+from gridctl.tui.keys import keymap, known
+
+
+@pytest.mark.parametrize("key", "12")
+def test_what_changed_out_of_sight_is_painted_on_return(key: str) -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press(key)
+        assert "cc" not in painted(world).replace("ecc", "")
+        await pilot.press("3")
+        world.lines.put(Live(t_unix_s=T0 + 1, nodes=[replace(NODES[0], devices="cc", frozen=["fleet"])]))
+        await world.until(pilot, lambda: "FROZEN: fleet" in world.text("top"))
+        await pilot.press(key)
+        await world.until(pilot, lambda: " cc" in painted(world))
+
+    play(world, test)
+
+
+def test_rows_are_marked_while_the_controller_is_silent() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2")
+        world.now_s += 4
+        await world.until(pilot, lambda: painted(world).count("~") == 3)
+        world.lines.put(Live(t_unix_s=T0 + 4))
+        await world.until(pilot, lambda: painted(world).count("~") == 1)
+
+    play(world, test)
+
+
+def test_a_question_does_not_outlast_the_arming() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.acting.arm()
+        await pilot.press("4", "a", "a")
+        question = asked(world)
+        await world.until(pilot, lambda: question.listens)
+        question.query_one("#field-reason", Input).value = "mine"
+        await world.until(pilot, lambda: not question.query_one("#do").disabled)
+        world.now_s += 3600
+        await world.until(pilot, lambda: question.query_one("#do").disabled)
+
+    play(world, test)
+
+
+def test_a_filter_ends_and_leaves_no_mark_out_of_sight() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "space", "j", "space")
+        world.app.filter("(.*.*)*@@|n1")
+        await world.until(pilot, lambda: "1 of 3 | 1 marked" in world.text("foot"))
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("name", ["ann", "Ann", "ann@elsewhere"])
+def test_nobody_is_their_own_second_person(name: str) -> None:
+    assert Field("second", "who", unwanted="ann").wrong(name)
+
+
+@pytest.mark.parametrize("line", ['"console.acts"="banana"', '"console.acts"="Ctrl+X"', '"replay.pause"="j"'])
+def test_a_key_that_would_not_work_is_refused(tmp_path: Path, line: str) -> None:
+    (tmp_path / "keys.toml").write_text(line)
+    with pytest.raises(ConfigError):
+        keymap(tmp_path / "keys.toml", known())
