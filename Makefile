@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. Nothing else is set up first.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports ci matrix bench clean
+.PHONY: demo test lint types imports ci matrix bench pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -23,6 +23,10 @@ matrix: .venv/ready
 
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done
+
+pictures: .venv/ready
+	$(BIN)/python docs/pictures/make.py
+	$(BIN)/python recordings/make_guided_swap.py
 
 lint: .venv/ready
 	$(BIN)/ruff check .

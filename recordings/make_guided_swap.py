@@ -98,7 +98,7 @@ def main(file: Path) -> None:
     for pattern, keys in PLAY:
         recorder.sees(pattern)
         recorder.presses(keys)
-    recorder.sees("bit-identical")
+    recorder.sees("Final state")
     while recorder.read(1.0):
         pass
     recorder.save(file)

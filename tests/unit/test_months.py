@@ -47,7 +47,11 @@ def told(months: ModuleType, who: Fleet, hours: float, times: float, *, whole: b
 
 @pytest.mark.parametrize(
     ("nodes", "hours", "times", "seed"),
-    [(16, 4.0, 800.0, seed) for seed in (1, 2, 3, 5)] + [(24, 20.0, 60.0, seed) for seed in (6,)],
+    [
+        *((16, 4.0, 800.0, seed) for seed in (2, 3)),
+        *(pytest.param(16, 4.0, 800.0, seed, marks=pytest.mark.matrix) for seed in (1, 5)),
+        pytest.param(24, 20.0, 60.0, 6, marks=pytest.mark.matrix),
+    ],
     ids=lambda value: f"{value:g}",
 )
 def test_what_is_passed_over_changes_no_word_of_the_watchdog(
