@@ -1,5 +1,6 @@
 """What is live: fleet, nodes, jobs, spares."""
 
+import dataclasses
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import Annotated, Any, NamedTuple
@@ -14,6 +15,8 @@ from gridctl.cli.page import Output, Page, Watch, age, full, kept, listing, loca
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank, Spare, outlived, ranks_of, several, state_of
 from gridctl.model.runs import ENDS, Incident, Run
+
+_SKEWED_S = 1.0
 
 
 class Hosted(NamedTuple):
@@ -37,7 +40,13 @@ def hosted(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[Hosted]:
 def nodes_page(found: Sequence[Hosted], where: str = "") -> Page:
     """Nodes as a page, those that match. Raises `WhereError`."""
     empty = "no nodes: `gridctl enroll NODE` adds one"
-    return listing(found, NODES, empty, where, lambda its: its.node)
+    # What says nothing of any node leaves its room to the reasons.
+    says = {
+        "frozen": any(its.node.status and its.node.status.frozen for its in found),
+        "skew_s": any(abs(its.node.skew_s) >= _SKEWED_S for its in found),
+    }
+    shown = [column for column in NODES if says.get(column.title, True)]
+    return dataclasses.replace(listing(found, NODES, empty, where, lambda its: its.node), shown=shown)
 
 
 def _why(its: Hosted) -> str:

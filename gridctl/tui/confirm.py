@@ -113,7 +113,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         for widget in self.query("Input, #cancel"):
             widget.disabled = False
         self._look()
-        self.query_one("#cancel").focus()
+        self.set_focus(self.query_one("#cancel"))
 
     @property
     def answers(self) -> dict[str, str]:

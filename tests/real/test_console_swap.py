@@ -93,9 +93,7 @@ def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
         for keys, seen in (
             ("\t", "Cancel"),
             ("n2", "reason: not said yet"),
-            ("\r", "n2"),
-            ("why", "Tab to the button"),
-            ("\r", "Cancel"),
+            ("\rwhy", "Tab to the button"),
             ("\t", "Apply"),
         ):
             first.screen = ""

@@ -75,7 +75,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         (cut,) = made.cuts
         assert (cut.outcome, cut.ranks, set(cut.digests)) == ("commit", 3, {"1"})
         assert made.cost is not None
-        (cost,) = data(fleet.root, "ask", "recovered-cost")
+        (cost,) = data(fleet.root, "ask", "recovered-cost")["rows"]
         assert 50 < cost["mean_power_w"] < 1000, "as the recording's GPUs told it"
         kwh = cost["gpu_h_per_recovered_gpu_h"] * cost["mean_power_w"] / 1000
         assert cost["kwh_per_recovered_gpu_h"] == pytest.approx(kwh)

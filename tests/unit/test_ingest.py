@@ -112,7 +112,7 @@ def state(watch: Watch) -> Any:
         watch.findings("n1"),
         node.pulse.busy_unix_s,
         node.holds,
-        node.silent_s(START_S + 1e6),
+        node.pulse.silent_s(START_S + 1e6),
     )
 
 
