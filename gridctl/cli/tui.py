@@ -2,7 +2,10 @@
 
 import gc
 import os
+import select
+import signal
 import sys
+import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
@@ -40,9 +43,16 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
 def _die_with_parent() -> None:
     """A console whose server is gone would spin for ever."""
     import ctypes
-    import signal
 
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _die_with_terminal() -> None:
+    """Once it is gone there is nothing to put in order, and Textual would spin for ever, trying to."""
+    watched = select.poll()
+    watched.register(sys.stdin, select.POLLHUP)
+    if any(events & select.POLLHUP for _, events in watched.poll()):
+        os._exit(128 + signal.SIGHUP)
 
 
 def refuse_no_terminal() -> None:
@@ -91,6 +101,7 @@ def tui(
         _die_with_parent()
     else:
         refuse_no_terminal()
+        threading.Thread(target=_die_with_terminal, name="hang-up", daemon=True).start()
         for name in ("COLUMNS", "LINES"):  # where a shell exports them, Textual would never see another size
             os.environ.pop(name, None)
     raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))

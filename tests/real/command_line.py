@@ -73,6 +73,15 @@ class OnTerminal:
         os.close(self._master)
         return os.waitstatus_to_exitcode(status)
 
+    def hangs_up(self) -> int:
+        """The terminal is gone, as when SSH dies. Returns the exit code."""
+        os.close(self._master)
+        while not (ended := os.waitpid(self._pid, os.WNOHANG))[0]:
+            if time.monotonic() > self._end_s:
+                self.kill()
+            time.sleep(0.02)
+        return os.waitstatus_to_exitcode(ended[1])
+
     def presses(self, keys: str) -> None:
         """Types without Enter."""
         os.write(self._master, keys.encode())

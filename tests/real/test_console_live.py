@@ -112,3 +112,10 @@ def test_a_recording_is_replayed_without_anything_else(fleet: SwapFleet) -> None
     none = console(fleet, "--replay", "/nonexistent")
     none.sees(r"No such file")
     assert none.ends() == Exit.USAGE
+
+
+def test_a_console_ends_with_its_terminal(fleet: SwapFleet) -> None:
+    terminal = console(fleet)
+    terminal.sees(r"2 nodes")
+    terminal.presses("12" * 50)  # it has much to paint yet
+    assert terminal.hangs_up() == 128 + signal.SIGHUP
