@@ -3,14 +3,19 @@
 The rows stand in policy/levels.tsv. A row costs a device 8 bytes of history, and its last increases.
 """
 
+from array import array
 from collections import deque
 from collections.abc import Iterator, Mapping
+from math import isnan, nan
 from typing import Any
 
 from gridagent.signals.values import number
 from gridctl.detect.device import Cleared
 from gridctl.detect.policy import LevelRow
 from gridctl.model.findings import Finding
+
+#: One for all devices whose counters stand still, which is nearly all of a fleet.
+_NO_RISES: Mapping[int, deque[float]] = {}
 
 
 class Levels:
@@ -22,11 +27,13 @@ class Levels:
         self._rows = rows
         self._node = node
         self._name = name
-        self._history = [0] * len(rows)  #: the last samples as bits, the newest lowest
+        self._history = array("I", [0]) * len(
+            rows
+        )  #: the last samples (32 at most) as bits, the newest lowest
         self._said = 0  #: rows that hold at present, as bits
-        self._last: dict[int, float] = {}
+        self._last = array("d", [nan]) * len(rows)  #: by row; no number: none was read
         self._at_s: dict[int, float] = {}  #: when a counter whose rate counts was read last
-        self._rises: dict[int, deque[float]] = {}
+        self._rises = _NO_RISES
         self.changed = True  #: did the last sample change anything here?
 
     def feed(self, t_unix_s: float, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
@@ -67,9 +74,9 @@ class Levels:
         elif row.test == "at_most":
             hit = value <= row.value
             if not hit:
-                self.changed |= index not in self._last
+                self.changed |= isnan(self._last[index])
                 self._last[index] = value
-            elif index not in self._last:
+            elif isnan(self._last[index]):
                 return (
                     False,
                     False,
@@ -88,10 +95,10 @@ class Levels:
         return history.bit_count() >= row.count, history == 0
 
     def _rate(self, index: int, row: LevelRow, t_unix_s: float, value: float) -> tuple[bool, bool]:
-        last, last_s = self._last.get(index), self._at_s.get(index)
+        last, last_s = self._last[index], self._at_s.get(index)
         self._last[index], self._at_s[index] = value, t_unix_s
         self.changed |= value != last
-        if last is None or last_s is None or value < last or t_unix_s <= last_s:
+        if last_s is None or value < last or t_unix_s <= last_s:
             return False, False
         return self._counted(index, row, value - last >= row.value * (t_unix_s - last_s))
 
@@ -102,20 +109,21 @@ class Levels:
                 self._at_s[index] = t_unix_s
 
     def _rising(self, index: int, row: LevelRow, t_unix_s: float, value: float) -> tuple[bool, bool]:
-        last, value = self._last.get(index), value // row.value
+        last, value = self._last[index], value // row.value
         self._last[index] = value
         rises = self._rises.get(index)
         self.changed |= value != last or bool(rises)
-        if last is not None and value > last:  # a counter that goes down has been reset
+        if value > last:  # a counter that goes down has been reset
             if rises is None:
-                rises = self._rises[index] = deque(maxlen=row.count)
+                rises = deque(maxlen=row.count)
+                self._rises = {**self._rises, index: rises}
             rises.append(t_unix_s)
         if not rises:
             return False, False
         within = len(rises) == row.count and t_unix_s - rises[0] <= row.window_s
         ended = t_unix_s - rises[-1] > row.window_s
         if ended:
-            del self._rises[index]
+            self._rises = {other: its for other, its in self._rises.items() if other != index}
         return within, ended
 
     def _finding(self, t_unix_s: float, row: LevelRow, value: float) -> Finding:

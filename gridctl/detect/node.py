@@ -84,7 +84,7 @@ class NodeWatch:
         self._absent = Absent(self.facts.name, self._policy.thresholds.blind)
         self._memory = Memory(self._policy.thresholds.memory_trend, self.facts.name)
         self._log = KernelLog(self._policy, self.facts.name, self._device_of)
-        self._late_log = KernelLog(self._policy, self.facts.name, self._device_of)
+        self._late_log: KernelLog | None = None  #: of lines that are told too late: few nodes have any
         self._around = self._surroundings()
         self._sources = Sources(self._policy.sources, self.facts.name)
         self._decided = False
@@ -99,7 +99,8 @@ class NodeWatch:
         """What Xids mean from now on."""
         self._policy = policy
         self._log.follow(policy)
-        self._late_log.follow(policy)
+        if self._late_log:
+            self._late_log.follow(policy)
 
     def feed(self, record: StreamRecord, now_unix_s: float) -> Iterator[Output]:
         self.pulse.hear(now_unix_s)
@@ -218,7 +219,10 @@ class NodeWatch:
     def _kernel(self, t_unix_s: float, line: str, late_s: float) -> Iterator[Finding | Suppressed | Cleared]:
         if not (because := self._stale.before(t_unix_s, line)):
             late = late_s > self._policy.thresholds.late.decisive_max_s
-            log = self._late_log if late else self._log
+            log = self._log
+            if late:
+                log = self._late_log or KernelLog(self._policy, self.facts.name, self._device_of)
+                self._late_log = log
             of_gpus = map(self._around.after_its_link, log.feed(t_unix_s, line))
             for found in chain(of_gpus, self._around.feed(t_unix_s, line)):
                 yield told_late(found, late_s, decisive=not late) if late_s > 0 else found
