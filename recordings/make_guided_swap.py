@@ -74,7 +74,8 @@ class Recorder:
         """Waits until it stands there."""
         end_s = time.monotonic() + DEADLINE_S
         while not re.search(pattern, self.screen):
-            if not self.read(0.1) or time.monotonic() > end_s:
+            over = not self.read(0.1) or time.monotonic() > end_s
+            if over and not re.search(pattern, self.screen):  # its last words come with its end
                 raise SystemExit(f"never saw {pattern!r}:\n{self.screen[-2000:]}")
 
     def presses(self, keys: str) -> None:
