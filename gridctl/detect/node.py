@@ -20,7 +20,9 @@ from gridctl.detect.kernel import KernelLog, suppressed, told_late
 from gridctl.detect.levels import Levels
 from gridctl.detect.memory import Memory
 from gridctl.detect.policy import DetectPolicy
+from gridctl.detect.programs import printed
 from gridctl.detect.pulse import Pulse
+from gridctl.detect.relapses import Relapses
 from gridctl.detect.sources import Sources
 from gridctl.detect.stale import Stale
 from gridctl.detect.still import Shape, Still, Value, comparable
@@ -44,7 +46,7 @@ _OF_SILENCE = frozenset((_GONE, _UNHEARD))
 #: The kernel's log, and what sources of GPUs say: NVML tells Xids in its form where no kernel log is read.
 _KERNEL_LOGS = ("kmsg", "nvml", "amdsmi")
 #: Rules of what moves nobody, and may have ended a job all the same.
-_ENDS_A_PROCESS = ("xid.", "chain.", "oom.", "amd.")
+_ENDS_A_PROCESS = ("xid.", "chain.", "oom.", "amd.", "cuda.")
 _DEVICES_MAX = 1024
 _BOOTS_MAX = 256
 _AGAIN_S = 3600.0
@@ -70,6 +72,7 @@ class NodeWatch:
         #: When something was last said that may end a job, by the reader's clock.
         self.explained_unix_s = float("-inf")
         self._stale = Stale()
+        self._relapses = Relapses()
         self._forget()
 
     def _forget(self) -> None:
@@ -127,7 +130,7 @@ class NodeWatch:
             elif isinstance(found, Suppressed):
                 yield from self._once(found)
             else:
-                yield from self._take(found)
+                yield from self._take(self._relapses.weighed(found, self._boot))
         others = self.findings.keys() - _OF_SILENCE
         if self.verdict == "blind" and self.pulse.beats and record.kind != "beat" and not others:
             return  # its heart is not back yet: a log line or a step says nothing about the whole
@@ -207,6 +210,7 @@ class NodeWatch:
         if source == "fabricmanager":
             yield from self._around.feed(t_unix_s, line)
         if source not in _KERNEL_LOGS:
+            yield from printed(t_unix_s, self.facts.name, line)
             return
         for found in self._sources.line(t_unix_s, str(source), line):
             settling = t_unix_s - self._boot_unix_s < self._policy.thresholds.boot.grace_s
@@ -241,6 +245,7 @@ class NodeWatch:
         if self.holds.noted(t_unix_s, action):
             self._forget()
             self._stale.repaired(t_unix_s)
+            self._relapses = Relapses()
 
     def _sample(self, t_unix_s: float, name: str, v: dict[str, Any]) -> Iterable[Finding | Cleared]:
         values = v.get("v")

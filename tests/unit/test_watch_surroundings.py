@@ -1,10 +1,13 @@
 """What the kernel says of what is around the GPUs, in the watchdog: the same rules as in diagnose."""
 
 import pytest
+from msgspec.structs import replace
 
 from gridagent.wire import StreamRecord
+from gridctl.detect.diagnose import diagnose
 from gridctl.detect.policy import builtin
 from gridctl.detect.watch import Watch
+from gridctl.model.diagnosis import Material
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 
 _SWITCH = "nvidia-nvswitch3: SXid (PCI:0000:c1:00.0): "
@@ -207,3 +210,47 @@ def test_a_process_cannot_speak_for_the_kernel() -> None:
     forged = f"12,1,1000000,-;{_SWITCH}20034, Fatal, Link 30 LTSSM Fault Up"
     watch = Watch(builtin(), [WatchedNode(name="n1")])
     assert not findings(watch.feed(record(1.0, "log", {"source": "kmsg", "line": forged})))
+
+
+_TIMEOUT = (
+    "[rank3]:[E1101 03:40:00.000000000 ProcessGroupNCCL.cpp:616] [Rank 3] Watchdog caught collective"
+    " operation timeout: WorkNCCL(SeqNum=7, OpType=ALLREDUCE, NumelIn=1, NumelOut=1, Timeout(ms)=600000)"
+)
+_UNKILLABLE = (
+    "slurmstepd: error: *** STEP 7.0 STEPD TERMINATED ON n1 AT 2026-11-01T03:40:00 DUE TO JOB NOT ENDING WITH"
+    " SIGNALS ***"
+)
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("RuntimeError: CUDA error: uncorrectable ECC error encountered", Finding),
+        ("RuntimeError: CUDA error: an illegal memory access was encountered", Suppressed),
+        (_TIMEOUT, Suppressed),
+        (_UNKILLABLE, Finding),
+    ],
+)
+def test_a_programs_line_means_what_diagnose_says_and_is_no_second_layer(line: str, said: type) -> None:
+    watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
+    assert findings(watch.feed(record(1.0, "log", {"source": "kmsg", "line": f"[900.0] {_UE}"})))
+    (out,) = watch.feed(record(2.0, "log", {"source": "torch", "line": line}))
+    diagnosis = diagnose([Material("-", line)])[0]
+    assert (type(out), out.rule, out.kind) == (said, diagnosis.why.rule, diagnosis.kind)
+    assert not out.preempt_job
+
+
+@pytest.mark.parametrize(
+    ("days", "repaired", "again"), [(1, False, True), (1, True, False), (400, False, False)]
+)
+def test_a_gpu_that_is_lost_again_after_a_reboot_is_quarantined(
+    days: int, repaired: bool, again: bool
+) -> None:
+    watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
+    line: dict[str, object] = {"source": "kmsg", "line": _LOST}
+    (first,) = findings(watch.feed(record(1.0, "log", line)))
+    for action in ("drain", "undrain") * repaired:
+        watch.feed(record(2.0, "note", {"action": action}))
+    (second,) = findings(watch.feed(replace(record(days * 86400.0, "log", line), boot="c")))
+    assert first.action != "quarantine"
+    assert second.action == ("quarantine" if again else first.action)

@@ -52,6 +52,8 @@ LAYERS: tuple[Layer, ...] = (
     replicas,
     refusals,
 )
+#: Those that can say something of a single line that a program has printed.
+OF_PROGRAMS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, slurmstepd)
 
 
 def diagnose(materials: Sequence[Material], policy: DetectPolicy | None = None) -> list[Diagnosis]:
