@@ -71,7 +71,7 @@ def with_gpus(seconds: float) -> None:
         stub.set("count", 8)
         library = compiled(Path(folder) / "library", "-DFIXED")
         os.environ.update(GPU_STUB=folder, LD_LIBRARY_PATH=str(library))
-        agent = made.agent(config='sources = ["nvml"]').start()
+        agent = made.agent(config='sources = ["nvml"]').start(execute=True)
         text = "DCGM_FI_DEV_ROW_REMAP_PENDING{"
         wait_for("all GPUs", lambda: agent.client().request("GET", "/metrics").decode().count(text) == 8)
         measure("8 GPUs at 1 Hz", agent, seconds)
@@ -81,7 +81,7 @@ def with_gpus(seconds: float) -> None:
 def main() -> None:
     seconds = float(sys.argv[1]) if len(sys.argv) > 1 else 30.0
     with fleet() as made:
-        agent = made.agent().start()
+        agent = made.agent().start(execute=True)
         measure("idle", agent, seconds)
         peers = [made.peer(agent, job="j", rank=rank, world_size=8) for rank in range(8)]
         measure("8 ranks, 20 steps/s each", agent, seconds, peers)

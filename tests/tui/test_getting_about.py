@@ -124,7 +124,7 @@ def test_a_file_that_is_broken_keeps_nobody_from_looking(tmp_path: Path, text: s
     world = World(WHOLE, kept=Kept(file))
 
     async def test(pilot: Pilot[None]) -> None:
-        assert "grue" in text or "is left aside" in world.text("foot")
+        assert "grue" in text or "is left aside" in " ".join(world.text("foot").split())
         await pilot.press("2")
         assert "VERDICT" in world.lines_of("nodes")
 
