@@ -202,15 +202,15 @@ def export(
 
 def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> None:
     from gridagent.journal import Tail
-    from gridctl.history.siem import ecs
+    from gridctl.history.siem import Export
 
     if damage := _damage(journal, after):
         say(f"the journal is damaged, and what follows may be wrong or lack something: {damage}")
-    tail = Tail(journal, after, damaged=True)
+    tail, export = Tail(journal, after, damaged=True), Export()
     while True:
         for found in tail.new():
             if found.t_unix_s >= from_unix_s:
-                emit(as_json(ecs(found), indent=None))
+                emit(as_json(export.ecs(found), indent=None))
         if not follow:
             raise typer.Exit(Exit.NOT_VERIFIED if damage else 0)
         if _reader_gone(FOLLOW_S):

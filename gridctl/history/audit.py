@@ -60,7 +60,7 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
         try:
             unlike = first_unlike(journal, chain.records, history)
         except HistoryError as error:
-            notes.append(str(error))
+            what = what or f"{error}; `gridctl history compact --rebuild` makes them anew"
         else:
             first, what = unlike if unlike and (first is None or unlike[0] < first) else (first, what)
     if public and not sound:

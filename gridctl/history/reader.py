@@ -251,6 +251,8 @@ class History:
             if self.damage != str(error):
                 log.warning("the journal is damaged, and answers may be wrong or lack something: %s", error)
             self.damage = str(error)
+        else:
+            self.damage = ""
 
     def _catalog(self) -> tuple[Catalog, str]:
         """The catalog, or what is wrong with it: then the journal has everything but telemetry."""

@@ -10,6 +10,7 @@ from typing import Any
 from gridagent.journal import Record
 
 VERSION = "8.11"
+_KNOWN_MAX = 4096
 _CATEGORY = {"audit": "configuration", "gate": "configuration", "lease": "session", "finding": "host"}
 _TYPES = {
     "audit": "admin",
@@ -25,8 +26,31 @@ _OUTCOMES = {
 }
 
 
+class Export:
+    """Records in their order. A step names only its run: who began it, and on which hosts, is added."""
+
+    def __init__(self) -> None:
+        self._plans: dict[str, list[str]] = {}  #: the newest ones, with their hosts
+        self._runs: dict[str, tuple[str, list[str]]] = {}
+
+    def ecs(self, record: Record) -> dict[str, Any]:
+        """The next record."""
+        found, plan, run = ecs(record), record.data.get("plan"), str(record.data.get("run"))
+        if isinstance(plan, dict):
+            self._plans[str(plan.get("id"))] = found["related"]["hosts"]
+        if record.kind == "run" and "user" in found:
+            self._runs.setdefault(run, (found["user"]["name"], self._plans.get(str(plan), [])))
+        if record.kind == "step" and run in self._runs:
+            who, hosts = self._runs[run]
+            found |= {"user": {"name": who}, "related": {"hosts": hosts, "user": [who]}}
+        for known in (self._plans, self._runs):
+            if len(known) > _KNOWN_MAX:
+                del known[next(iter(known))]
+        return found
+
+
 def ecs(record: Record) -> dict[str, Any]:
-    """One record. Members that it does not have are left out."""
+    """One record by itself. Members that it does not have are left out."""
     data = record.data
     told = data.get("plan")
     plan: dict[str, Any] = told if isinstance(told, dict) else {}

@@ -426,6 +426,18 @@ SELECT node, from_unix_s,
        jobs, devices
 FROM spans;
 
+-- When a node was first known, and whenever it became another: chassis, boot, driver or devices.
+CREATE VIEW node_changes AS
+WITH identities AS (
+    SELECT node, t_unix_s, hash(serial, boot_id, driver, gpu_model, gpus, devices) AS identity
+    FROM row_facts
+    WHERE node <> ''
+    QUALIFY row_number() OVER (PARTITION BY node, t_unix_s ORDER BY seq DESC) = 1 AND gpu_model IS NOT NULL
+)
+SELECT node, t_unix_s
+FROM identities
+QUALIFY identity IS DISTINCT FROM lag(identity) OVER (PARTITION BY node ORDER BY t_unix_s);
+
 -- faults: decisions of detection to leave a node; those less than an hour after the one before are one fault
 --   fault           number of its first record
 --   t_unix_s        when it began

@@ -92,7 +92,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self.commands = Commands(self)
         self.acting = Acting(self, self.seat.who, self.seat.why_not)
         self.client = client
-        self._told_s = 0.0
+        self._told_s, self._counted = 0.0, ""
         self._listen = listen
         self._feed = Feed(self, player.listen if player else listen)
         # Held, and not looked up: they are written to until the very end.
@@ -191,7 +191,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
             return
         before, self.picture = self.picture, self.picture.told(told.line)
         whole = bool(self.lost) or told.line.whole
-        self.lost, self._told_s = "", self.clock()
+        self.lost, self._told_s, self._counted = "", self.clock(), counted(self.picture)
         nodes = None if whole else {row.name for row in told.line.nodes} | set(told.line.gone)
         for view in self.views.values():
             view.told(Change(before, self.picture, nodes, whole))
@@ -259,11 +259,11 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         if health is None:
             text = f"no controller yet: {short(self.lost, _WHY_CELLS) or 'asking'}"
         elif self.player:
-            text = f"{self.player.told}  {counted(self.picture)}  {short(self.replaying, _WHY_CELLS)}"
+            text = f"{self.player.told}  {self._counted}  {short(self.replaying, _WHY_CELLS)}"
         else:
             age = f"{self.age_s:.0f} s"
             told = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
-            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {told}  {counted(self.picture)}"
+            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {told}  {self._counted}"
         top.update(visible(f" {text}"), layout=False)
         self.show_foot()
 

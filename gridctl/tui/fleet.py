@@ -1,9 +1,8 @@
 """The fleet in one picture: racks of nodes of GPUs."""
 
-from operator import attrgetter
-
 from textual.app import ComposeResult
 
+from gridctl.model.live import NodeRow
 from gridctl.tui.heat import Heat
 from gridctl.tui.heatmap import MODES, colours, groups, legend
 from gridctl.tui.lists import NodesView
@@ -22,7 +21,7 @@ class FleetView(View):
         self.mode = "verdict"
         self.heat = Heat()
         self._legend = ""
-        self._shape: list[tuple[str, str, int]] = []  # what the layout hangs on
+        self._placed = False  # the heat has every node where it belongs
 
     def compose(self) -> ComposeResult:
         yield self.heat
@@ -34,6 +33,11 @@ class FleetView(View):
         return Subject("node", self.heat.cursor) if self.heat.cursor else None
 
     def told(self, change: Change) -> None:
+        was, now = change.before.nodes, change.now.nodes
+        if change.nodes is None or any(
+            _place(was.get(name)) != _place(now.get(name)) for name in change.nodes
+        ):
+            self._placed = False
         if self.in_sight and (change.nodes != set() or change.now.jobs is not change.before.jobs):
             self._show()
 
@@ -61,9 +65,13 @@ class FleetView(View):
     def _show(self) -> None:
         rows, cells = self.picture.nodes.values(), colours(self.picture, self.mode)
         self._legend = legend(self.picture, self.mode)
-        shape = list(map(attrgetter("name", "rack", "gpus"), rows))
-        if shape == self._shape:
+        if self._placed and rows:
             self.heat.colour(cells)
         else:
-            self._shape = shape
+            self._placed = True
             self.heat.place(groups(rows), max([1, *(row.gpus for row in rows)]), cells)
+
+
+def _place(row: NodeRow | None) -> tuple[str, int] | None:
+    """What the layout hangs on."""
+    return None if row is None else (row.rack, row.gpus)

@@ -1,6 +1,7 @@
 """Which rows a table shows, and in what order: sorted and filtered, unless they are held where they are."""
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import filterfalse
 from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
@@ -9,7 +10,7 @@ T = TypeVar("T")
 class Order(Generic[T]):
     """Rows by key, and `keys`: those that are shown, in order.
 
-    `keep`, `value` and `descending` are set from outside, then `sort` called.
+    Set from outside are `keep`, and then `choose` is called; `value` and `descending`, and then `sort`.
     """
 
     def __init__(self, key: Callable[[T], str]) -> None:
@@ -21,7 +22,9 @@ class Order(Generic[T]):
         self.keys: list[str] = []
         self.at: dict[str, int] = {}  #: where each of `keys` is
         self._key = key
-        self._values: dict[str, Any] = {}  # of the rows that are kept: what they are sorted by
+        self._values: dict[str, Any] = {}  # what rows are sorted by
+        self._ranked: list[str] = []  # all rows in order: another filter sorts nothing
+        self._hidden: set[str] = set()
 
     def take(self, rows: Sequence[T], changed: Iterable[str] | None, held: bool) -> set[str]:
         """New contents; the keys of rows that look different now. `changed` None: every row may be.
@@ -39,13 +42,15 @@ class Order(Generic[T]):
             self.gone.pop(key, None)
         for key in gone:
             self._values.pop(key, None)
-        values = self._judged(touched)
-        left = [key for key in touched if key in self._values and key not in values]
-        moved = not same or bool(left) or not values.items() <= self._values.items()
-        for key in left:
-            del self._values[key]
+        values, hidden = self._valued(touched), self._unfit(touched)
+        moved = not same or not values.items() <= self._values.items()
+        chosen = hidden != self._hidden & touched
         self._values.update(values)
-        return touched | gone | self.settle(held) if moved else touched
+        self._hidden -= touched | gone
+        self._hidden |= hidden
+        if moved:
+            self._rank()
+        return touched | gone | self.settle(held) if moved or chosen else touched
 
     def settle(self, held: bool) -> set[str]:
         """Every row to its place, or, while they are held, new ones to the end. The keys of rows let go."""
@@ -59,8 +64,14 @@ class Order(Generic[T]):
         return released
 
     def sort(self) -> None:
-        """Choose and sort anew, by what `keep`, `value` and `descending` are now."""
-        self._values = self._judged(self.rows)
+        """Sort anew, by what `value` and `descending` are now."""
+        self._values = self._valued(self.rows)
+        self._rank()
+        self.settle(held=False)
+
+    def choose(self) -> None:
+        """Choose anew, by what `keep` is now."""
+        self._hidden = self._unfit(self.rows)
         self.settle(held=False)
 
     def row(self, key: str) -> T:
@@ -71,21 +82,24 @@ class Order(Generic[T]):
         self.keys = keys
         self.at = dict(zip(keys, range(len(keys)), strict=True))
 
-    def _judged(self, keys: Iterable[str]) -> dict[str, Any]:
-        """Those of the rows that are kept, and what they are sorted by."""
-        rows, keep, value_of = self.rows, self.keep, self.value
-        kept = keys if keep is None else [key for key in keys if keep(rows[key])]
-        if value_of is None:
-            return dict.fromkeys(kept)
-        # What is not a number is not known either; it would spoil the order of all others.
-        return {key: value if (value := value_of(rows[key])) == value else None for key in kept}
+    def _unfit(self, keys: Iterable[str]) -> set[str]:
+        rows, keep = self.rows, self.keep
+        return set() if keep is None else {key for key in keys if not keep(rows[key])}
 
-    def _sorted(self) -> list[str]:
+    def _valued(self, keys: Iterable[str]) -> dict[str, Any]:
+        rows, value_of = self.rows, self.value
+        if value_of is None:
+            return dict.fromkeys(keys)
+        # What is not a number is not known either; it would spoil the order of all others.
+        return {key: value if (value := value_of(rows[key])) == value else None for key in keys}
+
+    def _rank(self) -> None:
         """By value, None last in either direction; those that are equal as they came."""
         values = self._values
-        kept = list(filter(values.__contains__, self.rows))
-        if self.value is None:
-            return kept
-        known = [key for key in kept if values[key] is not None]
-        known.sort(key=values.__getitem__, reverse=self.descending)
-        return known + [key for key in kept if values[key] is None]
+        self._ranked = [key for key in self.rows if values[key] is not None]
+        self._ranked.sort(key=values.__getitem__, reverse=self.descending)
+        if len(self._ranked) < len(self.rows):
+            self._ranked += [key for key in self.rows if values[key] is None]
+
+    def _sorted(self) -> list[str]:
+        return list(filterfalse(self._hidden.__contains__, self._ranked))

@@ -1,9 +1,11 @@
 """A filter as a test of a table's rows."""
 
 from collections.abc import Callable, Collection, Sequence
+from functools import lru_cache
 from itertools import islice
 from typing import Generic, TypeVar
 
+from gridctl.model.terms import is_moment
 from gridctl.model.where import Where
 from gridctl.tui.table import Column
 
@@ -11,6 +13,7 @@ T = TypeVar("T")
 
 #: So many rows are read ahead at a time: a key waits for no more than that, some 6 ms.
 AHEAD_ROWS = 1000
+_WORDED_MAX = 32_768
 
 
 class Search(Generic[T]):
@@ -26,12 +29,12 @@ class Search(Generic[T]):
         if where.reads_text:
             return lambda row: matches({}, self._text(row), 0.0)
         compared = [(column.key, column.value) for column in self._columns if column.key in where.columns]
+        if len(compared) == 1 and not is_moment(compared[0][0]):
+            return _of_one(where, *compared[0])
         return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
 
     def read_ahead(self, rows: Collection[T]) -> None:
         """Words some of the rows that are not yet, while a filter is typed."""
-        if len(self._worded) > 2 * len(rows):
-            self._worded.clear()  # most are of rows that are gone
         new = (row for row in rows if self._worded.get(self._key(row), (None,))[0] is not row)
         for row in islice(new, AHEAD_ROWS):
             self._text(row)
@@ -40,6 +43,18 @@ class Search(Generic[T]):
         key = self._key(row)
         worded = self._worded.get(key)
         if worded is None or worded[0] is not row:
+            if len(self._worded) >= _WORDED_MAX:
+                self._worded.clear()  # most are of rows that are gone
             text = " ".join([column.text(column.value(row)) for column in self._columns])
             worded = self._worded[key] = (row, text)
         return worded[1]
+
+
+def _of_one(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:
+    """A filter of one column, as most are: a fleet has few racks, risks and verdicts."""
+
+    def fits(value: object) -> bool:
+        return where.matches({column: value}, "", 0.0)
+
+    known = lru_cache(4096, typed=True)(fits)
+    return lambda row: known(value) if isinstance(value := value_of(row), (int, str)) else fits(value)

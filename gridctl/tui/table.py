@@ -161,13 +161,13 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     @keep.setter
     def keep(self, keep: Callable[[T], bool] | None) -> None:
         self._order.keep = keep
-        self._sort()
+        self._anew(self._order.choose)
 
     def sort_by(self, key: str, descending: bool = False) -> None:
         """Sort by the column `key`, "": as the rows come. None is always last. KeyError: no such column."""
         self._order.value = self._by_key[key].value if key else None
         self._order.descending, self.sort_key = descending, key
-        self._sort()
+        self._anew(self._order.sort)
 
     @property
     def descending(self) -> bool:
@@ -211,9 +211,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def _held(self) -> bool:
         return self.frozen or bool(self.marked)
 
-    def _sort(self) -> None:
+    def _anew(self, arrange: Callable[[], None]) -> None:
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
-        self._order.sort()
+        arrange()
         self._arranged(before, was_at, set())
         if hidden := self.marked - self._order.at.keys():  # nothing is done to what one does not see
             self.marked -= hidden

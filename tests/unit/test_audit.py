@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from gridagent.journal import GENESIS, Journal, read, verify
 from gridctl.history.audit import audit
 from gridctl.history.compact import Place, compact
-from gridctl.history.siem import ecs
+from gridctl.history.siem import Export, ecs
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 from gridctl.trust import checkpoints
@@ -298,3 +298,12 @@ def test_records_have_ecs_names(journal: Path) -> None:
     assert ecs(seen)["event"]["original"] == "one\ntwo"
     odd = msgspec.structs.replace(records[0], t_unix_s=1e300, data={"plan": 5, "why": "x", "granted": 3})
     assert ecs(odd)["related"]["hosts"] == []
+
+
+def test_a_cut_is_exported_with_who_began_it_and_its_hosts(tmp_path: Path) -> None:
+    with Journal(tmp_path) as journal:
+        journal.append("plan", "c", {"plan": {"id": "p", "node": "a", "members": [{"node": "s"}]}})
+        journal.append("run", "c", {"run": "r", "plan": "p", "who": "ann"})
+        journal.append("step", "c", {"run": "r", "step": "cut", "state": "done"})
+    *_, cut = map(Export().ecs, read(tmp_path))
+    assert cut["related"] == {"hosts": ["a", "s"], "user": ["ann"]}

@@ -20,8 +20,10 @@
 --   false_low         not below that, with 95 %
 --   false_high        not above that, with 95 %
 --   note              what to know about these figures
-WITH moved AS (
-    SELECT s.scope, s.run, s.node, s.started_unix_s, s.gpu_model IS NOT NULL AS known, i.verdict
+WITH became AS MATERIALIZED (
+    FROM node_changes
+), moved AS (
+    SELECT s.scope, s.run, s.node, s.started_unix_s, i.verdict
     FROM subject s
     JOIN incident_states i USING (incident)
     WHERE s.outcome = 'commit' AND NOT coalesce(s.standing, false) AND i.kind IS DISTINCT FROM 'manual'
@@ -29,18 +31,10 @@ WITH moved AS (
     SELECT m.run, m.node, m.started_unix_s, min(a.t_unix_s) AS opened_unix_s
     FROM moved m
     JOIN audit a ON a.what = 'uncordon' AND a.node = m.node AND a.t_unix_s > m.started_unix_s
-    WHERE m.known
+    WHERE m.started_unix_s >= (SELECT min(t_unix_s) FROM became b WHERE b.node = m.node)
     GROUP BY ALL
-), identities AS (
-    SELECT node, t_unix_s AS from_unix_s,
-           row(serial, boot_id, driver, gpu_model, gpus, devices::VARCHAR) AS identity
-    FROM row_facts
-    WHERE node <> ''
-    QUALIFY row_number() OVER (PARTITION BY node, t_unix_s ORDER BY seq DESC) = 1 AND gpu_model IS NOT NULL
 ), changed AS (
-    SELECT node, from_unix_s AS t_unix_s
-    FROM identities
-    QUALIFY identity IS DISTINCT FROM lag(identity) OVER (PARTITION BY node ORDER BY from_unix_s)
+    FROM became
     UNION ALL
     SELECT r.node, r.started_unix_s
     FROM runs r

@@ -94,11 +94,12 @@ def _of(history: History, incident: str) -> list[Record]:
     if not states:
         return []
     few = rows(history, f"SELECT seq FROM row_audit WHERE {its}")
-    more = f"data ->> '$.incident' = {quoted(incident)} AND kind NOT IN ('incident', 'audit')"
-    more += f" AND seq > {states[0]['seq']}"
+    then = f"data ->> '$.incident' = {quoted(incident)} AND seq >= {states[0]['seq']}"
     if states[-1]["state"] == "closed":
-        more += f" AND t_unix_s <= {states[-1]['recorded_unix_s'] + LATE_S!r}"
-    found = [*_numbered(history, [*states, *few]), *_records(history, more)]
+        then += f" AND t_unix_s <= {states[-1]['recorded_unix_s'] + LATE_S!r}"
+    found = _records(history, then)
+    read = {record.seq for record in found}
+    found += _numbered(history, [row for row in (*states, *few) if row["seq"] not in read])
     return sorted(found, key=lambda record: record.seq)
 
 
