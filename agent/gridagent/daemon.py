@@ -20,14 +20,18 @@ from gridagent.meet import meet_there
 from gridagent.ops import Effect
 from gridagent.ops.desk import Desk
 from gridagent.ops.evidence import CollectEvidence
+from gridagent.ops.fence import KillRank
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import RELAYED, Handovers, Relay, RetireSpare, SpecialiseSpare
 from gridagent.ops.log import OpLog
 from gridagent.ops.node import Cordon, Cordons, Uncordon
 from gridagent.ops.reset import ResetNode
+from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SparePark
 from gridagent.service import Service
-from gridagent.sessions import Session, Sessions
+from gridagent.session import Session
+from gridagent.sessions import Sessions
+from gridagent.shelf import Shelf
 from gridagent.telemetry import Source, open_source
 from gridagent.telemetry.beat import Beat
 from gridagent.telemetry.gpus import Gpus
@@ -84,12 +88,13 @@ class Daemon:
         )
         self._reset.take_up(self.log)
         self._allow_damage = allow_damage
+        self._client_tls = identity.client_context(home.trust)
+        self.snapshots = Snapshots(Shelf(home, config), config.node, self.spool, self._client_tls, home.trust)
         self.desk = Desk(
             self.log, self.lease, self.freezes, self.spool, self._effects(), allow_damage=allow_damage
         )
         self._service = Service(self)
         self._server_tls = identity.server_context(home.trust)
-        self._client_tls = identity.client_context(home.trust)
         self._url = ""
 
     def _effects(self) -> dict[str, Effect]:
@@ -100,6 +105,8 @@ class Daemon:
                 self.sessions, self.handovers, self.launches, self._cordons
             ),
             "handover.retire": RetireSpare(self.sessions, self.handovers),
+            **dict.fromkeys(KINDS, self.snapshots),
+            "rank.kill": KillRank(self.sessions),
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
             "node.reset": self._reset,
@@ -139,6 +146,7 @@ class Daemon:
             marks=self.sessions.marks(),
             running_op=self.desk.running,
             resets=[*["gpu"][: len(config.reset_gpu)], *["reboot"][: len(config.reboot)]],
+            series=sorted(self.snapshots.shelf.series),
             stream_seq=self.spool.seq,
         )
 
@@ -221,6 +229,7 @@ class Daemon:
         while True:
             self._park.reap()
             self.freezes.save()
+            self.snapshots.sweep(self.sessions)
             now_s = time.monotonic()
             if now_s >= renew_at_s:
                 renew_at_s = now_s + RENEWAL_S
@@ -248,6 +257,8 @@ class Daemon:
                 return await meet_there(
                     self._client_tls, self.home.trust, self.handovers, session.id, ask.args
                 )
+            case "shelf" | "snapshot":
+                return await self.snapshots.asked(session, ask)
             case "saved":
                 figures = {name: its for name in ("step", "bytes") if type(its := ask.args.get(name)) is int}
                 path = str(ask.args.get("path"))[:PATH_CHARS_MAX]

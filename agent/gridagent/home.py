@@ -35,6 +35,9 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     env_allow: list[str] = []  #: further patterns of environment names that a launch keeps
     reset_gpu: list[str] = []  #: the command that resets a GPU, e.g. ["nvidia-smi", "-r", "-i", "{uuid}"]
     reboot: list[str] = []  #: the command that reboots the node, e.g. ["systemctl", "reboot"]
+    snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots of ranks here and of those of others
+    snapshot_disk: str = ""  #: a folder on the node's fastest disk; "": the home
+    snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
     spool_bytes_max: int = SPOOL_BYTES_MAX
     sysroot: str = "/"  #: where /sys and /proc are read
 

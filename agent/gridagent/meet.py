@@ -24,7 +24,7 @@ _TIMEOUT = aiohttp.ClientTimeout(total=MEET_DEADLINE_S)
 _RETRY_S = 0.2
 
 
-class _OnlyTo(aiohttp.TCPConnector):
+class OnlyTo(aiohttp.TCPConnector):
     """Says nothing to a server before its certificate has shown that it is the expected node."""
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, node: str) -> None:
@@ -61,7 +61,7 @@ async def meet_there(
     until_s = time.monotonic() + MEET_DEADLINE_S
     while True:
         try:
-            async with aiohttp.ClientSession(connector=_OnlyTo(tls, trust, node), timeout=_TIMEOUT) as client:
+            async with aiohttp.ClientSession(connector=OnlyTo(tls, trust, node), timeout=_TIMEOUT) as client:
                 return await _call(client, f"{url.rstrip('/')}/v1/meet", node, request)
         except _NotYet:
             if time.monotonic() >= until_s:

@@ -21,6 +21,7 @@ from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import Handovers, jobs_of, meet_here
 from gridagent.ops.log import OpLog
+from gridagent.ops.snapshots import Snapshots
 from gridagent.probe import round_trip_us
 from gridagent.sessions import Sessions
 from gridagent.telemetry.metrics import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
@@ -33,6 +34,7 @@ from gridagent.wire import (
     NodeStatus,
     OpRequest,
     Refusal,
+    Snapshot,
 )
 
 T = TypeVar("T")
@@ -60,6 +62,7 @@ class Node(Protocol):
     log: OpLog
     desk: Desk
     evidence: CollectEvidence
+    snapshots: Snapshots
 
     def status(self) -> NodeStatus:
         """GET /v1/status"""
@@ -90,6 +93,7 @@ class Service:
                 web.get("/v1/ops/{id}", self._for(OPERATOR, self._op)),
                 web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
                 web.post("/v1/meet", self._for(NODE, self._meet)),
+                web.put("/v1/snapshot/{as:kept|wanted}", self._for(NODE, self._snapshot)),
                 web.post("/v1/probe", self._for(OPERATOR, self._probe)),
                 web.put("/v1/crl", self._for(OPERATOR, self._crl)),
                 web.get("/metrics", self._for(ANY, self._metrics)),
@@ -186,6 +190,15 @@ class Service:
             return _json(await meet_here(self._node.sessions, call.request))
         except OpFailed as error:
             raise Refused("failed", str(error)) from None
+
+    async def _snapshot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        try:
+            snapshot = msgspec.convert(dict(request.query), Snapshot, strict=False)
+        except msgspec.ValidationError as error:
+            raise Refused("bad-request", f"{request.path}: {error}") from None
+        wanted = request.match_info["as"] == "wanted"
+        await self._node.snapshots.take(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
+        return _json({})
 
     async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         target, host = request.query.get("node", ""), request.query.get("host", "")

@@ -9,11 +9,9 @@ import contextlib
 import os
 import re
 import socket
-import statistics
 import struct
 import sys
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -24,6 +22,7 @@ from gridagent.errors import OpFailed, SessionLost
 from gridagent.framing import Unframer, WireError, frame
 from gridagent.launch import LaunchError, Launches
 from gridagent.names import job_flaw
+from gridagent.session import Session
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
     WIRE_VERSION,
@@ -38,7 +37,6 @@ from gridagent.wire import (
     RankStatus,
     Reply,
     SpareStatus,
-    StepEntry,
 )
 
 HELLO_S = 10.0
@@ -49,7 +47,6 @@ READ_BYTES = 64 << 10
 GRACE_S = 2.0
 #: Ended sessions that the status still shows.
 ENDED_MAX = 64
-MEDIAN_STEPS = 50
 MARK_BYTES_MAX = 96
 MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}")
 #: Marks of unknown sessions that the status tells.
@@ -59,81 +56,7 @@ MARK_AGE_S_MAX = 7 * 86400.0
 #: Session ids become file names.
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
 
-AskHandler = Callable[["Session", Ask], Awaitable[Any]]
-
-
-class Session:
-    """One training process or parked spare."""
-
-    def __init__(self, hello: Hello, pid: int) -> None:
-        self.id = hello.session
-        self.pid = pid
-        self.writer: asyncio.StreamWriter | None = None
-        self.lost_since_s = 0.0
-        self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
-        self.t_step_unix_s = 0.0
-        self.loss: float | None = None
-        self.gpus: list[int] = []
-        self.digests: dict[str, str] = {}
-        self.state = "parked"
-        self.greet(hello)
-
-    def greet(self, hello: Hello) -> None:
-        """Takes over what the process says of itself now."""
-        self.role, self.job, self.rank = hello.role, hello.job, hello.rank
-        self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
-        self.facts, self.environment = hello.facts, hello.environment
-        self.ward = hello.ward
-        self.gpus = hello.gpus or self.gpus
-        if hello.role == "rank":
-            self.state = hello.state or "training"
-
-    @property
-    def connected(self) -> bool:
-        return self.writer is not None
-
-    @property
-    def ended(self) -> bool:
-        return self.state in ("finished", "lost")
-
-    def advance(self, entries: list[StepEntry]) -> None:
-        """Takes finished steps over."""
-        for entry in entries:
-            self.steps_s.append(entry.step_s)
-            self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
-            self.loss = entry.loss if entry.loss is not None else self.loss
-
-    def as_rank(self) -> RankStatus:
-        """The session as NodeStatus shows it."""
-        return RankStatus(
-            job=self.job,
-            rank=self.rank,
-            world_size=self.world_size,
-            session=self.id,
-            pid=self.pid,
-            epoch=self.epoch,
-            step=self.step,
-            connected=self.connected,
-            state=self.state,
-            ward=self.ward,
-            t_step_unix_s=self.t_step_unix_s,
-            step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
-            loss=self.loss,
-            gpus=self.gpus,
-            digests=self.digests,
-        )
-
-    def as_spare(self) -> SpareStatus:
-        """The session as NodeStatus shows it."""
-        return SpareStatus(
-            session=self.id,
-            pid=self.pid,
-            connected=self.connected,
-            state=self.state,
-            facts=self.facts,
-            environment=self.environment,
-            gpus=self.gpus,
-        )
+AskHandler = Callable[[Session, Ask], Awaitable[Any]]
 
 
 class Sessions:
@@ -345,7 +268,9 @@ class Sessions:
         if session.writer and session.writer is not writer:
             session.writer.close()
         session.writer = writer
-        self._spool.append("session", {"event": "hello", **_who(session)})
+        self._spool.append("session", {"event": "hello", "state": session.state, **_who(session)})
+        if session.state == "standing":
+            self._spool.hurry()
         if session.role == "rank":
             self._settle_launch(session)
         return session
@@ -418,7 +343,10 @@ class Sessions:
         try:
             if state == "finished" or not _alive(session.pid):  # else it may come back with its rank
                 self._launches.forget(session.id)
-            if reason == "released":
+            here = {
+                (its.job, its.rank) for its in self._by_id.values() if its.role == "rank" and not its.ended
+            }
+            if reason == "released" and (session.job, session.rank) not in here:  # on another device by now
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
             _complain(f"the launch of {session.job} rank {session.rank} stays registered: {error}")

@@ -64,15 +64,14 @@ def carry_out(
     if not dry_run:
         console.may_act("apply a plan")
     found = console.controller.one("plan", plan_id, Plan)
-    if found.runbook != runbook:
-        word = "reset" if found.runbook == "reset" else "swap"
-        raise Refused("bad-request", f"{found.purpose} by plan {found.id}: `gridctl {word} apply {found.id}`")
+    if (found.runbook == "reset") != (runbook == "reset"):
+        raise Refused("bad-request", f"{found.purpose} by plan {found.id}: `{found.apply_command}`")
     if dry_run:
         present(calls_page(console.controller.dry_run(found.id)), form)
         return
     if not yes and sys.stdin.isatty():
         tell(page(found))
-    agreed = consent(found.node, yes=yes, reason=reason)
+    agreed = consent(found.name, yes=yes, reason=reason)
     run = console.controller.apply(found.id, gate(agreed, found.digest))
     follow(console, run, form, detach=detach)
 

@@ -129,7 +129,7 @@ class _Scene:
         self._acts = [
             self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
             for plan, state in world.ledger.runs.values()
-            if plans[plan].moves  # a reset leaves no node: nobody was there any more
+            if plans[plan].cuts and plans[plan].moves  # a reset leaves no node: nobody was there any more
         ]
         self._own = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
@@ -226,7 +226,7 @@ class _Scene:
     def _person(self, node: str, job: Job | None) -> str:
         """Why gridctl's own newest plan, for the job as it is now to leave the node, needs a person."""
         plan = self._own.get((node, job.name, job.epoch)) if job else None
-        return "; ".join(for_a_person(plan)) if plan else ""
+        return "; ".join(for_a_person(plan, self._world.policy.auto_steps_lost_max)) if plan else ""
 
     def _run_on(self, job: str) -> str:
         ledger = self._world.ledger

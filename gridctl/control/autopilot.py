@@ -5,15 +5,19 @@ import contextlib
 import time
 from typing import Any, Protocol
 
+from msgspec.structs import replace
+
 from gridctl.control.assessor import Assessor
 from gridctl.control.ledger import POLICY, Ledger
 from gridctl.errors import Refused
+from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
-from gridctl.model.fleet import Node, several
+from gridctl.model.fleet import Node, jobs, several
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.gates import for_a_person
+from gridctl.runbook.standby import covered
 
 #: Such a refusal passes by itself: nodes answer, another act ends.
 _PASSING = ("no-lease", "node-unreachable", "not-now", "frozen")
@@ -59,6 +63,8 @@ class Autopilot:
     async def propose(self, incident: Incident, decision: Decision) -> bool:
         """A plan for a decision to swap; a site that has armed it gets it applied as well. False: not now."""
         world = self._world
+        if (taken := await self._take_over(incident, decision)) is not None:
+            return taken
         open_plan = world.ledger.open_plan(incident.id, time.time())
         if self._unplanned.get(incident.id) == "stale-plan" and open_plan and open_plan.who == PROPOSER:
             open_plan = None
@@ -73,19 +79,51 @@ class Autopilot:
             plan = open_plan or await world.plan(wish)
             # The plan has asked all nodes anew: a spare may have come, or what it says needs a person.
             choice = world.assessor.weigh(world.ledger.incident(incident.id))
-            if choice.automatic and not for_a_person(plan):
+            person = for_a_person(plan, world.policy.auto_steps_lost_max)
+            if choice.automatic and not person:
                 reason = decision.why[0] if decision.why else decision.kind
                 await world.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
             elif world.policy.auto:
-                self._ask(plan, for_a_person(plan) or choice.why[:1])
+                self._ask(plan, person or choice.why[:1])
         except Refused as error:
-            text = f"no plan for {decision.node}: {error.text}"
-            if self._unplanned.get(incident.id) != error.code:  # else it was said
-                self._unplanned[incident.id] = error.code
-                with contextlib.suppress(Refused):
-                    world.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
+            self._no_plan(incident, decision, error)
             return False
         return True
+
+    async def _take_over(self, incident: Incident, decision: Decision) -> bool | None:
+        """Whoever has added standbys has armed this. None: they do not serve here."""
+        world = self._world
+        for job in [] if world.read_only else jobs(world.nodes.values()):
+            missing = covered(job, world.nodes) if decision.job in ("", job.name) else []
+            if not any(rank.node == decision.node for rank in missing):
+                continue
+            silent = [rank.node for rank in missing if rank.state == "unknown"]
+            wish = Request(runbook="fence", node=decision.node, job=job.name, who=PROPOSER)
+            if decision.action == RECOVER:
+                node = silent[0] if silent else decision.node
+                wish = replace(
+                    wish, runbook="recover-rank", node=node, incident=incident.id, assume_dead=bool(silent)
+                )
+            elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
+                continue
+            try:
+                plan = await world.plan(wish)
+                if plan.cuts and not _by_standbys(plan):
+                    return None
+                reason = f"a standby takes over: {decision.why[0]}"
+                await world.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+            except Refused as error:
+                self._no_plan(incident, decision, error)
+                return False
+            return True
+        return None
+
+    def _no_plan(self, incident: Incident, decision: Decision, error: Refused) -> None:
+        if self._unplanned.get(incident.id) != error.code:  # else it was said
+            self._unplanned[incident.id] = error.code
+            text = f"no plan for {decision.node}: {error.text}"
+            with contextlib.suppress(Refused):
+                self._world.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
 
     def _ask(self, plan: Plan, why: list[str]) -> None:
         """Tells once that nothing happens unless a person applies the plan. Raises `Refused`."""
@@ -151,7 +189,7 @@ class Autopilot:
     def _hindrance(self, run: Run) -> tuple[str, str] | None:
         """Why this controller does not go on with its own run, as a word and in words; None where it may."""
         world = self._world
-        if not world.policy.auto:
+        if not (world.policy.auto or _by_standbys(world.ledger.plan(run.plan))):
             return "disarmed", "`auto` is not armed any more"
         if why := world.read_only:
             return "read-only", why
@@ -172,3 +210,7 @@ class Autopilot:
         left = {plan.node} if any(step.commits and step.name in done for step in plan.steps) else set()
         members = {member.node for member in plan.members} - left
         return {name for name in members if name not in nodes or not nodes[name].reachable}
+
+
+def _by_standbys(plan: Plan) -> bool:
+    return bool(plan.moves) and all(move.dead and move.source.state_from == "shadow" for move in plan.moves)

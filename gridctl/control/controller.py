@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import FreezeRequest, StreamRecord
+from gridctl.control.alarm import Alarm
 from gridctl.control.assessor import Assessor
 from gridctl.control.autopilot import Autopilot
 from gridctl.control.cordons import uncordon
@@ -72,6 +73,7 @@ class Controller:
         self.herald = Herald(self)
         self.notary = Notary(self)
         self.poll = Poll(self.agents)
+        self.alarm = Alarm(self.poll, lambda: self.sentinel.nodes_changed(self.nodes.values()))
         self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
         self.taps = Taps(self._heard)
         self.keeper = Keeper(home, self.taps)
@@ -141,6 +143,7 @@ class Controller:
         await self.poll.close()
         await self.witnesses.close()
         await self.followers.close()
+        await self.alarm.close()
         await self.keeper.close()
         await self.sentinel.close()
         await self.agents.close()
@@ -166,6 +169,7 @@ class Controller:
         self.poll.keep(self.fleet.node)
 
     def _heard(self, record: StreamRecord) -> None:
+        self.alarm.feed(record)
         self.devices.feed(record)
         self.sentinel.feed(record)
 
@@ -251,7 +255,8 @@ class Controller:
                 [b for node in nodes.values() for b in preflight.of_node(node, plan.job, self.policy)]
             )
             gates.check_fresh(plan, time.time(), nodes)
-            gates.check_silent(plan, await self.look({plan.node}))
+            if plan.assume_dead:
+                gates.check_silent(plan, await self.look({plan.node}))
             run = f"r-{secrets.token_hex(4)}"
             await self.take_lease(run)
             try:

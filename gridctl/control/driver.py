@@ -155,7 +155,7 @@ class Driver:
     async def _observe(self, after_s: float) -> Event:
         await asyncio.sleep(after_s)
         plan, world = self.state.plan, self._world
-        nodes = await world.look({plan.node, *plan.nodes})
+        nodes = await world.look(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
         return Observed(nodes, world.devices.of(plan.node), world.ledger.incidents.get(plan.incident))
 
     # ----------------------------------------------------------------------------------------------

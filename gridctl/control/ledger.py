@@ -144,7 +144,7 @@ class Ledger:
         """The newest plan of an incident, for ranks to leave its node, that could still be applied."""
         used = {plan for plan, _ in self.runs.values()}
         for plan in reversed(self.plans.values()):
-            fits = plan.incident == incident and bool(plan.moves)
+            fits = plan.incident == incident and plan.cuts
             if fits and plan.id not in used and plan.expires_unix_s > now_unix_s:
                 return plan
         return None
@@ -160,7 +160,9 @@ class Ledger:
     def cut_rates(self) -> list[tuple[int, float]]:
         """(bytes, milliseconds) of the committed cuts, the newest 20."""
         found = []
-        for _, state in self.runs.values():
+        for plan, state in self.runs.values():
+            if plan in self.plans and any(move.source.state_from for move in self.plans[plan].moves):
+                continue  # its state was there before the cut
             for value in state.done.get("cut", []):
                 if isinstance(value, dict) and value.get("cut_ms") and value.get("state_bytes"):
                     found.append((int(value["state_bytes"]), float(value["cut_ms"])))

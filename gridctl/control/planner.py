@@ -1,5 +1,6 @@
 """Makes plans: asks the sessions that would leave, then lets the runbook build."""
 
+import asyncio
 import secrets
 import time
 from collections.abc import Mapping
@@ -7,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from gridagent.wire import LaunchSpec, OpRequest, SessionReport
+from gridagent.wire import LaunchSpec, Member, OpRequest, OpStatus, SessionReport, Snapshot
 from gridctl.control.assessor import Assessor
 from gridctl.control.devicelog import DeviceLog
 from gridctl.control.lease import FleetLease
@@ -15,13 +16,14 @@ from gridctl.control.ledger import Ledger
 from gridctl.control.sentinel import Sentinel
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
-from gridctl.model.plans import Move, Plan, Request
+from gridctl.model.plans import CUTS, RUNBOOKS, Move, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.ports.agents import AgentRefused, Agents, AgentUnreachable
-from gridctl.runbook import gates, reset
+from gridctl.ports.agents import AgentError, AgentRefused, Agents, AgentUnreachable
+from gridctl.runbook import fence, gates, replication, reset, standby
 from gridctl.runbook.hot_swap import build
-from gridctl.runbook.selection import Selection, select
+from gridctl.runbook.selection import Selection, located, members_of, refuse_if_fatal, select
+from gridctl.runbook.sources import Copy, Shelves
 
 DESCRIBE_S = 15.0
 
@@ -46,41 +48,86 @@ async def make_plan(world: World, request: Request) -> Plan:
     """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written."""
     if request.runbook == "reset":
         return await _plan_reset(world, request)
-    if request.runbook != "hot-swap":
-        has = "this version has hot-swap and reset"
+    if request.runbook not in RUNBOOKS:
+        has = f"this version has {', '.join(RUNBOOKS)} and reset"
         raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
     if request.incident:
         world.ledger.incident(request.incident)
     nodes = await world.survey({request.node, request.to})
-    selection = select(request, nodes, world.policy, world.ledger.claims(time.time()))
-    plan_id, handover = f"p-{secrets.token_hex(4)}", f"h-{secrets.token_hex(6)}"
-    known = world.ledger.incidents.open_for(request.node, selection.job.name)
-    opened = "" if request.incident or known else f"i-{secrets.token_hex(4)}"
-    incident = request.incident or (known.id if known else opened)
     try:
-        reports = [await _describe(world, plan_id, move) for move in selection.moves]
-        launches = [await _launch(world, selection, move) for move in selection.moves]
+        if request.runbook in (*CUTS, "standby-add"):
+            plan = await _from_best_source(world, request, nodes)
+        else:
+            plan = await _plan_errand(world, request, nodes)
     except AgentUnreachable as error:
         raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
     except AgentRefused as error:
         raise Refused(error.code, error.text) from None
-    plan = build(
+    if world.ledger.incidents.get(plan.incident) is None:
+        what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
+        wish = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
+        title = f"{request.who or 'somebody'} wants {wish}"
+        _open(world, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
+    return _written(world, plan)
+
+
+async def _from_best_source(world: World, request: Request, nodes: Mapping[str, Node]) -> Plan:
+    """Snapshots are asked for only where nothing that lives has the state."""
+    try:
+        return await _plan_cut(world, request, nodes, None)
+    except Refused as error:
+        if error.code not in ("state-lost", "called-before") or request.shrink:
+            raise
+        because = error.text
+    replication = located(request, nodes)[1].replication
+    copies = await _copies(world, replication.series, nodes) if replication else []
+    return await _plan_cut(world, request, nodes, Shelves(copies, because))
+
+
+async def _plan_cut(
+    world: World, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None
+) -> Plan:
+    selection = select(request, nodes, world.policy, world.ledger.claims(time.time()), shelves)
+    node, job = selection.request.node, selection.job.name
+    # A run that is done closes its incident: only one that mends what that is about belongs to it.
+    mends = request.runbook in CUTS and (selection.moves or request.shrink)
+    known = world.ledger.incidents.open_for(node, job) if mends else None
+    incident = request.incident or (known.id if known else _new("i"))
+    return build(
         selection,
-        reports,
-        launches,
+        [await _describe(world, speaker) for speaker in selection.speakers],
+        [await _launch(world, selection, move) for move in selection.to_parked],
         nodes,
         world.policy,
-        ids=(plan_id, handover, incident),
+        ids=(_new("p"), f"h-{secrets.token_hex(6)}", incident),
         now_unix_s=time.time(),
         rates=world.ledger.cut_rates(),
-        forecasts=world.assessor.forecasts({request.node, selection.moves[0].target.node}),
-        warnings=world.sentinel.warnings(selection.job.name),
+        forecasts=world.assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
+        warnings=world.sentinel.warnings(job),
     )
-    if opened:
-        what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
-        title = f"{request.who or 'somebody'} wants {plan.job} to leave {what}"
-        _open(world, _manual(incident, plan.node, title, plan.job, plan.created_unix_s))
-    return _written(world, plan)
+
+
+async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]) -> Plan:
+    if request.runbook == "standby-drop":
+        errand = standby.drop(request, nodes)
+        request = msgspec.structs.replace(request, node=errand.members[0].node)
+    elif request.runbook == "fence":
+        request, job = located(request, nodes)
+        errand = fence.build(request, job, nodes)
+    else:
+        request, job = located(request, nodes)
+        if job.state != "training" or (job.absent and request.cadence.memory_steps):
+            raise Refused(
+                "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
+            )
+        report = await _describe(world, members_of(job, nodes)[0])
+        refuse_if_fatal(report.blockers if request.cadence.memory_steps else [])
+        errand = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
+    return errand.plan(request, nodes, world.policy, (_new("p"), _new("i")), time.time())
+
+
+def _new(letter: str) -> str:
+    return f"{letter}-{secrets.token_hex(4)}"
 
 
 async def _plan_reset(world: World, request: Request) -> Plan:
@@ -99,14 +146,14 @@ async def _plan_reset(world: World, request: Request) -> Plan:
         known = incidents.open_on(request.node) or incidents.open_for(request.node, "")
         what = f"{', '.join(request.devices)} of {request.node} reset" if request.devices else "a reboot"
         title = f"{request.who or 'somebody'} wants {what}"
-        incident = known or _manual(f"i-{secrets.token_hex(4)}", request.node, title, "", now_unix_s)
+        incident = known or _manual(_new("i"), request.node, title, "", now_unix_s)
     plan = reset.build(
         request,
         nodes,
         world.devices.of(request.node),
         incident,
         world.policy,
-        plan_id=f"p-{secrets.token_hex(4)}",
+        plan_id=_new("p"),
         now_unix_s=now_unix_s,
     )
     gates.check_nodes(plan, world.ledger.claims(now_unix_s))
@@ -150,26 +197,48 @@ async def _launch(world: World, selection: Selection, move: Move) -> LaunchSpec:
     return await world.agents.launch(deputy.url, job, deputy.rank)
 
 
-async def _describe(world: World, plan_id: str, move: Move) -> SessionReport:
+async def _copies(world: World, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
+    """What nodes have of a series, as far as they say."""
+
+    async def of(node: Node) -> list[Copy]:
+        try:
+            status = await _ask(world, node.url, "snapshot.list", {"series": series})
+            return [Copy(node.name, its) for its in msgspec.convert(status.value, list[Snapshot])]
+        except (AgentError, msgspec.ValidationError):
+            return []
+
+    holders = [
+        node for node in nodes.values() if node.reachable and node.status and series in node.status.series
+    ]
+    return [copy for found in await asyncio.gather(*map(of, holders)) for copy in found]
+
+
+async def _describe(world: World, member: Member) -> SessionReport:
     """What the session of a rank says of itself. Raises `Refused` rank-silent if it says nothing."""
-    request = OpRequest(
-        id=f"{plan_id}.describe.{move.rank}",
-        run=plan_id,
-        fence=world.lease.fence,
-        holder=world.lease.holder,
-        who="planner",
-        kind="job.describe",
-        args={"session": move.source.session},
-        deadline_s=DESCRIBE_S,
-    )
-    status = await world.agents.operate(move.source.url, request)
+    status = await _ask(world, member.url, "job.describe", {"session": member.session})
     if status.state != "done":
         raise Refused(
             "rank-silent",
-            f"rank {move.rank} on {move.source.node} did not say what it is made of: {status.error};"
+            f"rank {member.rank} on {member.node} did not say what it is made of: {status.error};"
             " a process that hangs cannot be moved live",
         )
     try:
         return msgspec.convert(status.value, SessionReport)
     except msgspec.ValidationError as error:
-        raise Refused("version-skew", f"rank {move.rank} on {move.source.node}: {error}") from None
+        raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
+
+
+async def _ask(world: World, url: str, kind: str, args: dict[str, str]) -> OpStatus:
+    """An operation that only looks."""
+    name = f"look-{secrets.token_hex(8)}"
+    request = OpRequest(
+        id=name,
+        run=name,
+        fence=world.lease.fence,
+        holder=world.lease.holder,
+        who="planner",
+        kind=kind,
+        args=args,
+        deadline_s=DESCRIBE_S,
+    )
+    return await world.agents.operate(url, request)

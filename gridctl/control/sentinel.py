@@ -19,6 +19,7 @@ from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdic
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.live import Saved
 from gridctl.model.runs import Incident
+from gridctl.runbook.standby import covered
 
 #: States of a rank whose job runs on the node.
 _ON = ("training", "standing")
@@ -77,7 +78,9 @@ class Sentinel:
         """What detection should know of the fleet. Raises `Refused` if the journal cannot be written."""
         nodes = list(nodes)
         heard = all(node.status for node in nodes)
-        found = self._standing.look(jobs(nodes), self._now_unix_s(), heard=heard)
+        known, by_name = jobs(nodes), {node.name: node for node in nodes}
+        helped = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
+        found = self._standing.look(known, self._now_unix_s(), heard=heard, covered=helped)
         self._settle()
         for output in found:
             self._said(output)

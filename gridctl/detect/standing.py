@@ -4,7 +4,7 @@ The fault of such a finding is "unknown"; "app" where a person should look at th
 "monitor" where a rank's node does not answer, so that its process may live.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -52,9 +52,12 @@ class Standing:
         self._standing: set[str] = set()  #: jobs that stand
         self._seen: set[str] | None = None  #: all jobs that there are; None: not all are known
 
-    def look(self, jobs: Iterable[Job], now_unix_s: float, *, heard: bool = True) -> list[Finding | Decision]:
+    def look(
+        self, jobs: Iterable[Job], now_unix_s: float, *, heard: bool = True, covered: Collection[str] = ()
+    ) -> list[Finding | Decision]:
         """Takes all jobs as they are now; afterwards `fate` and `findings` answer. `heard`: every node has
-        told what it has, so what nobody reports is not there."""
+        told what it has, so what nobody reports is not there. `covered`: jobs whose missing ranks all have
+        standbys; for these a silence is enough."""
         known = {job.name: job for job in jobs}
         self._waiting, self._fates, self._seen = [], {}, set(known) if heard else None
         self._standing = {job.name for job in known.values() if job.state == "standing"}
@@ -63,7 +66,9 @@ class Standing:
         for name in self._deaths.keys() - known.keys() - self._recalled:
             del self._deaths[name]
             self._fates[name] = ENDED
-        return [output for job in known.values() for output in self._look(job, now_unix_s)]
+        return [
+            output for job in known.values() for output in self._look(job, now_unix_s, job.name in covered)
+        ]
 
     def death(self, job: str) -> Death:
         """What there is to remember of the job's last death, if this is asked anew: all but what was said,
@@ -93,7 +98,7 @@ class Standing:
         replaced = REPLACED if job in self._standing and not waits else ""
         return self._fates.get(job, replaced)
 
-    def _look(self, job: Job, now_unix_s: float) -> Iterator[Finding | Decision]:
+    def _look(self, job: Job, now_unix_s: float, covered: bool) -> Iterator[Finding | Decision]:
         before = self._of_this_run(job)
         if job.state != "standing":
             return
@@ -119,6 +124,7 @@ class Standing:
             for rank in silent
         ]
         yield from found.values()
+        fresh += doubted * covered
         if not again:
             for node in sorted({rank.node for rank in fresh}):
                 yield _decided(job, [rank for rank in fresh if rank.node == node], now_unix_s)
@@ -177,7 +183,7 @@ def _found(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Finding:
     why = [
         f"the process of rank {rank.rank} of {job.name} has ended; ranks {waiting} stand in step {job.step}."
         " They hold it for GRIDAGENT_HOLD_S (default 600 s), then they end",
-        f"gridctl swap plan {rank.node}: a new process takes the rank, no step is lost",
+        f"gridctl swap plan {rank.node}: a new process takes the rank, the plan says from where",
     ]
     if again:
         why.append(_killed_before(job.step))

@@ -169,7 +169,7 @@ FROM row_decisions;
 -- plans: one row a plan
 --   plan            its id
 --   incident        to which it belongs
---   runbook         hot-swap or reset
+--   runbook         hot-swap, reset, or one of docs/recovery.md
 --   node            that is left, or reset
 --   job             whose ranks move
 --   who             asked for it
@@ -338,7 +338,8 @@ SELECT coalesce(c.handover, p.handover) AS handover, r.run, r.plan, r.incident, 
        [p.relied_on ->> ('attestation of ' || target) FOR target IN p.targets] AS attestation,
        w.step_s_before, w.step_s_after
 FROM runs r
-JOIN plans p ON p.plan = r.plan AND p.runbook = 'hot-swap'
+JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device', 'recover-rank', 'recover-node',
+                                                  'rollback-to-checkpoint')
 LEFT JOIN cut c ON c.run = r.run
 LEFT JOIN watched w ON w.run = r.run;
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import NodeStatus, RankStatus, SpareStatus
+from gridagent.wire import Following, NodeStatus, Protection, RankStatus, Replication, SpareStatus
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +56,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     step_s_median: float = 0.0
     t_step_unix_s: float = 0.0
     loss: float | None = None
+    protection: Protection = Protection()
 
 
 AT_WORK = ("training", "standing")
@@ -74,6 +75,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     #: training, finished, standing (a rank's process died, or its node with it; the others hold the step and
     #: wait for a new one), incomplete (a rank is missing, lost or unknown)
     state: str
+    absent: list[int] = []  #: ranks without which it goes on, since it has shrunk
+
+    @property
+    def replication(self) -> Replication | None:
+        """Series and cadence of its snapshots."""
+        return next(filter(None, (r.protection.replication for r in self.ranks if r.state in AT_WORK)), None)
+
+    @property
+    def attempts(self) -> bool:
+        """Does it stand when a rank dies? All ranks do or none; a new one says so after its first batch."""
+        return any(rank.protection.attempts for rank in self.ranks)
 
 
 #: States of a spare that waits: with the last two it takes no rank until its node is open again.
@@ -85,12 +97,13 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
 
     node: str
     session: str
-    state: str  #: one of `WAITING`, specialising, warm, taken, lost, unknown
+    state: str  #: one of `WAITING`, specialising, warm, standby, taken, lost, unknown
     why: str = ""  #: who cordoned its node and why, or why it is unknown
     rack: str = ""
     gpus: list[int] = []
     facts: dict[str, str] = {}
     environment: dict[str, str] | None = None  #: variable -> digest; None: unknown
+    following: Following | None = None
 
 
 NAMED_MAX = 6
@@ -208,17 +221,21 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         step_s_median=rank.step_s_median,
         t_step_unix_s=rank.t_step_unix_s,
         loss=rank.loss,
+        protection=rank.protection,
     )
 
 
 def _job(name: str, world_size: int, held: dict[int, Rank]) -> Job:
-    ranks = [held[rank] for rank in sorted(held)]
+    newest = max(held.values(), key=lambda rank: (rank.state in AT_WORK, _claim(rank)))
+    absent = newest.protection.absent
+    ranks = [held[rank] for rank in sorted(held) if rank not in absent]
+    whole = len(ranks) + len(absent) == world_size
     states = {rank.state for rank in ranks}
-    if len(ranks) == world_size and states == {"finished"}:
+    if whole and states == {"finished"}:
         state = "finished"
-    elif len(ranks) == world_size and states <= {"training", "finished"}:
+    elif whole and states <= {"training", "finished"}:
         state = "training"
-    elif len(ranks) == world_size and "standing" in states and states <= {"standing", "unknown", *GIVEN_UP}:
+    elif whole and "standing" in states and states <= {"standing", "unknown", *GIVEN_UP}:
         state = "standing"
     else:
         state = "incomplete"
@@ -228,6 +245,7 @@ def _job(name: str, world_size: int, held: dict[int, Rank]) -> Job:
         epoch=max(rank.epoch for rank in ranks),
         step=max(rank.step for rank in ranks),
         ranks=ranks,
+        absent=absent,
         state=state,
     )
 
@@ -236,6 +254,8 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
     state, why = spare.state if spare.connected else "lost", ""
     if not node.reachable:
         state, why = "unknown", f"{node.name} does not answer"
+    elif spare.connected and spare.following and spare.following.standby:
+        state = "standby"
     elif state == "parked" and node.status and (node.status.quarantined or node.status.cordoned):
         state = "quarantined" if node.status.quarantined else "cordoned"
         why = f"by {node.status.cordon_owner or 'somebody'}: {node.status.cordon_reason or 'no reason given'}"
@@ -248,4 +268,5 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
         gpus=spare.gpus,
         facts=spare.facts,
         environment=spare.environment,
+        following=spare.following,
     )

@@ -4,26 +4,56 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import Blocker, Member
+from gridagent.wire import Blocker, Cadence, Member
 
 #: An agent's refusal to end a spare that is parked, or another run's: this run never had it.
 NOT_TAKEN = "not-taken"
 #: Who wants the plans that nobody asked for.
 PROPOSER = "gridctl"
+ROLLBACK = "rollback-to-checkpoint"
+#: Runbooks that make a new epoch of a job.
+CUTS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
+#: Runbook -> the command that plans it, and what it does.
+RUNBOOKS = {
+    "hot-swap": ("swap plan {node}", "{job} leaves {node}"),
+    "evacuate-device": ("recover device {node} {gpu}", "{job} leaves gpu:{gpu} of {node}"),
+    "recover-rank": ("recover rank {job}", "{job} goes on from where it stands"),
+    "recover-node": ("recover node {node}", "{job} leaves {node}"),
+    ROLLBACK: ("recover rollback {job}", "{job} goes back to a snapshot"),
+    "fence": ("recover fence {node}", "{job} stops waiting for {node}"),
+    "standby-add": ("standby add {job} {rank}", "rank {rank} of {job} gets a standby"),
+    "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
+    "replicate": ("replicate {job} --every {every}", "{job} changes how it takes snapshots"),
+}
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/plan: what somebody wants."""
 
-    node: str  #: the node that should be left
+    node: str = ""  #: the node that should be left; "" where the runbook is about a job
     to: str = ""  #: the node of the spare; "" lets gridctl choose
     job: str = ""  #: needed only where ranks of several jobs run on the node
     devices: list[str] = []  #: ["gpu:1"]: only the ranks on these devices; [] moves all ranks of the node
     assume_dead: bool = False  #: the node does not answer, and a person says that what ran there is dead
     incident: str = ""  #: "" opens one of kind "manual"
     who: str = ""
-    runbook: str = "hot-swap"  #: or "reset": of the one device in `devices`, a reboot where there is none
+    runbook: str = "hot-swap"  #: of `RUNBOOKS`; or "reset": of the one device in `devices`, else a reboot
     waiver: str = ""  #: of a reset: why it goes on without evidence, in a person's words
+    rank: int = -1  #: of a standby, or the one that is fenced
+    shadow: bool | None = None  #: the spare follows before the cut; None: where the state is large
+    source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": what loses least
+    step: int = -1  #: of the snapshot to go back to; -1: the newest
+    shrink: bool = False  #: dead ranks get no new process
+    cadence: Cadence = Cadence()
+
+
+class Source(msgspec.Struct, frozen=True):
+    """Where state could come from, as a plan shows it."""
+
+    name: str
+    chosen: bool
+    steps_lost: int | None  #: None: it is not to be had, or was not looked at
+    text: str
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +83,8 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
     defer_h: float = 24.0
     p_fault: float = 0.0  #: of the node that is left, within `defer_h`
     p_fault_basis: str = ""
+    shadow_bytes_per_step: int = 0  #: sent while a spare follows
+    shadow_memory_bytes: int = 0  #: that spares hold meanwhile
     comparison: list[str] = []  #: every part of both, one line each, with what it rests on
 
 
@@ -107,7 +139,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     expires_unix_s: float
     steps: list[Step]
     relied_on: dict[str, str]  #: facts that must not have changed when the plan is applied
+    request: Request | None = None
     # of a hand-over
+    sources: list[Source] = []
     handover: str = ""
     epoch_from: int = 0
     epoch_to: int = 0
@@ -136,7 +170,28 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.runbook == "reset":
             what = f"--gpu {self.devices[0].removeprefix('gpu:')}" if self.devices else "--reboot"
             return f"gridctl reset plan {self.node} {what}"
-        return f"gridctl swap plan {self.node}"
+        return f"gridctl {self._filled(0)}"
+
+    @property
+    def apply_command(self) -> str:
+        """What carries it out."""
+        word = {"reset": "reset", "hot-swap": "swap"}.get(self.asked, "recover")
+        return f"gridctl {word} apply {self.id}"
+
+    @property
+    def asked(self) -> str:
+        """The runbook that was asked for: a swap of a node whose ranks are dead becomes a recovery."""
+        return self.request.runbook if self.request else self.runbook
+
+    @property
+    def name(self) -> str:
+        """What a person types to confirm it: what its command names."""
+        return self.job if "{job}" in RUNBOOKS.get(self.asked, ("",))[0] else self.node
+
+    @property
+    def cuts(self) -> bool:
+        """Does it make a new epoch?"""
+        return self.runbook in CUTS
 
     @property
     def purpose(self) -> str:
@@ -145,7 +200,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return (
                 f"{self.devices[0]} of {self.node} is reset" if self.devices else f"{self.node} is rebooted"
             )
-        return f"{self.job} leaves {self.node}"
+        return self._filled(1)
+
+    def _filled(self, part: int) -> str:
+        request, gpu = self.request or Request(), " ".join(self.devices).removeprefix("gpu:")
+        text = RUNBOOKS.get(self.asked, RUNBOOKS["hot-swap"])[part]
+        return text.format(
+            node=self.node, job=self.job, gpu=gpu, rank=request.rank, every=request.cadence.memory_steps
+        )
 
 
 class DryCall(msgspec.Struct, frozen=True, kw_only=True):

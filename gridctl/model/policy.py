@@ -71,6 +71,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     require_same_driver: bool = True
     require_attestation: bool = False
     auto: bool = False  #: act without a person; off until a site arms it
+    auto_steps_lost_max: int = 0  #: `auto` goes back to a snapshot by itself where that loses no more
+    shadow_above_bytes: int = 128_000_000  #: of a rank's state: a swap of more lets the spare follow first
     watch_steps: int = 5  #: steps after the swap that are held against the band
     band_steps: int = 20  #: steps before the swap that make the band
     price_usd_per_gpu_h: float = 0.0  #: 0: no costs in money are shown

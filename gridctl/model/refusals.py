@@ -51,6 +51,7 @@ MEANINGS: dict[str, str] = {
     "job-lost": "a rank died: the others stand and wait for a new process, or the job is requeued",
     "job-stands": "a process of the job has died; only what brings a new one in can be done now",
     "state-lost": "a rank died and nobody keeps what is special to it: the job is requeued",
+    "shrunk": "the job goes on without some ranks, and takes part in no hand-over any more",
     "outcome-unknown": "nobody could say yet how it ended",
     "out-of-band": "after the swap a loss or a gradient norm left the band of the steps before",
     "step-failed": "a step of the run failed",

@@ -128,7 +128,8 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         step_s=round(max((rank.step_s_median for rank in working), default=0.0), 3),
         loss=newest.loss if newest else None,
         nodes=sorted({rank.node for rank in job.ranks}),
-        missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*AT_WORK, "finished")],
+        missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*AT_WORK, "finished")]
+        + [f"{rank}:absent" for rank in job.absent],
         saved=saved,
     )
 

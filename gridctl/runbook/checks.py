@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import CutReport, SessionReport
-from gridctl.model.fleet import Node, Rank, Sample, ranks_of
+from gridctl.model.fleet import Node, Rank, Sample, ranks_of, spares
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Incident
 from gridctl.runbook.basis import changes, of_report
@@ -75,7 +75,9 @@ def _cordoned(context: Context) -> Problem | None:
 
 def _warm(context: Context) -> Problem | None:
     """Every spare has become the rank that it was made for."""
-    for move, value in zip(context.plan.moves, context.values, strict=True):
+    moves = {move.target.session: move for move in context.plan.moves}
+    for call, value in zip(context.step.calls, context.values, strict=True):
+        move = moves[call.args["session"]]
         report = msgspec.convert(value, SessionReport)
         if report.rank != move.rank or report.job != context.plan.job:
             return Problem(
@@ -98,6 +100,21 @@ def _warm(context: Context) -> Problem | None:
                 "not-possible",
                 f"the spare on {move.target.node} built other state tensors than rank {move.rank} has:"
                 " the script does not build the same model from the same command line",
+            )
+    return None
+
+
+def _hot(context: Context) -> Problem | None:
+    """Every spare that was to follow does."""
+    hot = {
+        its.session
+        for its in spares(context.nodes.values())
+        if its.following and its.following.state == "hot"
+    }
+    for move in context.plan.moves:
+        if move.source.state_from == "shadow" and move.target.session not in hot:
+            return Problem(
+                "step-failed", f"the spare on {move.target.node} follows rank {move.rank} no longer"
             )
     return None
 
@@ -185,6 +202,7 @@ CHECKS: dict[str, Check] = {
     "reports-hold": _reports_hold,
     "cordoned": _cordoned,
     "warm": _warm,
+    "hot": _hot,
     "all-training": _all_training,
     "committed": _committed,
     "released": _released,
@@ -200,18 +218,18 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     any more of those who train, proves it at once.
     """
     plan = context.plan
-    sources = [_find(context, move.source.session) for move in plan.moves]
-    targets = [_find(context, move.target.session) for move in plan.moves]
+    survivors = [_find(context, m.session) for m in plan.members if m.role == "survivor"]
+    sources = [_find(context, move.source.session) for move in plan.moves] or survivors
+    targets = [_find(context, move.target.session) for move in plan.moves] or survivors
     if all(_trains(rank, plan.epoch_to) for rank in targets):
         return Problem("committed", "the new process trains: the cut was committed")
-    old = sources + [_find(context, m.session) for m in plan.members if m.role == "survivor"]
+    old = sources + survivors
     if all(_goes_on(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)):
         text = "the new process was lost before its first step"
         return Problem("target-lost", f"{text}; {_after_return(plan.standing)} in epoch {plan.epoch_to + 1}")
     if all(_lost(context, member.session) for member in plan.members if member.role != "target"):
         return Problem("job-lost", "every process that trained has ended: the job must be requeued")
     if final:
-        survivors = [_find(context, m.session) for m in plan.members if m.role == "survivor"]
         if any(_trains(rank, plan.epoch_to) for rank in survivors):
             return Problem("committed", "the survivors train in the new epoch: the cut was committed")
         if all(_trains(rank, plan.epoch_from) for rank in sources):

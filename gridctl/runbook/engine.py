@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from gridctl.model.plans import NOT_TAKEN, Call, Plan, Step
+from gridctl.model.plans import CUTS, NOT_TAKEN, Call, Plan, Step
 from gridctl.runbook import checks, reset
 from gridctl.runbook.checks import Context, Problem
 from gridctl.runbook.events import (
@@ -38,7 +38,7 @@ from gridctl.runbook.progress import Progress, fold
 from gridctl.runbook.watch import judge
 
 CHECKS = {**checks.CHECKS, **reset.CHECKS}
-SETTLED = {"hot-swap": checks.settled, "reset": reset.settled}
+SETTLED = {**dict.fromkeys(CUTS, checks.settled), "reset": reset.settled}
 #: A run that ends with one of these left as it is has not reached what it was for.
 MISSED = ("job-lost", "not-back")
 RECHECK_S = 0.5

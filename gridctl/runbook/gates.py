@@ -38,17 +38,20 @@ def check_gate(plan: Plan, gate: Gate) -> None:
             f"plan {plan.id} has digest {plan.digest[:12]}, confirmed was {gate.digest[:12] or 'none'}:"
             " look at the plan again",
         )
-    check_meant(plan.node, gate)
+    check_meant(plan.name, gate)
 
 
-def for_a_person(plan: Plan) -> list[str]:
+def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
     """Why nobody but a person may apply this plan: what keeps it from being proven bit-identical.
 
     A live swap may go on where the site has accepted the difference; a dead rank's state is not to be had
     a second time.
     """
     accepted = () if plan.standing else ACCEPTED
-    return [blocker.text for blocker in plan.blockers if blocker.code not in accepted]
+    why = [blocker.text for blocker in plan.blockers if blocker.code not in accepted]
+    if plan.cost.steps_lost > steps_lost_max:
+        why.append(f"it loses {plan.cost.steps_lost} steps, auto_steps_lost_max allows {steps_lost_max}")
+    return why
 
 
 def check_meant(name: str, gate: Gate) -> None:

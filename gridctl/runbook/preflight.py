@@ -55,6 +55,9 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
 
 def of_job(job: Job) -> Iterator[Blocker]:
     """What forbids a swap in a job: every rank must be known and at work, or wait where others stand."""
+    if job.absent:
+        yield fatal("shrunk", f"{job.name} has shrunk: requeue it from its next checkpoint to make it whole")
+        return
     stands = any(rank.state == "standing" for rank in job.ranks)
     present = {rank.rank for rank in job.ranks}
     for missing in sorted(set(range(job.world_size)) - present):
@@ -77,7 +80,8 @@ def of_job(job: Job) -> Iterator[Blocker]:
                 "rank-silent",
                 f"rank {rank.rank} of {job.name} on {rank.node} (process {rank.pid}) has not come to stand"
                 f" as the others have: it is said to train in step {rank.step}. If that is still so in a"
-                " moment its process was stopped or hangs: let it go on, or end it, then plan again",
+                " moment its process was stopped or hangs: let it go on, or end it"
+                f" (`gridctl recover fence {rank.node}`), then plan again",
             )
         elif rank.state != "training":
             yield fatal(

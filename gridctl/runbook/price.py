@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gridagent.wire import SessionReport
-from gridctl.assess.costs import Situation, compare, priors
+from gridctl.assess.costs import Comparison, Situation, compare, priors
 from gridctl.assess.forecast import DAY_H, Forecast
 from gridctl.model.plans import Cost
 from gridctl.model.policy import Policy
@@ -13,6 +13,8 @@ from gridctl.runbook.selection import Selection
 
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
+#: Two durable records, five rounds of messages, a gathering over the new groups.
+SWITCH_S = 0.1
 
 
 def price(
@@ -26,6 +28,12 @@ def price(
     base rate. `rates`: (bytes, milliseconds) of earlier cuts."""
     state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
     pause_s, why = preflight.pause_s(state_bytes, rates)
+    pairs = list(zip(selection.moves, reports, strict=False))
+    if not selection.way.back and all(move.source.state_from for move, _ in pairs):
+        pause_s, why = SWITCH_S, "no state moves in the cut"
+    following = [r for move, r in pairs if move.source.state_from == "shadow" and move in selection.to_parked]
+    # Gradients are as large as parameters; all but the optimizer's state goes along.
+    step_bytes = sum(size for r in following for part, size in r.state_bytes.items() if part != "optimizer")
     step_s = max((report.step_s_median for report in reports), default=0.0)
     ranks = selection.job.ranks
     gpus = sum(len(rank.gpus) for rank in ranks)
@@ -36,7 +44,7 @@ def price(
         Situation(
             job_gpus=gpus or len(ranks),  # on CPU a rank counts as one device
             spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
-            pause_s=pause_s,
+            pause_s=pause_s + selection.way.steps_lost * step_s,
             defer_h=policy.window_h,
             recovery_h=policy.recovery_h or None,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
@@ -44,11 +52,13 @@ def price(
         ),
         priors(),
     )
-    sides = (("now", weighed.now), (f"in {policy.window_h:g} h", weighed.deferred))
     return Cost(
-        steps_lost=0,
+        steps_lost=selection.way.steps_lost,
+        shadow_bytes_per_step=step_bytes,
+        shadow_memory_bytes=step_bytes + sum(sum(report.state_bytes.values()) for report in following),
         pause_s=pause_s,
-        preparation_s=15.0 + (WARMUP_STEPS + LEAD_STEPS + policy.watch_steps) * step_s,
+        preparation_s=15.0 * bool(selection.to_parked)
+        + (WARMUP_STEPS + LEAD_STEPS + policy.watch_steps) * step_s,
         state_bytes=state_bytes,
         usd=usd,
         basis=why,
@@ -57,19 +67,17 @@ def price(
         defer_h=policy.window_h,
         p_fault=weighed.p_fault,
         p_fault_basis=weighed.p_fault_basis,
-        comparison=[
-            *(
-                f"{when}: {part.name} {part.gpu_h:.3g} GPU-h ({part.how}; {part.basis})"
-                for when, cost in sides
-                for part in cost.parts
-            ),
-            *(
-                ["a close call: within the range of P(fault) either could be cheaper"]
-                if weighed.uncertain
-                else []
-            ),
-        ],
+        comparison=_lines(weighed, policy.window_h),
     )
+
+
+def _lines(weighed: Comparison, window_h: float) -> list[str]:
+    lines = [
+        f"{when}: {part.name} {part.gpu_h:.3g} GPU-h ({part.how}; {part.basis})"
+        for when, cost in (("now", weighed.now), (f"in {window_h:g} h", weighed.deferred))
+        for part in cost.parts
+    ]
+    return lines + ["a close call: within the range of P(fault) either could be cheaper"] * weighed.uncertain
 
 
 def _chances(selection: Selection, hours: float, forecasts: Mapping[str, Forecast]) -> dict[str, Any]:
@@ -79,6 +87,6 @@ def _chances(selection: Selection, hours: float, forecasts: Mapping[str, Forecas
         chances |= {"p_fault": leaves.p(hours), "p_fault_basis": leaves.basis}
         if hours == DAY_H:
             chances["p_fault_range"] = leaves.p_24h_range
-    if takes := forecasts.get(selection.moves[0].target.node):
+    if selection.moves and (takes := forecasts.get(selection.moves[0].target.node)):
         chances |= {"p_after": takes.p(hours), "p_after_basis": takes.basis}
     return chances

@@ -1,17 +1,19 @@
 """Who takes part in a swap: ranks, spares and chair, or everything that stands in the way. Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, several
-from gridctl.model.plans import Move, Request
+from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
 from gridctl.runbook import preflight
 from gridctl.runbook.preflight import fatal
-from gridctl.runbook.spares import NOBODY, Claims, choose
+from gridctl.runbook.sources import Shelves, Way, going_back, has_all, keeper, without_loss
+from gridctl.runbook.spares import NOBODY, Claims, choose, standbys_of
 
 #: States of a rank whose job goes on, or waits to.
 GOING = ("training", "standing")
@@ -28,6 +30,33 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     chair: Member
     blockers: list[Blocker]
     notes: list[str] = []
+    way: Way = Way()
+
+    @property
+    def speakers(self) -> list[Member]:
+        """Those that are asked what their state is made of: one for each move, where there are any."""
+        adopters = [member for member in self.members if member.adopts >= 0]
+        return [move.source for move in self.moves] or adopters or [self.chair]
+
+    @property
+    def to_parked(self) -> list[Move]:
+        """The moves whose targets are no standbys."""
+        return [move for move, spare in zip(self.moves, self.spares, strict=True) if not spare.following]
+
+    @property
+    def runbook(self) -> str:
+        """What a swap is, by what it moves."""
+        if self.request.runbook != "hot-swap":
+            return self.request.runbook
+        if any(move.dead for move in self.moves):
+            return "recover-node"
+        return "evacuate-device" if self.request.devices else "hot-swap"
+
+    def shadowed(self) -> "Selection":
+        """The same with spares that follow their ranks before the cut."""
+        members = [replace(m, state_from="shadow") if m.role == "source" else m for m in self.members]
+        moves = [replace(move, source=replace(move.source, state_from="shadow")) for move in self.moves]
+        return replace(self, members=members, moves=moves)
 
     @property
     def standing(self) -> bool:
@@ -45,54 +74,133 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         return next(m for m in self.members if (m.role, m.session) == ("survivor", move.source.session))
 
 
-def select(request: Request, nodes: Mapping[str, Node], policy: Policy, claims: Claims = NOBODY) -> Selection:
-    """Chooses ranks, spares and chair. Raises `Refused` with everything that stands in the way."""
+def located(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
+    """The request with node and job, where it names only one of them, and that job. Raises `Refused`."""
+    for name in filter(None, (request.node, request.to)):
+        if name not in nodes:
+            raise Refused("unknown-node", f"the fleet has no node {name}; it has {several(nodes)}")
+    if request.node:
+        job = _job(request, nodes[request.node], nodes)
+        return replace(request, job=job.name), job
+    live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in GOING for rank in job.ranks)}
+    if request.job not in live:
+        raise Refused("unknown-job", f"no job {request.job} is live; there is: {several(live) or 'none'}")
+    job = live[request.job]
+    ranks = [rank for rank in job.ranks if request.rank in (-1, rank.rank)]
+    if not ranks:
+        raise Refused(
+            "nothing-to-move", f"{job.name} has no rank {request.rank}: its world has {job.world_size}"
+        )
+    return replace(request, node=min(ranks, key=lambda rank: rank.state in GOING).node), job
+
+
+def select(
+    request: Request,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    claims: Claims = NOBODY,
+    shelves: Shelves | None = None,
+) -> Selection:
+    """Chooses ranks, spares and chair. Raises `Refused` with everything that stands in the way.
+
+    With `shelves` all go back to a snapshot; without, what needs one is refused as state-lost.
+    """
+    request = request if request.node in nodes else located(request, nodes)[0]
     nodes = _taken_for_dead(request, nodes) if request.assume_dead else nodes
-    source = nodes.get(request.node)
-    if source is None:
-        raise Refused("unknown-node", f"the fleet has no node {request.node}; it has {several(nodes)}")
-    if request.to and request.to not in nodes:
-        raise Refused("unknown-node", f"the fleet has no node {request.to}; it has {several(nodes)}")
+    source = nodes[request.node]
     refuse_if_fatal(list(preflight.of_node(source, request.job, policy)) + _offer(source, nodes))
-    job = _job(request, source, nodes)
+    job = located(request, nodes)[1]
     leaving = _leaving(request, source, job)
-    blockers = list(preflight.of_job(job))
-    for name in sorted({rank.node for rank in job.ranks}):
-        blockers += preflight.of_node(nodes[name], job.name, policy)
     staying = [rank for rank in job.ranks if rank not in leaving]
-    if not staying:
-        blockers.append(
-            fatal(
-                "no-survivor",
-                f"all ranks of {job.name} would leave {source.name}: at least one must stay to arbitrate;"
-                " evacuate single devices instead",
-            )
-        )
-    chosen, objections = choose(leaving, source, nodes, policy, request.to, claims)
-    refuse_if_fatal(blockers + objections)
+    blockers = list(_of_job(request, job, staying, nodes, policy))
+    chosen: list[Spare] = []
+    if leaving and not request.shrink:
+        beside = request.runbook in ("recover-rank", "evacuate-device")
+        chosen, objections = choose(leaving, source, nodes, policy, request.to, claims, beside=beside)
+        blockers += [*objections, *(_or_shrink(job) if objections else ())]
+    refuse_if_fatal(blockers)
+    takers = dict(zip((rank.rank for rank in leaving), chosen, strict=False))
     for spare in chosen:
-        blockers += preflight.of_spare(
-            status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
-        )
-    moves = [
-        _move(rank, _speaker(rank, staying), spare, nodes)
-        for rank, spare in zip(leaving, chosen, strict=True)
-    ]
-    blockers += [_unproven(rank, job) for rank in leaving if not _is_known(rank, job)]
-    survivors = [_member("survivor", rank.rank, rank, nodes) for rank in staying]
+        differ = preflight.of_spare(status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy)
+        blockers += [blocker for blocker in differ if not blocker.fatal]
+    dead = [rank for rank in leaving if rank.state in GIVEN_UP]
+    way = going_back(request, job, dead, shelves) if shelves else without_loss(request, job, dead, takers)
+    moves = [_move(rank, job, takers[rank.rank], way, nodes) for rank in leaving if takers]
+    survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
+    if request.shrink:
+        survivors = [
+            replace(m, adopts=r.ward if r.ward in way.live else -1)
+            for m, r in zip(survivors, staying, strict=True)
+        ]
+        blockers.append(_shrinks(job, dead))
+    elif not way.back:
+        blockers += [
+            _unproven(rank, job) for rank in dead if not _is_known(rank, job, takers[rank.rank], way)
+        ]
     involved = {member.node for move in moves for member in (move.source, move.target)}
-    chair = min(survivors, key=lambda member: (member.node in involved, member.rank))
     members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
-    members += [move.target for move in moves]
     return Selection(
         request=request,
         job=job,
         moves=moves,
         spares=chosen,
-        members=members,
-        chair=chair,
+        members=members + [move.target for move in moves],
+        chair=min(survivors, key=lambda member: (member.node in involved, member.rank)),
         blockers=blockers,
         notes=claims.notes(chosen, job.name),
+        way=way,
+    )
+
+
+def _of_job(
+    request: Request, job: Job, staying: list[Rank], nodes: Mapping[str, Node], policy: Policy
+) -> Iterator[Blocker]:
+    yield from preflight.of_job(job)
+    for name in sorted({rank.node for rank in job.ranks}):
+        yield from preflight.of_node(nodes[name], job.name, policy)
+    if request.runbook.startswith("recover-") and job.state != "standing":
+        yield fatal(
+            "not-now",
+            f"{job.name} does not stand. `gridctl swap plan NODE` moves ranks that train, `gridctl recover"
+            " fence NODE` ends a wait for ranks that hang",
+        )
+    if not staying:
+        yield fatal(
+            "no-survivor",
+            f"all ranks of {job.name} would leave {request.node}: at least one must stay to arbitrate;"
+            " evacuate single devices instead",
+        )
+    if request.shrink and not any(rank.state == "lost" for rank in job.ranks):
+        yield fatal("not-now", f"no rank of {job.name} has died: leave --shrink out")
+    if request.shrink and not all(rank.protection.shrinks for rank in staying):
+        yield fatal(
+            "not-possible",
+            f"{job.name} cannot shrink: that takes DDP, one loader, one process group, no collectives but"
+            " all_reduce, broadcast and barrier, and a script that calls session.shares()",
+        )
+    if request.runbook == "standby-add":
+        if job.state != "training" or not job.attempts:
+            yield fatal(
+                "not-possible",
+                f"a standby needs a job that trains within session.attempt(): {job.name} does not",
+            )
+        if has := standbys_of(job.ranks, nodes).get(request.rank):
+            yield fatal("not-now", f"rank {request.rank} of {job.name} has a standby on {has.node}")
+
+
+def _or_shrink(job: Job) -> Iterator[Blocker]:
+    if job.state == "standing" and all(r.protection.shrinks for r in job.ranks if r.state == "standing"):
+        yield fatal("job-stands", f"`gridctl recover rank {job.name} --shrink` goes on without a spare")
+
+
+def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
+    return Blocker(
+        code="shrunk",
+        text=f"{job.name} goes on without rank {', '.join(str(rank.rank) for rank in dead)}: the same global"
+        " batch and schedule, summed in another order. Steps take up to twice as long; what that rank alone"
+        " did (logs, checkpoints) is done only if the script asks session.ranks; and the job can neither be"
+        " handed over nor lose another rank until it is requeued",
+        fatal=False,
     )
 
 
@@ -103,9 +211,7 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
     without them, and none of the next one with a process that is no member of the hand-over
     (`train/recovery.py`).
     """
-    source = nodes.get(request.node)
-    if source is None:
-        return nodes  # refused by its name
+    source = nodes[request.node]
     if source.reachable or source.status is None:
         why = (
             "answers"
@@ -119,9 +225,9 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
             f"no job stands for want of a rank on {source.name}: as long as the others train, or may, what is"
             " on a silent node is not taken for dead",
         )
-    ranks = [msgspec.structs.replace(r, state="lost") for r in (*source.status.ranks, *source.missed)]
-    status = msgspec.structs.replace(source.status, ranks=ranks, spares=[])
-    dead = msgspec.structs.replace(source, reachable=True, skew_s=0.0, status=status, missed=[])
+    ranks = [replace(r, state="lost") for r in (*source.status.ranks, *source.missed)]
+    status = replace(source.status, ranks=ranks, spares=[])
+    dead = replace(source, reachable=True, skew_s=0.0, status=status, missed=[])
     return {**nodes, source.name: dead}
 
 
@@ -163,7 +269,9 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
 
 
 def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
-    here = [rank for rank in job.ranks if rank.node == source.name]
+    if request.runbook in (ROLLBACK, "recover-rank"):
+        return [rank for rank in job.ranks if rank.state in GIVEN_UP]
+    here = [rank for rank in job.ranks if rank.node == source.name and request.rank in (-1, rank.rank)]
     if job.state == "standing":
         return _of_standing(source, job)
     if request.devices:
@@ -190,24 +298,11 @@ def _of_standing(source: Node, job: Job) -> list[Rank]:
     return dead or [rank for rank in job.ranks if rank.node == source.name]
 
 
-def _speaker(rank: Rank, staying: list[Rank]) -> Rank:
-    """Who gives the rank's state: its process, or the survivor that keeps what is special to it."""
-    if rank.state not in GIVEN_UP:
-        return rank
-    for survivor in staying:
-        if survivor.ward == rank.rank:
-            return survivor
-    raise Refused(
-        "state-lost",
-        f"rank {rank.rank} of {rank.job} died and no living rank keeps its loader's position, random state"
-        " and buffers (its keeper died too, or no step was finished since one of them came): requeue the"
-        " job, it starts from its checkpoint",
-    )
-
-
-def _is_known(rank: Rank, job: Job) -> bool:
-    """Can what a deputy gives for a dead rank be compared with what that rank had?"""
-    return rank.state not in GIVEN_UP or rank.mark.partition(" ")[0] == str(job.step)
+def _is_known(rank: Rank, job: Job, spare: Spare, way: Way) -> bool:
+    """Can what takes a dead rank's place be compared with what that rank had?"""
+    if way.live[rank.rank] == "standby" and has_all(spare, job):
+        return True
+    return rank.mark.partition(" ")[0] == str(job.step) and not rank.protection.sharded
 
 
 def _unproven(rank: Rank, job: Job) -> Blocker:
@@ -215,6 +310,7 @@ def _unproven(rank: Rank, job: Job) -> Blocker:
     why = (
         f"the last that it wrote down is of step {known}" if known else "nothing that it wrote down is known"
     )
+    why = "its shard has no replica to be compared with" if known == str(job.step) else why
     return Blocker(
         code="not-proven",
         text=f"rank {rank.rank} died before it wrote down what its state was at the start of step {job.step}"
@@ -224,11 +320,17 @@ def _unproven(rank: Rank, job: Job) -> Blocker:
     )
 
 
-def _move(rank: Rank, speaker: Rank, spare: Spare, nodes: Mapping[str, Node]) -> Move:
+def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node]) -> Move:
+    speaker, mark = rank, ""
+    if rank.state in GIVEN_UP:  # where the target has the state, any survivor can speak for the rank
+        speaker = keeper(rank, job) or next(its for its in job.ranks if its.state == "standing")
+        mark = rank.mark
+    follows = spare.following is not None and way.live.get(rank.rank) != "replica"
+    state_from = "snapshot" if way.back else "shadow" if follows else ""
     return Move(
         rank=rank.rank,
-        source=_member("source", rank.rank, speaker, nodes, "" if speaker is rank else rank.mark),
-        target=_member("target", rank.rank, spare, nodes),
+        source=replace(member_of("source", rank.rank, speaker, nodes), mark=mark, state_from=state_from),
+        target=member_of("target", rank.rank, spare, nodes),
         origin=rank.node,
         origin_url=nodes[rank.node].url,
         holder="" if rank.state == "lost" else rank.session,
@@ -237,9 +339,14 @@ def _move(rank: Rank, speaker: Rank, spare: Spare, nodes: Mapping[str, Node]) ->
     )
 
 
-def _member(role: str, rank: int, holder: Rank | Spare, nodes: Mapping[str, Node], mark: str = "") -> Member:
-    url = nodes[holder.node].url
-    return Member(role=role, rank=rank, node=holder.node, url=url, session=holder.session, mark=mark)
+def member_of(role: str, rank: int, holder: Rank | Spare, nodes: Mapping[str, Node]) -> Member:
+    """A process as a plan names it."""
+    return Member(role=role, rank=rank, node=holder.node, url=nodes[holder.node].url, session=holder.session)
+
+
+def members_of(job: Job, nodes: Mapping[str, Node]) -> list[Member]:
+    """All of a job, where nobody moves."""
+    return [member_of("survivor", rank.rank, rank, nodes) for rank in job.ranks]
 
 
 def status_of(node: Node) -> NodeStatus:

@@ -1,6 +1,6 @@
 """Which spares take the ranks. Pure."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -51,6 +51,18 @@ def _of(what: str, plan: Plan) -> str:
     return f"{what} ({plan.purpose})"
 
 
+def standbys_of(ranks: Iterable[Rank], nodes: Mapping[str, Node]) -> dict[int, Spare]:
+    """Rank -> the standby of its process. One that has lost a rank which trains on is none."""
+    by_session = {rank.session: rank for rank in ranks}
+    found: list[tuple[bool, int, int, Spare]] = []
+    for spare in spares(nodes.values()):
+        its = spare.following
+        rank = by_session.get(its.leader) if its and spare.state == "standby" else None
+        if its and rank and (its.state == "hot" or rank.state != "training"):
+            found.append((its.state == "hot", its.step, rank.rank, spare))
+    return {rank: spare for _, _, rank, spare in sorted(found, key=lambda its: its[:2])}
+
+
 def choose(
     ranks: Sequence[Rank],
     source: Node,
@@ -58,22 +70,43 @@ def choose(
     policy: Policy,
     to: str = "",
     claims: Claims = NOBODY,
+    *,
+    beside: bool = False,
 ) -> tuple[list[Spare], list[Blocker]]:
-    """One spare for every rank, in their order, or none and why not.
+    """One spare for every rank, in their order, or none and why not. A rank's own standby comes first.
 
-    Such as nobody else has chosen, if there are enough; all on one node where that is possible, then in the
-    order of `gridctl.assess.spares`, then by name.
+    `beside`: one on another device of the node itself will do.
     """
+
+    def objections(spare: Spare) -> list[Blocker]:
+        found = [*_claimed(spare, claims), *_objections(ranks, source, spare, nodes[spare.node], policy)]
+        apart = beside and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
+        return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
+
+    own = {
+        n: its for n, its in standbys_of(ranks, nodes).items() if to in ("", its.node) and not objections(its)
+    }
+    rest = [rank for rank in ranks if rank.rank not in own]
+    parked, why_not = _parked(rest, source, nodes, objections, to, claims) if rest else ([], [])
+    if why_not:
+        return [], why_not
+    return [own.get(rank.rank) or parked.pop(0) for rank in ranks], []
+
+
+def _parked(
+    ranks: Sequence[Rank],
+    source: Node,
+    nodes: Mapping[str, Node],
+    against: Callable[[Spare], list[Blocker]],
+    to: str,
+    claims: Claims,
+) -> tuple[list[Spare], list[Blocker]]:
+    """Such as nobody else has chosen, if there are enough; all on one node where that is possible, the node
+    itself first, then in the order of `gridctl.assess.spares`, then by name."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
         return [], [_none(nodes, to)]
-    objections: dict[str, list[Blocker]] = {
-        spare.session: [
-            *_claimed(spare, claims),
-            *_objections(ranks, source, spare, nodes[spare.node], policy),
-        ]
-        for spare in parked
-    }
+    objections = {spare.session: against(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
         return [], [blocker for spare in parked for blocker in objections[spare.session]]
@@ -86,7 +119,7 @@ def choose(
         by_node.setdefault(spare.node, []).append(spare)
 
     ranked = [found.node for found in rank(candidate(source), (candidate(nodes[name]) for name in by_node))]
-    ranked.sort(key=lambda name: len(by_node[name]) < len(ranks))  # stable: the order within stays
+    ranked.sort(key=lambda name: (len(by_node[name]) < len(ranks), name != source.name))  # stable
     return [spare for name in ranked for spare in by_node[name]][: len(ranks)], []
 
 

@@ -8,7 +8,7 @@ from gridctl.runbook.engine import RunState, committed, cutting
 def check_not_past(state: RunState) -> None:
     """Raises `Refused` where a run has come too far to be undone."""
     run, resume = state.run, f"`gridctl run resume {state.run}`"
-    moved = state.plan.runbook == "hot-swap"
+    moved = state.plan.cuts
     if committed(state):
         text = "the ranks have moved" if moved else "what was to be destroyed is"
         back = ", and the way back is a new hand-over" if moved else "; there is no way back"
@@ -28,6 +28,8 @@ def done(run: str, plan: Plan) -> Refused:
     """Why a run that is done is neither undone nor resumed."""
     if plan.runbook == "reset":
         return Refused("boundary-past", f"run {run} is done, and a reset has no way back")
+    if not (plan.cuts and plan.moves):
+        return Refused("boundary-past", f"run {run} is done ({plan.purpose}): only a new plan changes that")
     return Refused(
         "boundary-past",
         f"run {run} was committed and is done; the way back is a new hand-over: `gridctl swap plan` for the"

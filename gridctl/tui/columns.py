@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 #: Words of state -> tone. The word is always there too.
 TONES = {
-    "good": {"healthy", "ready", "training", "parked", "warm", "done", "finished", "closed"},
+    "good": {"healthy", "ready", "training", "parked", "warm", "standby", "done", "finished", "closed"},
     "warn": {
         "suspect",
         "cordoned",

@@ -20,8 +20,11 @@ def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
     left_s = plan.expires_unix_s - now_unix_s
     lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "has EXPIRED: make a new one with R"
     facts = [("plan", f"{plan.id}, {lasts}"), ("does", plan.purpose), ("incident", plan.incident)]
-    if plan.moves:
+    if plan.cuts:
         facts += _swap_facts(plan)
+    for source in plan.sources:
+        cost = "" if source.steps_lost is None else f", {source.steps_lost} steps lost"
+        facts.append(("FROM" if source.chosen else "not from", f"{source.name}{cost}: {source.text}"))
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
     return [*_table(facts, room), "", "Steps, and what undoes each:", *_steps(plan, room)]
@@ -36,7 +39,11 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
     facts += [
         ("epoch", f"{plan.epoch_from} -> {plan.epoch_to} of {plan.job}"),
         ("costs", f"{cost.steps_lost} steps lost, a pause of about {_span(cost.pause_s)}"),
-        ("before it", f"{_span(cost.preparation_s)} of preparation, while training goes on"),
+        (
+            "before it",
+            f"{_span(cost.preparation_s)} of preparation, while"
+            f" {'it stands' if plan.standing else 'training goes on'}",
+        ),
         ("state", _size(cost.state_bytes)),
         ("money", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
         ("basis", cost.basis),

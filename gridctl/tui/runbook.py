@@ -3,10 +3,11 @@
 from shlex import quote
 from typing import ClassVar
 
+from msgspec.structs import replace
 from textual.binding import Binding, BindingType
 
 from gridctl.errors import GridctlError, Refused
-from gridctl.model.plans import Plan, Request
+from gridctl.model.plans import ROLLBACK, RUNBOOKS, Plan, Request
 from gridctl.model.runs import Run
 from gridctl.tui.page import PageView
 from gridctl.tui.plan import plan_lines, run_lines
@@ -19,6 +20,14 @@ No plan and no run is open here.
 From a node: a, then s plans how its ranks move to a warm spare. Nothing is done by a plan.
 From the list of runs: Enter opens one, also one that somebody else began.
 """
+#: Word -> the runbook, and whether a job is named behind it, or a node.
+_RUNBOOKS = {
+    "swap": ("hot-swap", False),
+    "fence": ("fence", False),
+    "recover": ("recover-rank", True),
+    "rewind": (ROLLBACK, True),
+}
+_PLANNED = tuple(f"{word} " for word in (*_RUNBOOKS, "reset"))
 
 
 class RunbookView(PageView):
@@ -38,17 +47,17 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return f"gridctl run attach {quote(run.id)}"
         if self.plan is not None:
-            return (
-                f"gridctl {'reset' if self.plan.runbook == 'reset' else 'swap'} apply {quote(self.plan.id)}"
-            )
+            return self.plan.apply_command
         verb, _, rest = self.about.partition(" ")
+        if verb in _RUNBOOKS:
+            return f"gridctl {RUNBOOKS[_RUNBOOKS[verb][0]][0].format(node=rest, job=rest)}"
         return f"gridctl {verb} plan {rest}" if rest else "gridctl run list"
 
     def subject(self) -> Subject | None:
         if (run := self.run) is not None:
             return Subject("run", run.id, run.node)
         if (plan := self.plan) is not None:
-            return Subject("reset" if plan.runbook == "reset" else "plan", plan.id, plan.node, plan.digest)
+            return Subject("reset" if plan.runbook == "reset" else "plan", plan.id, plan.name, plan.digest)
         return None
 
     @property
@@ -75,7 +84,7 @@ class RunbookView(PageView):
             self.console.say("this is a replay: what is over cannot be planned")
         elif self.run is not None:
             self.console.say("that plan was carried out; `a` says what can be done now")
-        elif self.plan is not None or self.about.startswith(("swap ", "reset ")):
+        elif self.plan is not None or self.about.startswith(_PLANNED):
             request = self._request() if self.plan is None else _like(self.plan, self.console.seat.who)
             self.plan = None
             self._plan(request)
@@ -85,7 +94,7 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.room)
         if self.plan is not None:
-            gate = f"To carry it out: a, then a. You are asked to type {visible(self.plan.node)}, and why."
+            gate = f"To carry it out: a, then a. You are asked to type {visible(self.plan.name)}, and why."
             return [gate, "", *plan_lines(self.plan, now_unix_s, self.room)]
         if self._refused:
             return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
@@ -99,7 +108,7 @@ class RunbookView(PageView):
     # Asking
 
     def _begin(self) -> None:
-        if self.about.startswith(("swap ", "reset ")):
+        if self.about.startswith(_PLANNED):
             self._plan(self._request())
         elif self.about.startswith("p-"):
             name = self.about
@@ -113,15 +122,17 @@ class RunbookView(PageView):
 
     def _request(self) -> Request:
         verb, node, *what = [*self.about.split(" "), ""]
-        if verb == "swap":
-            return Request(node=node, who=self.console.seat.who)
+        if verb in _RUNBOOKS:
+            runbook, of_job = _RUNBOOKS[verb]
+            request = Request(runbook=runbook, who=self.console.seat.who)
+            return replace(request, job=node) if of_job else replace(request, node=node)
         gpu = what[0].removeprefix("gpu:")
         devices = [] if gpu == "reboot" else [f"gpu:{gpu}"]
         return Request(node=node, devices=devices, who=self.console.seat.who, runbook="reset")
 
     def _plan(self, request: Request) -> None:
         self._refused = []
-        node = visible(request.node)
+        node = visible(request.node or request.job)
         self._waits = f"Planning for {node}: its ranks answer at their next step; nothing is changed ..."
         self.ask(lambda client: client.plan(request), self._planned, self._no)
         self.show()
@@ -147,6 +158,8 @@ class RunbookView(PageView):
 
 
 def _like(plan: Plan, who: str) -> Request:
+    if plan.request:
+        return replace(plan.request, who=who, incident=plan.incident)
     return Request(
         node=plan.node,
         devices=plan.devices,

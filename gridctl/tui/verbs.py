@@ -253,6 +253,11 @@ def _about(
     )
 
 
+def _plans(name: str, key: str, on: str, text: str, command: str) -> Verb:
+    text = f"plan {text}; does nothing yet"
+    return Verb(name, key, on, text, LOOKS, _nothing, _bare(command), _always, opens=f"{name} {{name}}")
+
+
 VERDICTS = ("true_fault", "false_alarm", "unknown")
 
 #: In the order of the menu. What the console has no verb for is said on the command line.
@@ -280,6 +285,9 @@ VERBS: tuple[Verb, ...] = (
         value="GPU's number, or reboot",
         opens="reset {name} {value}",
     ),
+    _plans("fence", "h", "node", "that a job which hangs stops waiting for it", "recover fence"),
+    _plans("recover", "r", "job", "new processes for its dead ranks", "recover rank"),
+    _plans("rewind", "b", "job", "that it goes back to its newest snapshot", "recover rollback"),
     Verb(
         "collect",
         "c",

@@ -143,6 +143,7 @@ class Agent:
         fleet.authority.write_identity(self.trust, "node", name, [address])
         (self.home / "agent.toml").write_text(f'node = "{name}"\nlisten = "{address}:0"\n{config}')
         self.process: Process | None = None
+        self.within: list[str] = []  #: the command that enters its network namespace
 
     @property
     def log(self) -> str:
@@ -156,9 +157,9 @@ class Agent:
         """Until it serves. `execute`: by a Python of its own, else by a fork of one that has all imported."""
         path = self.home / "agent.log"
         command = ["serve", "--home", str(self.home), *options]
-        if execute:
+        if execute or self.within:
             with path.open("ab") as log:
-                argv = [sys.executable, "-m", "gridagent", *command]
+                argv = [*self.within, sys.executable, "-m", "gridagent", *command]
                 self.process = subprocess.Popen(argv, stdout=log, stderr=log)
         else:
             streams = (os.devnull, str(path), str(path))

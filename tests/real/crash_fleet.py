@@ -25,7 +25,9 @@ class CrashFleet(TrainingFleet):
         self.homes = 0
 
     def agent(self, name: str = "n1", config: str = "") -> Agent:
-        return super().agent(name, f'serial = "SN-{name}"\n{config}')
+        (self.root / "remote").mkdir(exist_ok=True)
+        shelf = f'snapshot_memory = "{self.root / name}"\nsnapshot_remote = "{self.root / "remote"}"\n'
+        return super().agent(name, f'serial = "SN-{name}"\n{shelf}{config}')
 
     def _fork(self, run: Run, what: str, argv: list[str], environment: dict[str, str]) -> Process:
         return super()._fork(run, what, argv, {**environment, **dict(run.job.env)})  # the spare's too

@@ -14,7 +14,7 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -70,7 +70,7 @@ class Run:
     def limit(self, step: int) -> None:
         """No rank begins this step."""
         self.held = step
-        self._write("limit", str(step))
+        self.write("limit", str(step))
 
     def let_run(self) -> None:
         """From now on the job runs at full speed to its end."""
@@ -79,9 +79,9 @@ class Run:
 
     def pace(self, seconds: float) -> None:
         """Every step takes so much longer."""
-        self._write("pace", str(seconds))
+        self.write("pace", str(seconds))
 
-    def _write(self, name: str, text: str) -> None:
+    def write(self, name: str, text: str) -> None:
         draft = self.folder / f"{name}.draft"
         draft.write_text(text)
         draft.rename(self.folder / name)
@@ -93,12 +93,12 @@ class Run:
 
     def wait_step(self, step: int) -> None:
         """Until every rank has done so many steps."""
-        wait_for(f"{self.name} does step {step}", lambda: self._check_alive() and self._all_at(step))
+        wait_for(f"{self.name} does step {step}", lambda: self.alive() and self._all_at(step))
 
     def _all_at(self, step: int) -> bool:
         return all(self.steps(rank) >= step for rank in range(self.job.world))
 
-    def _check_alive(self) -> bool:
+    def alive(self) -> bool:
         for rank, holder in self.ranks.items():
             assert holder.process.poll() in (None, 0), f"rank {rank} ended\n{self.logs()}"
         return True
@@ -110,7 +110,7 @@ class Run:
                 continue
 
             def look(rank: int = rank, agent: Agent = holder.agent) -> str:
-                self._check_alive()
+                self.alive()
                 found = [r for r in agent.client().status().ranks if (r.job, r.rank) == (self.name, rank)]
                 return found[0].session if found else ""
 
@@ -208,9 +208,10 @@ class TrainingFleet(Fleet):
             self._controls[job] = self.start_alone(job).finish()
         return self._controls[job]
 
-    def start_alone(self, job: Job) -> Run:
+    def start_alone(self, job: Job, stop: int | None = None) -> Run:
         """Starts a job that knows of no agent."""
         run = self._new(job)
+        run.write("stop", str(stop or job.steps))
         for rank, environment in enumerate(self._environments(job)):
             argv = ["exec", "--home", str(self.node(1).home), "--job", run.name, "--", *self._argv(run)]
             environment["FORKSERVER_NO_AGENT"] = "1"
@@ -252,10 +253,12 @@ class TrainingFleet(Fleet):
     def _fork(self, run: Run, what: str, argv: list[str], environment: dict[str, str]) -> Process:
         return shared().start(argv, environment, run.folder / f"{what}.log")
 
-    def _execute(self, run: Run, what: str, argv: list[str], environment: dict[str, str]) -> Process:
+    def _execute(
+        self, run: Run, what: str, argv: list[str], environment: dict[str, str], within: Sequence[str] = ()
+    ) -> Process:
         with (run.folder / f"{what}.log").open("wb") as log:
             return subprocess.Popen(
-                [sys.executable, "-m", "gridagent", *argv],
+                [*within, sys.executable, "-m", "gridagent", *argv],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -55,6 +55,7 @@ def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment:
 KINDS = [
     Job("ddp", ("torchdata",), steps=24),
     Job("scaler", ("float16",), steps=24),
+    Job("fsdp", steps=24),
     Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
     *in_full(
         Job("ema", steps=24),
@@ -160,15 +161,6 @@ def test_without_attempts_a_death_ends_all_as_before(trained: TrainingFleet) -> 
     for rank, holder in run.ranks.items():
         assert holder.process.wait(DEADLINE_S) == 1
         assert "RuntimeError" in (run.folder / f"rank-{rank}.log").read_text()
-
-
-def test_a_sharded_model_says_once_that_its_steps_are_no_attempts(trained: TrainingFleet) -> None:
-    job = Job("fsdp", steps=24)
-    run = trained.start(disturbed(job), hold=None)
-    assert_same(run, run.finish(), trained.control(job))
-    for rank in range(3):
-        log = (run.folder / f"rank-{rank}.log").read_text()
-        assert log.count("a step that a dead peer spoils is lost with the job: model is sharded") == 1
 
 
 def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:

@@ -9,7 +9,7 @@ from fleet import Job, Run, assert_same
 from swap_fleet import wait_for
 from test_recovery import ended_run, watched
 
-from gridagent.train.driver import EXIT_REQUEUE
+from gridagent.train.ending import EXIT_REQUEUE
 from gridctl.control.client import Client
 from gridctl.errors import Refused
 from gridctl.model import fleet as model

@@ -45,7 +45,6 @@ COMMIT = ev.Received(ms.Commit("h", 5, ((1, "target:1"),)))
     ("members", "changes"),
     [
         ((SOURCE, TARGET), {}),
-        ((SURVIVOR,), {}),
         ((SURVIVOR, SOURCE), {}),
         ((SURVIVOR, SOURCE, Party("target", 2)), {}),
         ((SURVIVOR, SOURCE, TARGET, TARGET), {}),

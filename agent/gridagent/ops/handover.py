@@ -26,6 +26,8 @@ from gridagent.wire import (
     MeetRequest,
     Member,
     OpRequest,
+    Replication,
+    Shadow,
     Specialise,
     plain,
 )
@@ -49,6 +51,10 @@ class _Describe(msgspec.Struct):
     pass
 
 
+class _Interrupt(msgspec.Struct):
+    step: int
+
+
 class _ToSession(msgspec.Struct):
     session: str
 
@@ -64,6 +70,7 @@ class _Told(msgspec.Struct):
 #: Kind -> what its args must be, besides `session`.
 RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.specialise": Specialise,
+    "handover.shadow": Shadow,
     "handover.open": HandoverOpen,
     "handover.join": HandoverJoin,
     "handover.cut": HandoverCut,
@@ -71,6 +78,8 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.release": _Release,
     "handover.retire": _Retire,
     "job.describe": _Describe,
+    "job.interrupt": _Interrupt,
+    "job.replicate": Replication,
 }
 MEET_DEADLINE_S = 10.0
 
@@ -168,7 +177,7 @@ class Handovers:
         """Takes the members of an open or join over, until its time to live is over; whose a spare is."""
         now_s = time.monotonic()
         self._members = {key: known for key, known in self._members.items() if known[0] > now_s}
-        if request.kind in ("handover.open", "handover.join"):
+        if request.kind in ("handover.shadow", "handover.open", "handover.join"):
             told = msgspec.convert(request.args, _Told)
             if told.ttl_s > age_s:
                 self._members[told.handover] = (now_s + told.ttl_s - age_s, told.members)

@@ -58,6 +58,7 @@ class Spool:
         self._wake = asyncio.Event()
         self._changed = asyncio.Condition()
         self._version = 0
+        self._hurried = False
         self._dropped: tuple[int, int] | None = None  #: first and last seq that the disk did not take
         self._fd, self._newest, self._size = -1, 0, 0  #: the newest segment and what the kernel has of it
         self._segments: dict[int, int] = {}  #: first seq -> flushed bytes, oldest first
@@ -77,6 +78,10 @@ class Spool:
         self._shed()
         self._wake.set()
         return self.seq
+
+    def hurry(self) -> None:
+        """What was taken over so far is flushed and published at once: a job waits for who reads it."""
+        self._hurried = True
 
     async def stored(self) -> None:
         """Returns once no end of this process can lose a record that was taken over so far."""
@@ -151,6 +156,9 @@ class Spool:
             if self._dropped:
                 self._append_gap(*self._dropped)
                 self._dropped = None
+            if self._hurried:
+                self._hurried = False
+                break
             try:
                 async with asyncio.timeout_at(end_s):
                     await self._wake.wait()

@@ -10,25 +10,23 @@ The window begins with the first batch after `end_step`; several batches may fal
 
 import functools
 import logging
-import os
 import queue
-import sys
 import time
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from gridagent.train.batch import Mark, Opaque, marks, places
+from gridagent.train.batch import Batch, places
 from gridagent.train.context import CONTEXT
-from gridagent.train.driver import EXIT_REQUEUE, end_process
+from gridagent.train.ending import hold_s, requeue
 from gridagent.train.errors import SessionError
 from gridagent.train.fitness import all_fit, unfit
 from gridagent.train.memory import Memory, Packed, read_loaders
 from gridagent.train.rng import Rng
+from gridagent.train.sharding import forget_step
 from gridagent.train.state import StateError
 from gridagent.train.tolerance import StepAborted, Tolerance
 from gridagent.train.window import Window
@@ -37,37 +35,8 @@ if TYPE_CHECKING:
     from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
-#: How long a rank stands in a void step before it ends, so that the scheduler requeues the job.
-_HOLD_S = 600.0
 #: Steps of a process that are looked at for what would keep them from being repeated.
 _LOOKS = 3
-
-
-@dataclass(frozen=True, slots=True)
-class _Batch:
-    """A batch of the window."""
-
-    loader: int
-    value: Any
-    marks: list[Mark]  #: as it was given out
-    opaque: str  #: what in it cannot be watched; "" if all can
-
-    @classmethod
-    def of(cls, loader: int, value: Any) -> "_Batch":
-        try:
-            return cls(loader, value, marks(value), "")
-        except Opaque as error:
-            return cls(loader, value, [], str(error))
-
-    def trouble(self) -> str:
-        """Why it cannot be given out once more."""
-        if self.opaque:
-            return f"nobody can say whether the script changed the batch: it holds {self.opaque}"
-        try:
-            same = marks(self.value) == self.marks
-        except Opaque:
-            same = False
-        return "" if same else "the script changed a batch in place"
 
 
 class Attempts:
@@ -91,14 +60,14 @@ class Attempts:
         self._voted = False
         self._apply = False
         self._aborted = False  #: the vote has raised, after it stood
-        self._rewound = False
+        self._rewound = self._abandoned = False
         self._micros = 0
         self._fetched = False
         self._unfed = False  #: a batch of the window did not come through `batches`
         self._ended_calls = -1  #: collectives up to the end of the last step
         self.calls_before = 0  #: collectives between that and the first batch of the window
-        self._last: dict[int, _Batch] = {}  #: loader -> batch that no attempt was begun with yet
-        self._kept: list[_Batch] = []  #: the window's batches
+        self._last: dict[int, Batch] = {}  #: loader -> batch that no attempt was begun with yet
+        self._kept: list[Batch] = []  #: the window's batches
         self._again: dict[int, deque[Any]] = {}  #: loader -> batches to be given out once more
         self._rngs: deque[Rng] = deque()  #: random states to be set with them
         self._positions: dict[str, Packed] = {}  #: where other loaders were as the window began
@@ -113,6 +82,22 @@ class Attempts:
         if self._window is None:
             raise StateError(f"the steps of this rank are no attempts: {self.off or 'none has begun'}")
         return self._window
+
+    @property
+    def on(self) -> bool:
+        """Does this rank stand when a peer dies?"""
+        return self._window is not None and not self._session.sharing.absent
+
+    @property
+    def broken(self) -> bool:
+        """Its groups are dropped: it stands, or will before it applies another step."""
+        return self._tolerance is not None and bool(self._tolerance.failure)
+
+    def abandon(self) -> None:
+        """The rank goes back to an earlier step: a void one is not repeated, and no memory of it holds."""
+        self.rewind()
+        self._abandoned, self._ended_calls, self.calls_before = self._open, -1, 0
+        self.memory.keeper = None
 
     def apply(self) -> None:
         """Some rank has applied this step: this one goes on and applies it too, as far as the step's end.
@@ -152,8 +137,6 @@ class Attempts:
         if self._active():
             assert self._tolerance is not None
             self._tolerance.armed = True
-            if self._tolerance.failure and self._micros == 0:
-                self._stand()
             if not self._fetched:
                 self._unfed = self._ended_calls >= 0  # the first batch of all came before anybody could see
                 self._begin()
@@ -184,7 +167,7 @@ class Attempts:
             self._begin()
             if self._micros == 0 and not self._last:
                 self._positions = self._beside(loader)
-            self._last[id(loader)] = _Batch.of(id(loader), batch)
+            self._last[id(loader)] = Batch.of(id(loader), batch)
             self._fetched = True
 
     def end_step(self) -> None:
@@ -198,11 +181,13 @@ class Attempts:
                 raise SessionError("session.end_step() twice in one session.attempt()")
             self.vote()
             if self._tolerance.spoilt:
-                self._requeue(
+                requeue(
+                    self._session,
                     f"a collective failed after step {self._session.step} was applied"
-                    f" ({self._tolerance.failure}), which cannot be repeated"
+                    f" ({self._tolerance.failure}), which cannot be repeated",
                 )
-            self.memory.check_tail(loaders=not self._kept)
+            if self.on:
+                self.memory.check_tail(loaders=not self._kept)
 
     def ended(self) -> None:
         """The step is counted; the next batch begins a new window."""
@@ -216,7 +201,7 @@ class Attempts:
 
     def _close(self) -> None:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
-        self._unfed = False
+        self._unfed = self._abandoned = False
         self._micros = 0
         self._kept.clear()
         self._last.clear()
@@ -232,6 +217,7 @@ class Attempts:
             raise StepAborted("this step is void and will be repeated")
         assert self._tolerance is not None
         if not self._tolerance.failure:
+            self._session.snapshots.settle()
             self.entered = True
             if why := self._failed_vote():  # by now nothing holds the works that failed
                 self._tolerance.fail(why)
@@ -272,8 +258,9 @@ class Attempts:
             optimizer.register_step_pre_hook(self._before_optimizer)
         for tree in session.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
-                for name in ("step", "update"):
-                    setattr(tree, name, self._after_vote(getattr(tree, name)))
+                # It passes over the optimizer, and so over the vote, where it finds an infinity.
+                vars(tree)["update"] = self._after_vote(tree.update)
+        session.greet()
         return True
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -297,7 +284,10 @@ class Attempts:
         if self._rngs:
             rng = self._rngs.popleft()
             if self._micros == 0 and not rng.same(Rng.read(self._session.state.generators)):
-                self._requeue("the script draws random numbers before it takes a batch, each time other ones")
+                requeue(
+                    self._session,
+                    "the script draws random numbers before it takes a batch, each time other ones",
+                )
             if self._micros == 0:
                 self._undo_between()
             rng.put_back()
@@ -315,11 +305,14 @@ class Attempts:
         try:
             self._window.rewind()
         except StateError as error:
-            self._requeue(f"step {self._session.step} cannot be repeated, between two attempts: {error}")
+            requeue(
+                self._session, f"step {self._session.step} cannot be repeated, between two attempts: {error}"
+            )
         if self._contents != self._window.contents():
-            self._requeue(
+            requeue(
+                self._session,
                 "the script changes parameters or the optimizers' state between two attempts, which cannot be"
-                " undone: do that within session.attempt()"
+                " undone: do that within session.attempt()",
             )
         self._contents = []
 
@@ -370,18 +363,22 @@ class Attempts:
         if not self._open and error is None:
             return False  # the step has ended; the next one will not get far
         if not self._open or self._voted:
-            self._requeue(
+            requeue(
+                self._session,
                 f"a collective failed after step {self._session.step} was applied ({tolerance.failure}),"
-                " which cannot be repeated"
+                " which cannot be repeated",
             )
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("taken for a consequence of the failed collective: %r", error)
         if not self._aborted:
             self._stand()
+        if self._abandoned:
+            self._close()
+            return True
         try:
             self.rewind()
         except StateError as cause:
-            self._requeue(f"step {self._session.step} cannot be repeated: {cause}")
+            requeue(self._session, f"step {self._session.step} cannot be repeated: {cause}")
         assert self._window is not None
         rngs, contents = deque(self._window.rngs), self._contents
         again: dict[int, deque[Any]] = {}
@@ -397,7 +394,8 @@ class Attempts:
         The vote is a barrier: whoever comes out knows that all have gone in, with their ward's letter.
         """
         try:
-            self.memory.exchange(self._session.step)
+            if self.on:
+                self.memory.exchange(self._session.step)
             world: Any = dist.group.WORLD
             world.inner.barrier().wait()
             self.memory.sent()
@@ -412,18 +410,20 @@ class Attempts:
         """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
         session, tolerance = self._session, self._tolerance
         assert tolerance is not None
-        hold_s = float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
-        until_s = time.monotonic() + hold_s
+        until_s = time.monotonic() + hold_s()
         why = tolerance.failure
+        if not self.on:
+            requeue(session, f"a job that has shrunk cannot lose another rank ({why})")
         if tolerance.buckets_spoilt:
-            self._requeue(f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
+            requeue(session, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
         if trouble := self.spoilt():
-            self._requeue(f"step {session.step} is void ({why}) and cannot be repeated: {trouble}")
-        if not tolerance.terminal(hold_s):
-            self._requeue(f"collectives of the old groups have not ended within {hold_s:g} s ({why})")
+            requeue(session, f"step {session.step} is void ({why}) and cannot be repeated: {trouble}")
+        if not tolerance.terminal(hold_s()):
+            requeue(session, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
         _log.warning("step %d is void, rank %d stands: %s", session.step, session.rank, why)
         if self._open and self._window is not None:
             self._contents = self._window.contents()
+        forget_step(session.state)
         self.void = True
         session.stand(True)
         while True:
@@ -431,9 +431,9 @@ class Attempts:
                 job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
             except queue.Empty:
                 if session.handovers.frozen:  # its rank is given away, and whoever releases it is late
-                    until_s = time.monotonic() + hold_s
+                    until_s = time.monotonic() + hold_s()
                     continue
-                self._requeue(f"nobody made the groups anew within {hold_s:g} s ({why})")
+                requeue(session, f"nobody made the groups anew within {hold_s():g} s ({why})")
             if job is not None:
                 job()
             elif self._apply or not tolerance.failure:
@@ -442,15 +442,6 @@ class Attempts:
                 session.stand(True)
         self.void = False
         session.stand(False)
-
-    def _requeue(self, why: str) -> None:
-        session = self._session
-        print(
-            f"gridagent: rank {session.rank}, step {session.step}: {why};"
-            " ending so that the scheduler can requeue the job",
-            file=sys.stderr,
-        )
-        end_process(session, "failed", EXIT_REQUEUE)
 
 
 def _passes(error: BaseException | None) -> bool:

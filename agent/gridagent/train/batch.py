@@ -4,6 +4,7 @@ import hashlib
 import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
@@ -106,3 +107,30 @@ def _attributes(value: Any) -> list[tuple[str, Any]]:
             if name not in ("__dict__", "__weakref__") and hasattr(value, name):
                 found[name] = getattr(value, name)
     return sorted(found.items())
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """A batch of a step's window."""
+
+    loader: int
+    value: Any
+    marks: list[Mark]  #: as it was given out
+    opaque: str  #: what in it cannot be watched; "" if all can
+
+    @classmethod
+    def of(cls, loader: int, value: Any) -> "Batch":
+        try:
+            return cls(loader, value, marks(value), "")
+        except Opaque as error:
+            return cls(loader, value, [], str(error))
+
+    def trouble(self) -> str:
+        """Why it cannot be given out once more."""
+        if self.opaque:
+            return f"nobody can say whether the script changed the batch: it holds {self.opaque}"
+        try:
+            same = marks(self.value) == self.marks
+        except Opaque:
+            same = False
+        return "" if same else "the script changed a batch in place"

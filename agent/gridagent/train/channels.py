@@ -41,7 +41,7 @@ class Channels:
         self._listener: Listener | None = None
         self._met: dict[bytes, str] = {}  #: public key -> purpose and party
         self._star: dict[str, SealedSocket] = {}  #: party (or "chair") -> channel
-        self._state: SealedSocket | None = None
+        self._states: dict[int, SealedSocket] = {}  #: by rank: a deputy may speak for several
         self._changed = threading.Condition()
 
     def listen(self) -> Listener:
@@ -55,7 +55,7 @@ class Channels:
         """Another member wants a channel to us. Raises `HandoverError` if it has no part in this."""
         party = f"{request.role}:{request.rank}"
         known = any((m.role, m.rank) == (request.role, request.rank) for m in self._members)
-        if not known or request.purpose not in ("star", "state"):
+        if not known or request.purpose not in ("star", "state", "shadow"):
             raise HandoverError(f"{party} has no part in hand-over {self._handover}")
         listener = self.listen()
         self._met[request.public_key] = f"{request.purpose} {party}"
@@ -79,7 +79,7 @@ class Channels:
         answer = link.ask("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, MEET_TIMEOUT_S)
         reply = msgspec.convert(answer, wire.MeetReply)
         channel = connect(reply.host, reply.port, pair, reply.public_key, self._handover, purpose)
-        self._add(purpose, name, channel)
+        self._add(purpose, name if purpose == "star" else f"{me.role}:{me.rank}", channel)
 
     def wait_star(self, count: int, timeout_s: float) -> int:
         """Waits until `count` members have reached us; returns how many have."""
@@ -87,14 +87,13 @@ class Channels:
             self._changed.wait_for(lambda: len(self._star) >= count, timeout=timeout_s)
             return len(self._star)
 
-    def state(self, timeout_s: float) -> SealedSocket:
+    def state(self, rank: int, timeout_s: float) -> SealedSocket:
         """The channel between source and target, bounded by `timeout_s`. Raises `SealedError`."""
         with self._changed:
-            if not self._changed.wait_for(lambda: self._state is not None, timeout=timeout_s):
+            if not self._changed.wait_for(lambda: rank in self._states, timeout=timeout_s):
                 raise SealedError("the other end of the transfer never came")
-            assert self._state is not None
-            self._state.settimeout(timeout_s)
-            return self._state
+            self._states[rank].settimeout(timeout_s)
+            return self._states[rank]
 
     def send(self, party: str, body: dict[str, Any]) -> None:
         """Sends to a party, if it is connected (a member's is the chair). Raises `SealedError`."""
@@ -104,13 +103,17 @@ class Channels:
 
     def close_state(self) -> None:
         """Breaks the transfer off, so that the other end notices at once."""
-        if self._state is not None:
-            self._state.close()
+        for channel in list(self._states.values()):
+            channel.close()
 
-    def close(self) -> None:
+    def stop_listening(self) -> None:
+        """Nobody else is expected."""
         self._open = False
         if self._listener is not None:
             self._listener.close()
+
+    def close(self) -> None:
+        self.stop_listening()
         for channel in self._star.values():
             channel.close()
         self.close_state()
@@ -125,8 +128,8 @@ class Channels:
 
     def _add(self, purpose: str, party: str, channel: SealedSocket) -> None:
         with self._changed:
-            if purpose == "state":
-                self._state = channel
+            if purpose != "star":
+                self._states[int(party.partition(":")[2])] = channel
             else:
                 self._star[party] = channel
                 name = f"gridagent-star-{party}"

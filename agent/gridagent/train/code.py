@@ -33,7 +33,7 @@ def _content(path: Path) -> bytes:
 
 def _agent_code() -> str:
     here = Path(__file__).parent
-    paths = [*here.glob("*.py"), here.parent / "wire.py", here.parent / "framing.py"]
+    paths = [*here.glob("*.py"), *here.parent.glob("wire/*.py"), here.parent / "framing.py"]
     return _digest((path.name, _content(path)) for path in paths)
 
 

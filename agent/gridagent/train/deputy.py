@@ -15,7 +15,7 @@ from gridagent.train.window import Kept, Window
 if TYPE_CHECKING:
     from gridagent.train.session import Session
 
-_CALLED_BEFORE = (
+CALLED_BEFORE = (
     "the script used collectives between the end of the step before and this one's batch, which a new process"
     " would call alone"
 )
@@ -44,7 +44,7 @@ def deputy_state(
         raise StateError(f"rank {session.rank} is at step {session.step} and cannot tell the state of {step}")
     try:
         if attempts.void and attempts.calls_before > 0:
-            raise StateError(_CALLED_BEFORE)
+            raise StateError(CALLED_BEFORE)
         if attempts.void:
             attempts.rewind()
         put_together = assemble(session.state, window, keeper, ward)
@@ -67,8 +67,6 @@ def objection(session: "Session") -> str:
         return ""  # it is not asked for
     if why := attempts.spoilt() or attempts.window.moved_on():
         return why
-    if attempts.calls_before > 0:
-        return _CALLED_BEFORE
     return ward.letter.unusable and f"the memory of it cannot be used: {ward.letter.unusable}"
 
 

@@ -8,22 +8,22 @@ import contextlib
 import json
 import os
 import queue
-import sys
 import threading
 import time
 from typing import TYPE_CHECKING, Any
 
 from gridagent import wire
+from gridagent.train.cargo import Cargo
 from gridagent.train.channels import Channels
 from gridagent.train.context import CONTEXT
 from gridagent.train.cutlog import CutLog
 from gridagent.train.damage import Damage, of_environment
-from gridagent.train.deputy import deputy_state, own_state
+from gridagent.train.ending import end_process, end_soon, requeue
 from gridagent.train.errors import HandoverError
 from gridagent.train.membership import NextEpoch
 from gridagent.train.records import RecordFile
-from gridagent.train.recovery import align, deputies, standing_ranks
-from gridagent.train.sealed import PeerGoneError, SealedError, SealedSocket
+from gridagent.train.recovery import align, deputies, tell_shadow
+from gridagent.train.sealed import PeerGoneError, SealedError
 from gridagent.train.transaction import Chair, Member
 from gridagent.train.transaction_events import (
     CHAIR,
@@ -66,25 +66,13 @@ from gridagent.train.transaction_messages import (
     from_wire,
     to_wire,
 )
-from gridagent.train.transfer import TransferError, TransferReport, receive_state, send_state
+from gridagent.train.transfer import TransferError, TransferReport
 
 if TYPE_CHECKING:
     from gridagent.train.session import Session
 
-#: Exit status of a process that ends itself so that its scheduler requeues the job (sysexits EX_TEMPFAIL).
-EXIT_REQUEUE = 75
 #: A channel that ends is told so much later than its end: by then whoever ended it has said why.
 _SYMPTOM_S = 0.5
-
-
-def end_process(session: "Session", reason: str, status: int) -> None:
-    """Ends this process at once, without the script's own clean-up: it must have no more effects."""
-    if CONTEXT.link is not None:
-        CONTEXT.link.close(wire.Farewell(reason=reason, step=session.step, epoch=session.epoch))
-    with contextlib.suppress(Exception):
-        sys.stdout.flush()
-        sys.stderr.flush()
-    os._exit(status)
 
 
 class Driver:
@@ -102,7 +90,8 @@ class Driver:
         self._events: queue.Queue[tuple[str, Any]] = queue.Queue()
         self._member: Member | None = None
         self._deputies: dict[str, Member] = {}  #: party -> the machine of a dead rank that we speak for
-        self._marks: dict[str, str] = {}  #: the same -> what is known of that rank's last state
+        self._adopters = {member.adopts: member.rank for member in members if member.adopts >= 0}
+        self._cargo: Cargo | None = None
         self._boundary = -1  #: where all stand, if the job stands in a spoilt step
         self._chair: Chair | None = None
         self._channels = Channels(handover, members, self._expires_s, self._heard, self._lost)
@@ -144,19 +133,22 @@ class Driver:
         assert link is not None
         self._damage = Damage(order.damage or of_environment(link))
         self._member = Member(plan, me)
+        self._cargo = Cargo(self._session, order, self._damage)
         self._groups_made = registry.created
         if order.me.session != order.chair.session:
             self._channels.call(link, order.chair, "star", order.me)
             self._next.reach(order.store)
         for deputy in deputies(order.me, order.members):
             self._become_deputy(order, plan, deputy)
-        if order.standing and me.role != "target":
-            store, ranks = self._next.store(order.epoch_to), standing_ranks(order.members)
-            self._boundary = align(self._session, store, ranks, self._trouble)
+        store = self._next.store(order.epoch_to)
+        if order.standing and me.role == "target":
+            tell_shadow(self._session, store)
+        elif order.standing:
+            self._boundary = align(self._session, store, order.members, self._trouble)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         else:
-            self._next.build(order.epoch_to, self._me, plan.new, self._trouble)
+            self._next.build(order.epoch_to, self._me, plan.new, self._trouble, self._adopters)
         if not self.live:
             raise HandoverError("it was dropped meanwhile")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
@@ -165,7 +157,7 @@ class Driver:
         """This process also speaks for a rank that died: over a channel of its own, as any source does."""
         party = Party(me.role, me.rank)
         assert CONTEXT.link is not None
-        self._deputies[party.id], self._marks[party.id] = Member(plan, party), me.mark
+        self._deputies[party.id] = Member(plan, party)
         if order.me.session != order.chair.session:
             self._channels.call(CONTEXT.link, order.chair, "star", me, party.id)
         self._channels.call(CONTEXT.link, _target_of(me.rank, order.members), "state", me)
@@ -338,7 +330,7 @@ class Driver:
             case Discard():
                 end_process(self._session, "retired", 0)
             case Die(why):
-                self._die(why)
+                requeue(self._session, why)
             case _:
                 self._steer(name, effect)
 
@@ -366,7 +358,7 @@ class Driver:
         try:
             self._records.append(to_wire(entry))
         except OSError as error:  # nobody may be told what is not on disk; see the machine's docstring
-            self._die(f"the record of hand-over {self.handover} cannot be written: {error}")
+            requeue(self._session, f"the record of hand-over {self.handover} cannot be written: {error}")
         self.post("chair", Recorded(entry))
 
     def _freeze(self) -> None:
@@ -375,10 +367,6 @@ class Driver:
         session.is_owner = False
         if CONTEXT.link is not None:
             CONTEXT.link.send(session.hello())
-
-    def _die(self, why: str) -> None:
-        print(f"gridagent: {why}; ending so that the scheduler can requeue the job", file=sys.stderr)
-        end_process(self._session, "failed", EXIT_REQUEUE)
 
     def _send(self, name: str, party: str, msg: Any) -> None:
         if name == "chair" and (party == self._me or party in self._deputies):
@@ -409,21 +397,13 @@ class Driver:
 
     # The next ones run in the training thread.
 
-    def _channel(self) -> SealedSocket:
-        assert self._member is not None
-        return self._channels.state(self._member.plan.cut_deadline_s)
-
     def _capture(self, name: str) -> None:
-        state = self._session.state
+        assert self._member is not None
+        assert self._cargo is not None
+        source = self._deputies.get(name, self._member)
         try:
-            channel = self._channel()
-            if name in self._deputies:
-                entries, rng_entries = deputy_state(self._session, self._boundary, self._marks[name])
-            elif self._session.attempts.void:
-                entries, rng_entries = own_state(self._session, self._boundary)
-            else:
-                entries, rng_entries = state.inventory(), state.rng_entries
-            report = send_state(channel, self._damage.entries(entries), rng_entries, self._damage.sending)
+            channel = self._channels.state(source.me.rank, source.plan.cut_deadline_s)
+            report = self._cargo.give(channel, source.me.rank, source.boundary)
         except SealedError:
             # The target has closed the channel, or is gone. It says what it found, or the chair misses it:
             # this end knows only the symptom, and must not be heard before the cause.
@@ -437,11 +417,13 @@ class Driver:
         self.post(name, CaptureDone(json.dumps(report.digests, sort_keys=True)))
 
     def _restore(self) -> None:
-        session = self._session
         assert self._member is not None
+        assert self._cargo is not None
+        session, plan = self._session, self._member.plan
         try:
-            report = receive_state(self._channel(), session.state, session.feeds.reopen)
-            session.take_over(self._member.boundary)
+            # It is told to restore before the source has come to the boundary.
+            channel = self._channels.state(session.rank, plan.arm_deadline_s + plan.cut_deadline_s)
+            report = self._cargo.take(channel, self._member.boundary)
         except TransferError as error:
             self._drop_transfer(tuple(error.found))
             return
@@ -461,15 +443,19 @@ class Driver:
     def _gather(self, epoch: int) -> None:
         assert self._member is not None
         why = self._next.gather(epoch, self._member.boundary, self._member.plan.resume_deadline_s)
+        why = why or self._session.sharing.shrink(self._adopters, self._member.boundary)
         self.post("member", GatherFailed(why) if why else GatherDone())
 
     def _enter(self, epoch: int) -> None:
+        assert self._cargo is not None
         self._session.stores = self._next.enter()
+        self._cargo.go_back()
         self._session.own(epoch)
 
     def _return(self, epoch: int) -> None:
         """The old members go on, over the old groups, as a new epoch."""
         self._next.turn_back()
+        self._session.sharing.shrink({}, -1)
         self._session.handovers.frozen = False
         self._session.own(epoch)
 
@@ -481,7 +467,7 @@ class Driver:
         self._close()
         self._next.forget()
         if role == "target":
-            end_process(self._session, "retired", 0)
+            end_soon(self._session, "retired")
 
     def _close(self) -> None:
         self.live = False

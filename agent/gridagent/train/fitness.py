@@ -10,7 +10,8 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
-from gridagent.train.state import RankState, StateError
+from gridagent.train.sharding import fully_sharded
+from gridagent.train.state import RankState, StateError, is_sharded
 from gridagent.train.window import Buffers
 
 if TYPE_CHECKING:
@@ -54,10 +55,10 @@ def unfit(session: "Session") -> str:
     if not session.feeds.used:
         return "no batch comes through session.batches(): a repeated step would get another one"
     if sharded := _sharded(session.state):
-        return f"{sharded} is sharded: only replicas can stand in for each other"
+        return f"{sharded} is sharded by other means than the FSDP2 of torch 2.13"
     ddp = [m for m in session.state.modules.values() if isinstance(m, nn.parallel.DistributedDataParallel)]
-    if not ddp:
-        return "no DistributedDataParallel is registered"
+    if not ddp and not list(fully_sharded(session.state)):
+        return "no DistributedDataParallel is registered, and nothing of fully_shard"
     if any(module.process_group.size() != session.world_size for module in ddp):
         return "a DistributedDataParallel does not span all ranks"
     if alone := _alone(session.state):
@@ -88,8 +89,8 @@ def _alone(state: RankState) -> str:
     alike = {
         id(parameter)
         for module in state.modules.values()
-        if isinstance(module, nn.parallel.DistributedDataParallel)
         for parameter in module.parameters()
+        if isinstance(module, nn.parallel.DistributedDataParallel) or is_sharded(parameter)
     }
     names = {id(p): f"{name}/{key}" for name, m in state.modules.items() for key, p in m.named_parameters()}
     return next(
@@ -105,11 +106,11 @@ def _alone(state: RankState) -> str:
 
 
 def _sharded(state: RankState) -> str:
-    """A module or an optimizer of which every rank holds another part."""
+    """A module or an optimizer of which every rank holds another part, and whose step cannot be undone."""
     for name, module in state.modules.items():
-        if any(hasattr(parameter, "_local_tensor") for parameter in module.parameters()) or any(
-            type(child).__name__ == "FullyShardedDataParallel" for child in module.modules()
-        ):
+        resets = any(hasattr(child, "reset_iter_state") for child in module.modules())
+        first = any(type(child).__name__ == "FullyShardedDataParallel" for child in module.modules())
+        if first or (any(map(is_sharded, module.parameters())) and not resets):
             return name
     kinds = {name: type(optimizer).__name__ for name, optimizer in state.optimizers.items()}
     return next((name for name, kind in kinds.items() if kind == "ZeroRedundancyOptimizer"), "")

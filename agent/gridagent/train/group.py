@@ -24,6 +24,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 from torch.distributed import distributed_c10d as c10d
 
+from gridagent.train import sockets
 from gridagent.train.tolerance import StepAborted, Tolerance
 
 #: Every collective of `ProcessGroup` in torch 2.9 to 2.13, forwarded one by one.
@@ -132,6 +133,7 @@ class ForwardingGroup(ProcessGroup):
         """Runs one collective on the inner group and remembers its work until it has completed."""
         registry = self.registry
         registry.calls += 1
+        registry.methods.add(method)
         if registry.gate_closed:
             registry.wait_open()
         tolerance = registry.tolerance
@@ -260,6 +262,7 @@ class GroupRegistry:
     def __init__(self) -> None:
         self._groups: dict[str, weakref.ref[ForwardingGroup]] = {}
         self.calls = 0  #: rises with every collective
+        self.methods: set[str] = set()  #: the kinds of them since the session began
         self.created = 0  #: rises with every group that is made or destroyed
         self.gate_closed = False
         self._gate = threading.Condition()
@@ -367,7 +370,8 @@ def inner_group(store: Store, rank: int, size: int, timeout: timedelta) -> Proce
     options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._timeout = timeout
     options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
-    gloo = ProcessGroupGloo(PrefixStore("gloo", store), rank, size, options)
+    with sockets.noting():
+        gloo = ProcessGroupGloo(PrefixStore("gloo", store), rank, size, options)
     gloo._set_sequence_number_for_group()
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
     if torch.cuda.is_available():

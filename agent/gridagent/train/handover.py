@@ -8,12 +8,15 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gridagent import wire
+from gridagent.train import sockets
 from gridagent.train.channels import MEET_TIMEOUT_S
 from gridagent.train.context import CONTEXT
-from gridagent.train.driver import Driver, end_process
+from gridagent.train.driver import Driver
+from gridagent.train.ending import end_process, end_soon
 from gridagent.train.errors import HandoverError
 from gridagent.train.link import LinkError
 from gridagent.train.sealed import SealedError
+from gridagent.train.state import StateError
 from gridagent.train.transaction_events import Refuse
 
 if TYPE_CHECKING:
@@ -52,6 +55,7 @@ class Handovers:
             "abort": self._abort,
             "release": self._release,
             "retire": self._retire,
+            "interrupt": self._interrupt,
         }
 
     # Called by the training thread.
@@ -123,6 +127,8 @@ class Handovers:
 
     def _meet(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.MeetRequest)
+        if request.purpose == "shadow":
+            return wire.plain(self._session.shadows.meet(request))
         return wire.plain(self._get(request.handover, wait_s=MEET_TIMEOUT_S).meet(request))
 
     def _join(self, args: dict[str, Any]) -> Any:
@@ -135,12 +141,14 @@ class Handovers:
             driver = self._get(order.handover)
         try:
             driver.join(order)
-        except (SealedError, LinkError, HandoverError, RuntimeError, ValueError) as error:
+        except (SealedError, LinkError, HandoverError, StateError, RuntimeError, ValueError) as error:
             driver.drop()
             raise HandoverError(f"cannot join hand-over {order.handover}: {error}") from error
         return {}
 
     def _check_epoch(self, epoch: int) -> None:
+        if self._session.shadows.follower is not None:  # other ranks may have moved since it warmed up
+            self._session.epoch = epoch
         if epoch != self._session.epoch:
             raise HandoverError(
                 f"this process is in epoch {self._session.epoch}, not {epoch}: make a new plan"
@@ -170,12 +178,22 @@ class Handovers:
                 self._changed.wait_for(lambda: self.frozen, timeout=_COMMIT_S)
         if not self.frozen:
             raise HandoverError("this process holds its rank: only a frozen source can be released")
-        threading.Timer(0.2, end_process, args=(self._session, "released", 0)).start()
+        end_soon(self._session, "released")
+        return {}
+
+    def _interrupt(self, args: dict[str, Any]) -> Any:
+        session = self._session
+        if not session.attempts.on:
+            raise HandoverError("its steps are no attempts: it would end, and not stand")
+        if session.step > int(args["step"]) + 1:
+            raise HandoverError(f"it does not hang: it has come to step {session.step}")
+        if not session.attempts.broken:
+            sockets.sever()
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:
         refuse_other(CONTEXT.spare, args)
         if self._session.is_owner or self.frozen:
             raise HandoverError("this process is no spare: it holds or held a rank")
-        threading.Timer(0.2, end_process, args=(self._session, "retired", 0)).start()
+        end_soon(self._session, "retired")
         return {}

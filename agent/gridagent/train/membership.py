@@ -1,7 +1,7 @@
 """The groups and the store of the next epoch, beside those of the present one, in one process."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -10,7 +10,9 @@ from torch.distributed import PrefixStore, Store, TCPStore
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
+from gridagent.train.group import inner_group
 from gridagent.train.rendezvous import call_roll, connect_store, host_store
+from gridagent.train.shares import ShrunkGroup
 
 #: Bound for building the groups once all members are there.
 _BUILD_S = 30.0
@@ -40,11 +42,29 @@ class NextEpoch:
         """The part of the store that belongs to an epoch."""
         return PrefixStore(f"epoch/{epoch}", self._store)
 
-    def build(self, epoch: int, me: str, parties: Iterable[str], trouble: Callable[[], str]) -> None:
-        """Waits until all `parties` are here, and builds the groups with them. Runs beside training."""
+    def build(
+        self,
+        epoch: int,
+        me: str,
+        parties: Iterable[str],
+        trouble: Callable[[], str],
+        adopters: Mapping[int, int],
+    ) -> None:
+        """Waits until all `parties` are here, and builds the groups with them. Runs beside training.
+
+        `adopters`: a rank that the epoch goes without -> the one that stands for it.
+        """
         registry, store = CONTEXT.registry, self.store(epoch)
         call_roll(store, me, parties, trouble)
-        self._inners = registry.build(store, timedelta(seconds=_BUILD_S))
+        timeout = timedelta(seconds=_BUILD_S)
+        if adopters:
+            (world,) = registry.groups()
+            left = [rank for rank in world.ranks if rank not in adopters]
+            places = {rank: left.index(adopters.get(rank, rank)) for rank in world.ranks}
+            among = inner_group(store, places[world.rank()], len(left), timeout)
+            self._inners = {world.key: ShrunkGroup(among, places)}
+        else:
+            self._inners = registry.build(store, timeout)
         for group in registry.groups():
             self._inners[group.key].set_timeout(group.timeout)
 
@@ -55,11 +75,12 @@ class NextEpoch:
         """
         registry = CONTEXT.registry
         self._before, self._old_store = registry.switch(self._inners, self._store)
-        world = registry.groups()[0]
+        world = registry.groups()[0].inner
+        world = world.among if isinstance(world, ShrunkGroup) else world
         mine = torch.tensor([epoch, boundary], dtype=torch.int64)
         gathered = [torch.empty_like(mine) for _ in range(world.size())]
         try:
-            work = world.inner.allgather([gathered], [mine])
+            work = world.allgather([gathered], [mine])
             work.wait(timedelta(seconds=timeout_s))
         except RuntimeError as error:
             return f"gather over epoch {epoch}: {error}"
@@ -81,6 +102,8 @@ class NextEpoch:
         """The old groups are the live ones again."""
         if self._before:
             CONTEXT.registry.switch(self._before, self._old_store)
+        elif self._old_store is not None:  # the job stood: there are none
+            CONTEXT.registry.tolerate().fail("the hand-over was turned back")
         self.forget()
 
     def forget(self) -> None:

@@ -24,6 +24,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.fingerprint import MarkFile, fingerprint
 from gridagent.train.packing import memory_of
 from gridagent.train.rng import Rng
+from gridagent.train.sharding import replica_shift
 from gridagent.train.state import Entry, RankState, StateError, tree_entries
 from gridagent.train.window import BufferCopy, Buffers, Kept, changed_attributes, digest_of, keep_trees
 
@@ -290,7 +291,9 @@ class Memory:
         self._session = session
         self._sending: list[Any] = []
         self.keeper: Keeper | None = None
-        self.shift = shift(session.world_size)
+        replica = replica_shift(session.state, session.world_size)
+        self.shift = replica or shift(session.world_size)
+        self.sharded = replica == 0  #: our parameters and optimizer are not the ward's
         self._group: weakref.ref[Any] | None = None  #: over which the last letter went
         self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: of the message that we send, of the one that comes
         self._marks: MarkFile | None = None

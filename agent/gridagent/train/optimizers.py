@@ -1,4 +1,4 @@
-"""What optimizers of another kind keep beside the groups and the state of each parameter."""
+"""What optimizers keep beside the state of each parameter: groups, and what other kinds have more."""
 
 from typing import Any
 
@@ -8,6 +8,35 @@ from torch.optim import Optimizer
 from gridagent.train.packing import pack
 
 _USUAL = ("state", "param_groups")
+#: A grad scaler sets these on a fused optimizer for the time of its step.
+OF_THE_SCALER = ("grad_scale", "found_inf")
+
+
+def indexed(optimizer: Optimizer) -> list[Tensor]:
+    """Parameters in the order of the optimizer's own state_dict numbering."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def plain_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """A copy of each group's settings."""
+    return [
+        {
+            key: value.clone() if isinstance(value, Tensor) else value
+            for key, value in group.items()
+            if key not in ("params", "param_names")
+        }
+        for group in optimizer.param_groups
+    ]
+
+
+def put_back_groups(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
+    """Sets what `plain_groups` gave."""
+    for group, plain in zip(optimizer.param_groups, groups, strict=True):
+        for key, value in plain.items():
+            if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
+                group[key].copy_(value)
+            else:
+                group[key] = value
 
 
 def kept_elsewhere(optimizer: Optimizer) -> str:

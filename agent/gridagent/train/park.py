@@ -5,6 +5,7 @@ runs the script in this very process, against stand-in groups, until it is warm.
 `end_step` it then either takes the rank over or ends.
 """
 
+import gc
 import os
 import queue
 import runpy
@@ -62,6 +63,9 @@ def main() -> int:
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}
+    # The first optimizer imports half of torch, which takes seconds: not while a job stands.
+    torch.optim.SGD([torch.zeros(1)]).step()
+    gc.freeze()
     order = orders.get()
     if order is None:
         return 0

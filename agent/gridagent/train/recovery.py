@@ -36,21 +36,28 @@ def standing_ranks(members: list[wire.Member]) -> list[int]:
     ]
 
 
-def align(session: "Session", store: Store, ranks: list[int], trouble: Callable[[], str]) -> int:
-    """All `ranks` come to stand before one step; returns it. Blocks until all have said where they are.
+def tell_shadow(session: "Session", store: Store) -> None:
+    """A target's part in `align`: its rank may have been the only one to hear that a vote had succeeded."""
+    follower = session.shadows.follower
+    store.set(f"shadow/{session.rank}", str(follower.voted if follower else -1))
+
+
+def align(session: "Session", store: Store, members: list[wire.Member], trouble: Callable[[], str]) -> int:
+    """All who live come to stand before one step; returns it, once all have said where they are.
 
     Whoever has applied a step had the gradients of all: then all have entered its vote, and those that do
     not know yet that it succeeded apply it too. Raises `HandoverError` where that does not hold, and as
     soon as `trouble` returns a reason.
     """
-    attempts = session.attempts
+    attempts, ranks = session.attempts, standing_ranks(members)
+    shadows = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
     if not attempts.void and not session.standing:
         raise HandoverError(f"rank {session.rank} does not stand: nothing is to be recovered here")
     step, entered = session.step, attempts.void and attempts.entered
     store.set(f"stand/{session.rank}", f"{step} {int(entered)}")
-    await_keys(store, [f"stand/{rank}" for rank in ranks], trouble)
+    await_keys(store, [*shadows, *(f"stand/{rank}" for rank in ranks)], trouble)
     told = {rank: store.get(f"stand/{rank}").decode().split() for rank in ranks}
-    boundary = max(int(at) for at, _ in told.values())
+    boundary = max([*(int(at) for at, _ in told.values()), *(int(store.get(key)) for key in shadows)])
     behind = {rank: at for rank, (at, entered) in told.items() if int(at) < boundary}
     for rank in behind:
         at, had_entered = told[rank]

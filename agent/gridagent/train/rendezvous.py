@@ -11,7 +11,7 @@ from gridagent.train.errors import HandoverError
 from gridagent.train.group import node_address
 
 _NONCE = "gridctl/nonce"
-_LOOK_S = 0.02
+_LOOK_S = 0.005
 
 
 def host_store() -> tuple[TCPStore, wire.ChairOffer]:

@@ -248,8 +248,8 @@ class Listener:
         """Waits for one met peer: (its public key, the channel). Raises `SealedError` at the deadline."""
         deadline_s = time.monotonic() + timeout_s
         while (left_s := deadline_s - time.monotonic()) > 0:
-            self._sock.settimeout(left_s)
             try:
+                self._sock.settimeout(left_s)
                 sock, _ = self._sock.accept()
                 sock.settimeout(min(left_s, 5.0))
                 greeting = sock.recv(32, socket.MSG_WAITALL)

@@ -32,11 +32,14 @@ from gridagent import wire
 from gridagent.names import job_flaw
 from gridagent.train.attempt import Attempts
 from gridagent.train.context import CONTEXT
-from gridagent.train.deputy import objection
+from gridagent.train.deputy import CALLED_BEFORE, objection
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
+from gridagent.train.shadows import Shadows
+from gridagent.train.shares import Shares
+from gridagent.train.snapshots import Snapshots
 from gridagent.train.state import CATEGORIES, RankState, StateError, digests, inventory_digest
 
 _log = logging.getLogger("gridagent.train")
@@ -83,11 +86,13 @@ class Session:
         self.stop_at = -1
         self.standing = False  #: the training thread waits at the boundary, or in a void step
         self.stores: list[Any] = []  #: the live epoch's store, and its server where we host it
-        self.lock = threading.Lock()
+        self.lock, self._greeting = threading.Lock(), threading.Lock()
         self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self.handovers = Handovers(self)
         self.attempts = Attempts(self)
+        self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
+        CONTEXT.registry.methods.clear()
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
         flaw = job_flaw(self.job)
@@ -100,6 +105,8 @@ class Session:
             self._link.handlers |= {
                 "describe": lambda _args: wire.plain(self.at_boundary(self.report)),
                 "digest": lambda _args: self.at_boundary(self._digest),
+                "shadow": self.shadows.begin,
+                "replicate": self.snapshots.replicate,
                 **self.handovers.handlers,
             }
             if spare is None:
@@ -140,6 +147,20 @@ class Session:
         finally:
             self.feeds.close(feed)
 
+    def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
+        """Lets a DDP job go on without a dead rank where no spare is left: forward and backward run for each.
+
+        Gives `batch`; once the job has shrunk, on one rank the dead one's before it. `loader_of(rank)`
+        makes a loader as that rank has made its own.
+        """
+        self.sharing.loader_of = loader_of
+        return self.sharing.of(batch)
+
+    @property
+    def ranks(self) -> list[int]:
+        """Those whose work this process does: its own, and a dead one's once the job has shrunk."""
+        return [self.rank, *([its.rank] if (its := self.sharing.adopted) else [])]
+
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
         """The boundary after one optimizer step. Call it on every rank, with gradients zeroed.
 
@@ -161,6 +182,10 @@ class Session:
                     self.epoch,
                     wire.StepEntry(self.step - 1, time.time(), step_s, _number(loss), _number(grad_norm)),
                 )
+        if self.shadows.leader is not None:
+            self.shadows.ended()
+        if self.snapshots.replication is not None:
+            self.snapshots.ended()
         if self._warming_up:
             self._warm_up()
         elif self.attention:
@@ -186,6 +211,8 @@ class Session:
         holds what cannot be digested.
         """
         self.handovers.refuse("the training has come to its end")
+        self.shadows.close()
+        self.snapshots.settle()
         if self._link is not None:
             self._link.settle(_SETTLE_S)
         try:
@@ -228,9 +255,7 @@ class Session:
         """The training thread stands in a void step, or goes on from there."""
         with self.lock:
             self.standing = standing
-        if self._link is not None:
-            self._link.flush()  # first: the agent takes the step from what it hears last
-            self._link.send(self.hello())
+        self.greet()
         while standing and not self._boundary_jobs.empty():
             self._boundary_jobs.get()()
 
@@ -312,11 +337,12 @@ class Session:
         """The new epoch runs and this process is in it."""
         self.epoch = epoch
         if not self.is_owner:
-            self.is_owner = True
-            if self._link is not None:
-                self._link.send(self.hello())
+            self.is_owner, self.shadows.follower = True, None
+            self.greet()
             for callback in self._callbacks:
                 self._call_back(callback)
+        else:
+            self.greet()
 
     def _call_back(self, callback: Callable[[], None]) -> None:
         """The rank is this process's by now: what a script's own callback raises must not end the job."""
@@ -327,8 +353,17 @@ class Session:
 
     # ----------------------------------------------------------------------- what it says of itself
 
+    def greet(self) -> None:
+        """Tells the agent that something in `hello` has changed. From any thread."""
+        if (link := self._link) is not None:
+            with self._greeting:  # else an older word might come last
+                link.flush()  # first: the agent takes the step from what it hears last
+                link.send(self.hello())
+
     def hello(self) -> wire.Hello:
         """The first frame to the agent, also after a reconnect."""
+        attempts, follower = self.attempts, self.shadows.follower
+        stands = attempts.void or (attempts.broken and self.stop_at >= 0)  # or it applies a step on the way
         return wire.Hello(
             role="rank" if self.is_owner or self.handovers.frozen else "spare",
             session=CONTEXT.session_id,
@@ -340,8 +375,17 @@ class Session:
             step=self.step,
             facts=CONTEXT.facts(),
             environment=CONTEXT.environment,
-            state="frozen" if self.handovers.frozen else "standing" if self.attempts.void else "training",
-            ward=self.attempts.memory.ward if self.attempts.void else -1,
+            state="frozen" if self.handovers.frozen else "standing" if stands else "training",
+            ward=attempts.memory.ward if stands else -1,
+            protection=wire.Protection(
+                attempts=attempts.on,
+                sharded=attempts.memory.sharded,
+                shrinks=self.sharing.possible,
+                absent=self.sharing.absent,
+                replication=self.snapshots.replication,
+                trouble=self.snapshots.trouble,
+            ),
+            following=follower.status if follower else None,
         )
 
     def report(self) -> wire.SessionReport:
@@ -360,6 +404,8 @@ class Session:
                 blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
             if self.attempts.void and (why := objection(self)):
                 blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
+            if self.attempts.void and self.attempts.calls_before > 0:
+                blockers.append(wire.Blocker(code="called-before", text=CALLED_BEFORE, fatal=True))
             entries = self.state.inventory(loaders=self.is_owner)
             inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
             for entry in entries:

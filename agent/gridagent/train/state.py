@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import Attributes, derived, has_extra_state, unwrap
-from gridagent.train.optimizers import further, kept_elsewhere, set_further
+from gridagent.train.optimizers import further, indexed, kept_elsewhere, set_further
 from gridagent.train.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.rng import Rng, scramble
 
@@ -239,11 +239,7 @@ class RankState:
         try:
             for name, module in self.modules.items():
                 _apply_extra_state(name, unwrap(module), received)
-            for name, optimizer in self.optimizers.items():
-                set_further(optimizer, received_tree(f"{name}#further", received))
-                _apply_optimizer(name, optimizer, received)
-            for name, attributes in self.attributes.items():
-                attributes.put(received_tree(f"{name}#attributes", received))
+            self.apply_optimizers(received)
             for name, tree in {**self.trees, **self.loaders}.items():
                 if isinstance(tree, dict):
                     put_back(*_packed(name, received), tree, name, fill=True, landed=_landed(received))
@@ -251,6 +247,14 @@ class RankState:
                     tree.load_state_dict(received_tree(name, received))
         except Exception as error:  # the script's own load_state_dict may raise anything
             raise StateError(f"the received state does not fit: {type(error).__name__}: {error}") from error
+
+    def apply_optimizers(self, received: dict[str, Entry]) -> None:
+        """As much of `apply` as decides an optimizer's step. Raises whatever the objects do."""
+        for name, optimizer in self.optimizers.items():
+            set_further(optimizer, received_tree(f"{name}#further", received))
+            _apply_optimizer(name, optimizer, received)
+        for name, attributes in self.attributes.items():
+            attributes.put(received_tree(f"{name}#attributes", received))
 
     def apply_rng(self, received: dict[str, Entry]) -> None:
         """Sets every random state; the very last act of a restore. Raises `StateError`."""
@@ -370,12 +374,8 @@ def received_tree(name: str, received: dict[str, Entry]) -> Any:
 # -------------------------------------------------------------------------------------------- optimizers
 
 
-def _indexed(optimizer: torch.optim.Optimizer) -> list[Tensor]:
-    """Parameters in the order of the optimizer's own state_dict numbering."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
-def _is_sharded(value: Any) -> bool:
+def is_sharded(value: Any) -> bool:
+    """Is it a DTensor?"""
     return hasattr(value, "_local_tensor")
 
 
@@ -389,11 +389,11 @@ def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entr
         raise StateError(f"{name}: {why}")
     entries: list[Entry] = []
     states: dict[int, dict[str, Any]] = {}
-    for index, parameter in enumerate(_indexed(optimizer)):
+    for index, parameter in enumerate(indexed(optimizer)):
         for key, value in optimizer.state.get(parameter, {}).items():
             if isinstance(value, Tensor):
                 entries.append(Entry(f"{name}/{index}/{key}", "optimizer", local(value)))
-                value = ("sharded" if _is_sharded(value) else "tensor",)
+                value = ("sharded" if is_sharded(value) else "tensor",)
             states.setdefault(index, {})[key] = value
     groups: list[dict[str, Any]] = []
     for number, group in enumerate(optimizer.param_groups):
@@ -414,7 +414,7 @@ def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict
     for key in [key for key in optimizer.state if isinstance(key, str)]:
         del optimizer.state[key]
     optimizer.state.update(scalars["shared"])
-    for index, parameter in enumerate(_indexed(optimizer)):
+    for index, parameter in enumerate(indexed(optimizer)):
         wanted = scalars["state"].get(index, {})
         state = optimizer.state[parameter] if wanted or parameter in optimizer.state else {}
         for key in [key for key in state if key not in wanted]:
@@ -423,7 +423,7 @@ def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict
             if _is_reference(value):
                 landed = _tensor(received[f"{name}/{index}/{key}"])
                 if key not in state or local(state[key]).data_ptr() != landed.data_ptr():
-                    state[key] = _like_parameter(landed, parameter) if value == ("sharded",) else landed
+                    state[key] = like_parameter(landed, parameter) if value == ("sharded",) else landed
             else:
                 state[key] = value
     for number, group in enumerate(optimizer.param_groups):
@@ -440,7 +440,7 @@ def _is_reference(value: Any) -> bool:
     return isinstance(value, tuple) and value in (("tensor",), ("sharded",))
 
 
-def _like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
+def like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
     """A DTensor laid out as `parameter` (itself a DTensor), with `shard` as its local part."""
     from torch.distributed.tensor import DTensor
 

@@ -28,7 +28,12 @@ _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"
 _OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
                  "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
 #: A caller below one of these files is torch's own machinery, which no exception may reach.
-_INSIDE = ("/torch/nn/parallel/", "/torch/autograd/", "/torch/nn/modules/_functions.py")
+_INSIDE = (
+    "/torch/nn/parallel/",
+    "/torch/distributed/fsdp/",
+    "/torch/autograd/",
+    "/torch/nn/modules/_functions.py",
+)
 _OURS = ("/gridagent/train/group.py", "/gridagent/train/tolerance.py")
 
 
@@ -75,7 +80,9 @@ class Tolerance:
             for work in list(self._works):
                 dropped.append(work.let_go())
             # A group's end waits for its works, and a work's callback may be what runs here.
-            self._dropping = threading.Thread(target=dropped.clear, name="gridagent-drop-groups", daemon=True)
+            self._dropping = threading.Thread(
+                target=_end, args=(dropped,), name="gridagent-drop-groups", daemon=True
+            )
             self._dropping.start()
 
     def finished(self, method: str, args: tuple[Any, ...]) -> Any:
@@ -162,6 +169,21 @@ class TolerantWork(dist.Work):
                 return args[0]
 
         return self._work.get_future().then(settle)
+
+
+def _end(dropped: list[Any]) -> None:
+    """nccl's kernels wait for a dead peer until their communicator is aborted; gloo ends with its objects."""
+    if torch.cuda.is_available():
+        _abort_nccl(dropped)
+    dropped.clear()
+
+
+def _abort_nccl(dropped: list[Any]) -> None:
+    for group in dropped:
+        if isinstance(group, dist.ProcessGroup):
+            backend = group._get_backend(torch.device("cuda"))
+            if not isinstance(backend, dist.ProcessGroupGloo):
+                backend.abort()
 
 
 def _future(args: tuple[Any, ...]) -> Any:

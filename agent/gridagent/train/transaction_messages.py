@@ -48,7 +48,7 @@ class Plan:
 
     def __post_init__(self) -> None:
         old = [p.rank for p in self.members if p.role in (SURVIVOR, SOURCE)]
-        if {p.role for p in self.members} != {SURVIVOR, SOURCE, TARGET}:
+        if {p.role for p in self.members} not in ({SURVIVOR, SOURCE, TARGET}, {SURVIVOR}):
             raise TransactionError(f"hand-over {self.handover}: needs survivors, sources and targets only")
         if len(set(old)) != len(old) or self._ranks(SOURCE) != self._ranks(TARGET):
             raise TransactionError(f"hand-over {self.handover}: one process a rank, one target a source")

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 from gridagent.train.packing import memory_of
-from gridagent.train.sealed import GATHER_BYTES, SealedError, SealedSocket
+from gridagent.train.sealed import GATHER_BYTES, SealedSocket
 from gridagent.train.state import Entry, RankState, category_digests, flat_bytes
 from gridagent.train.state import digests as state_digests
 
@@ -168,7 +168,7 @@ class _Hashes:
 # ------------------------------------------------------------------------------------------------ source
 
 
-class _Reader:
+class Reader:
     """Where the bytes of entries lie; at most one contiguous copy at a time."""
 
     def __init__(self, entries: list[Entry]) -> None:
@@ -211,7 +211,7 @@ def send_state(
     manifest = [ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes) for e in entries]
     channel.send(msgspec.msgpack.encode(damage("manifest", manifest)))
     sizes = [entry.nbytes for entry in manifest]
-    reader = _Reader(entries)
+    reader = Reader(entries)
     transport_s = 0.0
     with _Hashes(sizes) as running:
         for pieces in chunks(sizes):
@@ -233,7 +233,7 @@ def send_state(
 # ------------------------------------------------------------------------------------------------ target
 
 
-class _Landing:
+class Landing:
     """Where one entry lands: the live tensor itself where it fits, else a fresh tensor or bytes."""
 
     def __init__(self, wanted: ManifestEntry, live: Entry | None) -> None:
@@ -317,7 +317,7 @@ def receive_state(
     started_s = time.perf_counter()
     manifest = _decode(sent, list[ManifestEntry], "manifest")
     _check_manifest(manifest, live, set(state.loaders))
-    landings = [_Landing(wanted, live.get(wanted.name)) for wanted in manifest]
+    landings = [Landing(wanted, live.get(wanted.name)) for wanted in manifest]
     hashes = _land_all(channel, landings)
     sent, last = channel.receive_frame()
     landed_s = time.perf_counter()
@@ -331,7 +331,7 @@ def receive_state(
     state.apply(received)
     before_rng()
     state.apply_rng(received)
-    found = _read_back(state, received)
+    found = read_back(state, received)
     digests = category_digests(zip(received.values(), hashes, strict=True))
     found += [
         f"{name}: digest {value[:12]} of what landed, {trailer.digests.get(name, 'none')[:12]} at the source"
@@ -389,7 +389,7 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
         raise TransferError(found)
 
 
-def _land_all(channel: SealedSocket, landings: list[_Landing]) -> list[str]:
+def _land_all(channel: SealedSocket, landings: list[Landing]) -> list[str]:
     """Receives every chunk to where it belongs. Returns the hash of every entry, of what landed."""
     sizes = [landing.wanted.nbytes for landing in landings]
 
@@ -419,9 +419,9 @@ def _sum_is_finite(tensor: Tensor) -> bool:
     return not tensor.is_floating_point() or bool(torch.isfinite(tensor.sum()))
 
 
-def _check_small(landings: list[_Landing]) -> None:
+def _check_small(landings: list[Landing]) -> None:
     """Notes which of the small entries are not finite, in one look where all are."""
-    alike: dict[tuple[torch.dtype, torch.device], list[_Landing]] = {}
+    alike: dict[tuple[torch.dtype, torch.device], list[Landing]] = {}
     for landing in landings:
         if landing.tensor is not None and landing.wanted.nbytes < GATHER_BYTES:
             alike.setdefault((landing.tensor.dtype, landing.tensor.device), []).append(landing)
@@ -432,7 +432,7 @@ def _check_small(landings: list[_Landing]) -> None:
                 landing.check_finite()
 
 
-def _compare(landings: list[_Landing], hashes: list[str], trailer: Trailer) -> list[str]:
+def _compare(landings: list[Landing], hashes: list[str], trailer: Trailer) -> list[str]:
     if len(trailer.hashes) != len(landings):
         return [f"the trailer has {len(trailer.hashes)} hashes for {len(landings)} parts"]
     found = []
@@ -445,7 +445,7 @@ def _compare(landings: list[_Landing], hashes: list[str], trailer: Trailer) -> l
     return found
 
 
-def _read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
+def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
     """Reads small parts once more from the live objects: did setting them really set them?"""
     found = []
     for entry in state.inventory(loaders=False):
@@ -469,6 +469,3 @@ def _same(one: Entry, other: Entry) -> bool:
         or one.data.data_ptr() == other.data.data_ptr()
         or torch.equal(one.data, other.data.to(one.data.device))
     )
-
-
-__all__ = ["SealedError", "TransferError", "TransferReport", "receive_state", "send_state"]

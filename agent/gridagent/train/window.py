@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import unwrap
+from gridagent.train.optimizers import OF_THE_SCALER, plain_groups, put_back_groups
 from gridagent.train.packing import PackError, memory_of, put_back, unpack
 from gridagent.train.rng import Rng
 from gridagent.train.state import Entry, RankState, StateError, local, tree_entries, with_extra_state
@@ -27,7 +28,7 @@ SMALL_BYTES = 64 << 10
 
 
 def _mark(tensor: Tensor) -> tuple[int, int]:
-    return tensor.data_ptr(), tensor._version
+    return getattr(tensor, "_local_tensor", tensor).data_ptr(), tensor._version
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +345,7 @@ class Window:
             self._put_back_groups(now)
 
     def _read_groups(self) -> list[list[dict[str, Any]]]:
-        return [_plain_groups(optimizer) for optimizer in self._state.optimizers.values()]
+        return [plain_groups(optimizer) for optimizer in self._state.optimizers.values()]
 
     def _read_optimizers(self) -> list[Any]:
         """What each parameter's state in the optimizers is, tensors by identity and version."""
@@ -357,8 +358,7 @@ class Window:
 
     def _put_back_groups(self, groups_of: list[list[dict[str, Any]]]) -> None:
         for optimizer, groups in zip(self._state.optimizers.values(), groups_of, strict=True):
-            for group, plain in zip(optimizer.param_groups, groups, strict=True):
-                _put_back_group(group, plain)
+            put_back_groups(optimizer, groups)
 
     def more(self) -> None:
         """Another batch of the same window."""
@@ -369,6 +369,9 @@ class Window:
         state = self._state
         if why := self.spoilt():
             raise StateError(why)
+        for optimizer in state.optimizers.values():
+            for key in OF_THE_SCALER:
+                vars(optimizer).pop(key, None)
         now = keep_trees(state)
         for name, kept in self._trees.items():
             if not kept.same(now[name]):
@@ -416,25 +419,6 @@ def _clear(gradient: Tensor) -> None:
     else:
         gradient.requires_grad_(False)
     gradient.zero_()
-
-
-def _plain_groups(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
-    return [
-        {
-            key: value.clone() if isinstance(value, Tensor) else value
-            for key, value in group.items()
-            if key not in ("params", "param_names")
-        }
-        for group in optimizer.param_groups
-    ]
-
-
-def _put_back_group(group: dict[str, Any], plain: dict[str, Any]) -> None:
-    for key, value in plain.items():
-        if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
-            group[key].copy_(value)
-        else:
-            group[key] = value
 
 
 def _put_back_tree(name: str, tree: Any, kept: Kept) -> None:

@@ -7,6 +7,7 @@ in the step: see `Fault`.
 """
 
 import contextlib
+import ctypes
 import json
 import os
 import signal
@@ -52,19 +53,25 @@ class Fault:
     start: before DDP hands out buffers; forward: within the model; backward: as the first gradient is there,
     late: as the last is; memory: before the exchange that precedes the vote; vote: between the two;
     voted: the vote has succeeded everywhere, here it counts as failed; tail: the optimizer has stepped.
+    A number: so far into a step, as a share of the one before. The step "told" stands in FOLDER/strikes.
     """
 
     def __init__(
         self, session: Session, model: Any, optimizer: Any, act: str, moment: str, step: str, rank: str
     ) -> None:
-        self.session, self.act, self.step = session, act, int(step)
+        self.session, self.act, self.step = session, act, step
         self.done = record.FOLDER / f"fault-{moment}-{step}-{rank}"
-        self.due = session.rank == int(rank) and not self.done.exists()  # not once more in the new process
+        self.due = session.rank == int(rank)
+        self.begun_s: list[float] = []
         parameters = list(model.parameters())
         attempts, memory = session.attempts, session.attempts.memory
         match moment:
             case "start":
                 model.register_forward_pre_hook(self.hook)
+            case "forward" if not hasattr(model, "module"):  # FSDP2
+                model[-1].register_forward_pre_hook(self.hook)
+            case "backward" | "late" if not hasattr(model, "module"):
+                model[-2 if moment == "backward" else 1].register_full_backward_pre_hook(self.hook)
             case "forward":
                 model.module.register_forward_pre_hook(self.hook)
             case "backward":
@@ -80,16 +87,34 @@ class Fault:
             case "tail":
                 optimizer.register_step_post_hook(self.hook)
             case _:
-                raise ValueError(moment)
+                model.register_forward_pre_hook(lambda *_: self.set_timer(float(moment)))
+
+    def now(self) -> bool:
+        step = record.number("strikes", -1) if self.step == "told" else int(self.step)
+        return self.due and self.session.is_owner and self.session.step == step and not self.done.exists()
+
+    def set_timer(self, share: float) -> None:
+        """A thread would get its turn only where the training lets go of the interpreter."""
+        self.begun_s.append(time.monotonic())
+        if self.now():
+            self.done.touch()
+            libc, timer = ctypes.CDLL(None), ctypes.c_void_p()
+            event = (ctypes.c_int * 16)(0, 0, signal.SIGKILL)  # struct sigevent
+            after_ns = 1 + int(share * (self.begun_s[-2] - self.begun_s[-3]) * 1e9)
+            assert libc.timer_create(time.CLOCK_MONOTONIC, event, ctypes.byref(timer)) == 0
+            assert (
+                libc.timer_settime(timer, 0, (ctypes.c_long * 4)(0, 0, *divmod(after_ns, 10**9)), None) == 0
+            )
 
     def hook(self, *_: Any) -> None:
-        if not self.due or self.session.step != self.step:
+        if not self.now():
             return
-        self.due = False
         self.done.touch()
         if self.act == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         CONTEXT.registry.tolerate().fail("dropped on purpose")
+
+    hook.__module__ = "gridagent.drill"  # no plan is to take it for a hook that the script has added
 
     def around(self, function: Callable[..., None], *, before: bool) -> Callable[..., None]:
         def call(step: int) -> None:
@@ -104,8 +129,8 @@ class Fault:
     def spoil(self, function: Callable[[], str]) -> Callable[[], str]:
         def call() -> str:
             why = function()
-            if self.due and self.session.step == self.step:
-                self.due = False
+            if self.now():
+                self.done.touch()
                 if self.act == "kill":
                     os.kill(os.getpid(), signal.SIGKILL)
                 return "spoilt on purpose"

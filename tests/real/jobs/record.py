@@ -33,9 +33,15 @@ def before_step(session: Session) -> None:
     """Waits as the test wants it; a spare that warms up does not."""
     if not session.is_owner:
         return
-    time.sleep(_number("pace", 0.0))
-    while session.step >= _number("limit", STEPS + 1):
+    time.sleep(number("pace", 0.0))
+    while session.step >= number("limit", STEPS + 1):
+        (FOLDER / f"waits-{session.rank}-{session.step}").touch()
         time.sleep(0.02)
+
+
+def over(session: Session) -> bool:
+    """Has it done its STEPS, or as many as FOLDER/stop says?"""
+    return session.step >= number("stop", STEPS)
 
 
 def wrote(session: Session, loss: torch.Tensor) -> None:
@@ -52,7 +58,7 @@ def done(session: Session) -> None:
         (FOLDER / f"digests-{session.rank}.json").write_text(json.dumps(final))
 
 
-def _number(name: str, default: float) -> float:
+def number(name: str, default: float) -> float:
     try:
         return float((FOLDER / name).read_text() or default)
     except (FileNotFoundError, ValueError):

@@ -467,18 +467,19 @@ def main() -> None:
     record.seed(100 + rank)
     faults.install(session, training.model, training.optimizer)
     micro = -1
-    while session.step < record.STEPS:
+    while not record.over(session):
         for batch in session.batches(loader):
             with faults.attempt(session):
                 micro = session.micro if session.attempts.used else (micro + 1) % training.micro_batches
                 if micro == 0:
                     record.before_step(session)
                     extra = training.before_step(session)
-                noise = 1 + 0.01 * random.random() + 0.01 * float(np.random.rand())
-                loss = forward(batch) * noise
-                if extra is not None:
-                    loss = loss + extra
-                loss.backward()
+                for share in session.shares(batch, lambda rank: data.loader(rank, record.MORE)):
+                    noise = 1 + 0.01 * random.random() + 0.01 * float(np.random.rand())
+                    loss = forward(share) * noise
+                    if extra is not None:
+                        loss = loss + extra
+                    loss.backward()
                 if micro + 1 < training.micro_batches:
                     continue
                 apply()
@@ -486,7 +487,7 @@ def main() -> None:
                     training.optimizer.zero_grad()
                 record.wrote(session, loss)
                 session.end_step(loss=loss)
-            if session.step >= record.STEPS:
+            if record.over(session):
                 break
     record.done(session)
     dist.destroy_process_group()

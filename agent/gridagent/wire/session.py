@@ -1,22 +1,11 @@
-"""Every message that crosses a process border, versioned.
-* agent <-> training process or parked spare, over the node's Unix socket: length-prefixed msgpack
-  (`gridagent.framing`), the unions `FromSession` and `ToSession`;
-* controller -> agent and agent -> agent, over HTTPS with client certificates: JSON;
-* agent -> controller, the resumable stream: one JSON `StreamRecord` a line.
-A reader ignores fields that it does not know. A change that an older one would misunderstand raises
-`WIRE_VERSION`; both ends compare it when they meet.
-"""
+"""Between an agent and the training processes and spares of its node."""
 
 from typing import Any
 
 import msgspec
 
-WIRE_VERSION = 1
-
-
-class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Base of all messages: immutable, keyword only, defaults are not sent."""
-
+from gridagent.wire.message import WIRE_VERSION, Message
+from gridagent.wire.protection import Following, Protection, Snapshot
 
 # ---- Unix socket: training process (or parked spare) -> agent
 
@@ -37,6 +26,8 @@ class Hello(Message, tag="hello"):
     state: str = ""  #: as in RankStatus or SpareStatus; "": training, or parked
     ward: int = -1  #: as in RankStatus
     gpus: list[int] = []  #: device indices on the node that a spare was given
+    protection: Protection = Protection()
+    following: Following | None = None
     wire: int = WIRE_VERSION
 
 
@@ -79,7 +70,8 @@ class Reply(Message, tag="reply"):
 
 class Ask(Message, tag="ask"):
     """The session wants of its agent: "meet" (args: `MeetRequest` fields + url) -> `MeetReply`; "damage"
-    (may a drill spoil what is handed over?) -> {}, or a refusal; "saved" (a checkpoint) -> {}."""
+    (may a drill spoil what is handed over?) -> {}, or a refusal; "saved" (a checkpoint) -> {};
+    "shelf" {series} -> its folder in memory; "snapshot" (`Snapshot`, written there) -> {}."""
 
     id: int
     kind: str
@@ -114,6 +106,9 @@ class Command(Message, tag="command"):
     abort           {handover, reason}     {} ; drops what was prepared, never after a commit
     release         {handover}             {} ; a frozen source ends its process
     retire          {handover, reason}     {} ; a spare specialised for this hand-over ends its process
+    shadow          `Shadow`               once it is hot: `Following` of the spare, {} of the rank
+    replicate       `Replication`          {} ; snapshots from now on, or none
+    interrupt       {step}                 {} ; breaks its groups' connections, so that it stands
     digest          {}                     {"step", "epoch", "digests"} at the next boundary
     """
 
@@ -202,6 +197,18 @@ class Member(Message):
     url: str  #: https URL of the node's agent
     session: str  #: session id of the process
     mark: str = ""  #: of a rank that a deputy stands for: see `RankStatus.mark`
+    state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
+    adopts: int = -1  #: of a survivor: the dead rank whose batches it takes on; that one gets no process
+
+
+class Shadow(Message):
+    """A warm spare begins to follow a rank. Both get the same order."""
+
+    handover: str
+    job: str
+    members: tuple[Member, Member]  #: source, target
+    standby: bool = False  #: see `Following`
+    ttl_s: float = 120.0  #: it is hot by then, or given up
 
 
 class HandoverOpen(Message):
@@ -240,6 +247,7 @@ class HandoverJoin(Message):
     resume_deadline_s: float = 10.0
     frozen_s: float = 1800.0  #: a source ends so long after it gave its rank away, if nobody releases it
     standing: bool = False  #: all ranks stand in a spoilt step: that step, or the next, is the boundary
+    back_to: Snapshot | None = None  #: this member's, where all ranks go back to one
     damage: str = ""  #: spoils the transfer on purpose; agents refuse it unless started to allow it
 
 
@@ -253,7 +261,7 @@ class MeetRequest(Message):
     handover: str
     role: str  #: role of the caller
     rank: int  #: rank of the caller
-    purpose: str  #: "star" (member -> chair) or "state" (source -> target)
+    purpose: str  #: "star" (member -> chair), "state" or "shadow" (source -> target)
     to_session: str  #: session id of the process that is to be met
     public_key: bytes  #: 32 bytes, X25519
 
@@ -293,208 +301,3 @@ class CutReport(Message):
     owners: dict[str, str] = {}  #: rank -> session id
     t_boundary_unix_s: float = 0.0
     t_resume_unix_s: float = 0.0
-
-
-# ---- HTTPS: controller -> agent
-
-
-class RankStatus(Message):
-    """A live training process on this node."""
-
-    job: str
-    rank: int
-    world_size: int
-    session: str
-    pid: int
-    epoch: int
-    step: int
-    connected: bool
-    #: training, standing (in a step that a peer's death spoilt: nobody has applied it, or all will), frozen
-    #: (a source after commit), finished, lost
-    state: str = "training"
-    ward: int = -1  #: while it stands: the rank whose small rank-local state it keeps
-    mark: str = ""  #: of a process that is gone: "STEP DIGEST", what it wrote down last of its small state
-    t_step_unix_s: float = 0.0
-    step_s_median: float = 0.0
-    loss: float | None = None
-    gpus: list[int] = []
-    digests: dict[str, str] = {}  #: of a finished session
-
-
-class SpareStatus(Message):
-    """A parked process that can take a rank."""
-
-    session: str
-    pid: int
-    connected: bool
-    state: str  #: parked, specialising, warm, spent (failed or aborted: it can only be retired)
-    facts: dict[str, str] = {}
-    environment: dict[str, str] | None = None  #: as in Hello
-    gpus: list[int] = []
-
-
-class OpStatus(Message):
-    """How an operation stands; `value` is what its kind answers, once it is done."""
-
-    id: str
-    kind: str
-    run: str
-    state: str  #: accepted, done, failed, interrupted (the agent died in it)
-    t_unix_s: float
-    error: str = ""
-    value: Any = None
-
-
-class NodeStatus(Message):
-    """GET /v1/status"""
-
-    node: str
-    url: str
-    serial: str  #: chassis serial: "the replacement is the same machine" is noticed by it
-    boot_id: str
-    version: str
-    now_unix_s: float  #: skew is noticed by it
-    rack: str = ""
-    nvlink_domain: str = ""
-    cooling_zone: str = ""
-    gpus: int = 0
-    gpu_model: str = ""
-    driver: str = ""
-    cordoned: bool = False
-    cordon_reason: str = ""
-    cordon_owner: str = ""  #: who set it: only gridctl's own cordon is ever lifted by gridctl
-    quarantined: bool = False
-    frozen: list[str] = []  #: scopes: "fleet" or a job id
-    frozen_by: dict[str, str] = {}  #: scope -> who froze it, and in brackets why
-    fence: int = 0
-    lease_holder: str = ""
-    lease_left_s: float = 0.0
-    cert_not_after_unix_s: float = 0.0
-    attestation: str = "not_attested"
-    ranks: list[RankStatus] = []
-    spares: list[SpareStatus] = []
-    complete: bool = True  #: False: sessions that an agent before this one had may be on their way here
-    marks: dict[str, str] = {}  #: session -> RankStatus.mark, of processes that this agent does not know
-    running_op: str = ""
-    resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot"
-    stream_seq: int = 0
-    wire: int = WIRE_VERSION
-
-
-class LeaseRequest(Message):
-    """POST /v1/lease. Granted if no other holder's lease is live and `fence` exceeds the highest seen
-    (or equals it, from the same holder: a renewal). `ttl_s` 0 gives the lease back."""
-
-    holder: str
-    fence: int
-    ttl_s: float = 15.0
-
-
-class LeaseReply(Message):
-    """Who holds the node's lease now, and for how long yet."""
-
-    granted: bool
-    fence: int  #: highest seen
-    holder: str
-    left_s: float = 0.0
-
-
-class FreezeRequest(Message):
-    """POST /v1/freeze. Honoured by the agent itself: while frozen it refuses every effect but abort."""
-
-    scope: str  #: "fleet" or a job id
-    frozen: bool
-    who: str
-    reason: str
-
-
-class FreezeReply(Message):
-    """The freeze, or thaw, is in force. `durable` False: not on the agent's disk yet; `text` says why."""
-
-    durable: bool = True
-    text: str = ""
-
-
-class OpRequest(Message):
-    """POST /v1/ops. Journaled before its effect; the same id twice is answered from the journal.
-
-    kinds: handover.specialise|open|join|cut|abort|release|retire (args: the struct above, plus `session`),
-    node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
-    lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
-    -> `Evidence`, node.reset {boot, device} -> `ResetReport`.
-    """
-
-    id: str
-    run: str
-    fence: int
-    holder: str
-    who: str
-    kind: str
-    job: str = ""
-    args: dict[str, Any] = {}
-    deadline_s: float = 60.0
-
-
-class ResetReport(Message):
-    """How the command ended that resets a device, or reboots the node: where no device is named."""
-
-    status: int | None = None  #: its exit status; None: not known, the node has booted since
-    text: str = ""  #: what it printed, bounded and without secrets, or why it was not begun
-    t_unix_s: float = 0.0  #: when it had ended, by the node's clock
-
-
-class EvidenceItem(Message):
-    """One file of an archive of evidence, or what could not be had: then without a digest."""
-
-    name: str
-    bytes: int = 0
-    sha256: str = ""
-    note: str = ""  #: what is missing or was cut, and why
-
-
-class Evidence(Message):
-    """An archive (tar.gz) in the agent's home; GET /v1/evidence/ID gives its bytes, a part at a time."""
-
-    id: str
-    bytes: int
-    sha256: str
-    t_unix_s: float  #: when the collection began
-    items: list[EvidenceItem] = []
-
-
-class Refusal(Message):
-    """Body of every 4xx/5xx answer."""
-
-    code: str  #: stable word: fenced, frozen, busy, forbidden, unknown-op, disk-full, bad-request, ...
-    text: str  #: what, to what, what to do next
-
-
-class MeetCall(Message):
-    """POST /v1/meet, agent -> agent, certificate role "node"."""
-
-    request: MeetRequest
-
-
-# ---- HTTPS: agent -> controller, GET /v1/stream?after=SEQ
-
-
-class StreamRecord(Message):
-    """One line of the stream, and of the spool. `seq` rises by one per node and never repeats.
-
-    `kind` and `v` follow the recording format (sample, log, beat, progress, probe, note) plus
-    `phase` (hand-over phases), `op` (what the agent carried out), `session` (hello, farewell, lost)
-    and `gap` (records that had to be dropped, with their number).
-    """
-
-    seq: int
-    boot: str
-    t_unix_s: float
-    node: str
-    kind: str
-    v: dict[str, Any] = {}
-
-
-def plain(message: Message) -> dict[str, Any]:
-    """The message as a dict of builtins, e.g. to become the `args` of a `Command`."""
-    value: dict[str, Any] = msgspec.to_builtins(message, builtin_types=(bytes,))
-    return value

@@ -1,0 +1,195 @@
+"""Snapshots on their way: from a rank to its buddy, the disk and the remote store, and back to a rank."""
+
+import asyncio
+import contextlib
+import shutil
+import ssl
+from collections.abc import AsyncIterable, AsyncIterator
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import aiohttp
+import msgspec
+
+from gridagent import identity
+from gridagent.errors import OpFailed, Refused
+from gridagent.meet import OnlyTo
+from gridagent.ops import arguments
+from gridagent.session import Session
+from gridagent.sessions import Sessions
+from gridagent.shelf import MEMORY_KEPT, Shelf, writing
+from gridagent.telemetry.spool import Spool
+from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
+
+_PIECE_BYTES = 1 << 20
+#: A buddy has so long, and a second for each so many bytes: less than its rank waits.
+_PATIENCE_S, _PATIENCE_BYTES, _CONNECT_S = 8.0, 50e6, 3.0
+#: A remote store that does not list in this time is left out.
+_LIST_S = 5.0
+
+
+class _Of(msgspec.Struct):
+    series: Series
+
+
+class _Expect(_Of):
+    senders: list[str]
+    tiers: list[str] = []  #: that must be usable
+
+
+class _Fetch(msgspec.Struct):
+    snapshot: Snapshot
+    node: str
+    url: str
+
+
+#: Kind -> what its args must be.
+KINDS: dict[str, type[msgspec.Struct]] = {
+    "snapshot.list": _Of,
+    "snapshot.expect": _Expect,
+    "snapshot.fetch": _Fetch,
+    "snapshot.free": _Of,
+}
+
+
+class Snapshots:
+    """The effect of all `KINDS`; it also answers ranks, and other nodes."""
+
+    def __init__(self, shelf: Shelf, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path) -> None:
+        self.shelf = shelf
+        self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
+        self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
+
+    def check(self, request: OpRequest) -> None:
+        """Raises `Refused` for wrong args."""
+        arguments(request, KINDS[request.kind])
+
+    async def run(self, request: OpRequest) -> Any:
+        """list: the `Snapshot`s that this node can reach. fetch: one of them goes to where it is wanted."""
+        match arguments(request, KINDS[request.kind]):
+            case _Expect(series, senders, tiers):
+                for tier in tiers:
+                    await asyncio.to_thread(self.shelf.folder, tier, series)
+                self.shelf.expect(series, {*senders, *self.shelf.senders(series)})
+            case _Fetch(snapshot, node, url):
+                with await asyncio.to_thread(lambda: self.shelf.path(snapshot).open("rb")) as file:
+                    if node == self._node:
+                        await asyncio.to_thread(_copy, file, self.shelf.path(snapshot, wanted=True))
+                    else:
+                        await self._send(
+                            file, snapshot, node, f"{url}/v1/snapshot/wanted", request.deadline_s
+                        )
+            case _Of(series) if request.kind == "snapshot.free":
+                self.shelf.free(series)
+            case _Of(series):
+                return [plain(its) for tier in self.shelf.roots for its in await self._listed(tier, series)]
+        return {}
+
+    async def asked(self, session: Session, ask: Ask) -> Any:
+        """shelf: the folder in memory. snapshot: a rank has written one there. Raises `OpFailed`."""
+        try:
+            if ask.kind == "shelf":
+                return str(self.shelf.folder("memory", msgspec.convert(ask.args, _Of).series))
+            await self._keep(session, msgspec.convert(ask.args, Snapshot))
+        except (OSError, msgspec.ValidationError) as error:
+            raise OpFailed(str(error)) from None
+        return {}
+
+    async def take(
+        self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
+    ) -> None:
+        """Another node sends one. Raises `Refused` unless an operator has said that it would; `OSError`."""
+        if sender not in self.shelf.senders(snapshot.series):
+            raise Refused(
+                "forbidden", f"{self._node} expects no snapshots of {sender}: replicate the job anew"
+            )
+        snapshot = msgspec.structs.replace(snapshot, tier="memory")
+        with writing(self.shelf.path(snapshot, wanted=wanted)) as file:
+            async for piece in pieces:
+                file.write(piece)
+            if file.tell() != snapshot.bytes:
+                raise Refused("bad-request", f"{file.tell()} of {snapshot.bytes} bytes came")
+        self.shelf.thin(snapshot, MEMORY_KEPT)
+
+    def sweep(self, sessions: Sessions) -> None:
+        """Gives back what jobs that are over have left."""
+        if not self.shelf.series:
+            return
+        told = {(its.series, r.state) for r in sessions.ranks() if (its := r.protection.replication)}
+        written = {series for series, state in told if state in ("training", "standing")}
+        for series in {series for series, state in told if state == "finished"} - written:
+            self.shelf.free(series)
+        with contextlib.suppress(OSError):
+            self.shelf.sweep(written)
+
+    async def _listed(self, tier: str, series: str) -> list[Snapshot]:
+        try:
+            return await asyncio.wait_for(asyncio.to_thread(self.shelf.listed, tier, series), _LIST_S)
+        except OSError:
+            return []
+
+    async def _keep(self, session: Session, taken: Snapshot) -> None:
+        replication = session.protection.replication
+        if replication is None or (taken.series, taken.rank) != (replication.series, session.rank):
+            raise OpFailed("this rank was not told to take such snapshots")
+        path, cadence = self.shelf.path(taken), replication.cadence
+        path.with_name(f"{taken.rank}.draft").replace(path)
+        taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
+        self.shelf.thin(taken, MEMORY_KEPT)
+        for tier, steps in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)):
+            if steps and taken.step % steps == 0:
+                self._store(session.job, path, msgspec.structs.replace(taken, tier=tier), cadence.keep)
+        if replication.buddy:
+            url, timeout_s = replication.buddy_url, _PATIENCE_S + taken.bytes / _PATIENCE_BYTES
+            with path.open("rb") as file:
+                await self._send(file, taken, replication.buddy, f"{url}/v1/snapshot/kept", timeout_s)
+
+    def _store(self, job: str, path: Path, snapshot: Snapshot, keep: int) -> None:
+        """Beside training, one at a time: an open file holds its memory."""
+        key = (snapshot.series, snapshot.rank, snapshot.tier)
+        what = (
+            f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"
+        )
+        if key in self._storing:
+            self._spool.append("note", {"text": f"{what}: the one before is still being written"})
+            return
+        file = path.open("rb")
+
+        def write() -> None:
+            with file:
+                _copy(file, self.shelf.path(snapshot))
+            self.shelf.thin(snapshot, keep)
+
+        async def store() -> None:
+            try:
+                await asyncio.to_thread(write)
+            except (OSError, OpFailed) as error:
+                self._spool.append("note", {"text": f"{what}: {error}"})
+            finally:
+                del self._storing[key]
+
+        self._storing[key] = asyncio.ensure_future(store())
+
+    async def _send(self, file: BinaryIO, snapshot: Snapshot, node: str, url: str, timeout_s: float) -> None:
+        timeout = aiohttp.ClientTimeout(total=timeout_s, connect=_CONNECT_S)
+        try:
+            async with (
+                aiohttp.ClientSession(
+                    connector=OnlyTo(self._tls, self._trust, node), timeout=timeout
+                ) as client,
+                client.put(url, params=plain(snapshot), data=_pieces(file), allow_redirects=False) as answer,
+            ):
+                if answer.status != 200:
+                    raise OpFailed(f"{node}: {msgspec.json.decode(await answer.read(), type=Refusal).text}")
+        except (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError) as error:
+            raise OpFailed(f"{node} did not take it: {str(error) or type(error).__name__}") from None
+
+
+def _copy(file: BinaryIO, path: Path) -> None:
+    with writing(path) as out:
+        shutil.copyfileobj(file, out, _PIECE_BYTES)
+
+
+async def _pieces(file: BinaryIO) -> AsyncIterator[bytes]:
+    while piece := await asyncio.to_thread(file.read, _PIECE_BYTES):
+        yield piece

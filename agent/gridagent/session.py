@@ -1,0 +1,85 @@
+"""What an agent knows of one process of its node."""
+
+import asyncio
+import statistics
+from collections import deque
+
+from gridagent.wire import Hello, RankStatus, SpareStatus, StepEntry
+
+MEDIAN_STEPS = 50
+
+
+class Session:
+    """One training process or parked spare."""
+
+    def __init__(self, hello: Hello, pid: int) -> None:
+        self.id = hello.session
+        self.pid = pid
+        self.writer: asyncio.StreamWriter | None = None
+        self.lost_since_s = 0.0
+        self.steps_s: deque[float] = deque(maxlen=MEDIAN_STEPS)
+        self.t_step_unix_s = 0.0
+        self.loss: float | None = None
+        self.gpus: list[int] = []
+        self.digests: dict[str, str] = {}
+        self.state = "parked"
+        self.greet(hello)
+
+    def greet(self, hello: Hello) -> None:
+        """Takes over what the process says of itself now."""
+        self.role, self.job, self.rank = hello.role, hello.job, hello.rank
+        self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
+        self.facts, self.environment = hello.facts, hello.environment
+        self.ward, self.protection, self.following = hello.ward, hello.protection, hello.following
+        self.gpus = hello.gpus or self.gpus
+        if hello.role == "rank":
+            self.state = hello.state or "training"
+
+    @property
+    def connected(self) -> bool:
+        return self.writer is not None
+
+    @property
+    def ended(self) -> bool:
+        return self.state in ("finished", "lost")
+
+    def advance(self, entries: list[StepEntry]) -> None:
+        """Takes finished steps over."""
+        for entry in entries:
+            self.steps_s.append(entry.step_s)
+            self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
+            self.loss = entry.loss if entry.loss is not None else self.loss
+
+    def as_rank(self) -> RankStatus:
+        """The session as NodeStatus shows it."""
+        return RankStatus(
+            job=self.job,
+            rank=self.rank,
+            world_size=self.world_size,
+            session=self.id,
+            pid=self.pid,
+            epoch=self.epoch,
+            step=self.step,
+            connected=self.connected,
+            state=self.state,
+            ward=self.ward,
+            t_step_unix_s=self.t_step_unix_s,
+            step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
+            loss=self.loss,
+            gpus=self.gpus,
+            digests=self.digests,
+            protection=self.protection,
+        )
+
+    def as_spare(self) -> SpareStatus:
+        """The session as NodeStatus shows it."""
+        return SpareStatus(
+            session=self.id,
+            pid=self.pid,
+            connected=self.connected,
+            state=self.state,
+            facts=self.facts,
+            environment=self.environment,
+            following=self.following,
+            gpus=self.gpus,
+        )

@@ -1,0 +1,140 @@
+"""Where the state of a rank that moves comes from (`wire.Member.state_from`), at both ends of its channel.
+
+""        all of it is streamed: by the rank itself, or by the deputy of a dead one
+shadow    the target has it. Where the rank died between its vote and the end of its step, the target
+          applies that step and gets the small rest from the deputy
+snapshot  the target has it from a file, and so has everybody else: all go back to that step
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from gridagent import wire
+from gridagent.train import parcel
+from gridagent.train.damage import Damage
+from gridagent.train.deputy import deputy_state, own_state
+from gridagent.train.ending import requeue
+from gridagent.train.parcel import Head
+from gridagent.train.sealed import SealedSocket
+from gridagent.train.state import Entry, StateError, digests
+from gridagent.train.transfer import TransferReport, receive_state, send_state
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+
+class Cargo:
+    """Of one hand-over in this process. Made as it joins; the rest runs in the training thread.
+
+    Raises `StateError`, `TransferError` and `SealedError`.
+    """
+
+    def __init__(self, session: "Session", order: wire.HandoverJoin, damage: Damage) -> None:
+        self._session, self._damage = session, damage
+        self._sources = {member.rank: member for member in order.members if member.role == "source"}
+        #: Read and verified before anybody stops for it.
+        self._snapshot = session.snapshots.load(order.back_to) if order.back_to else None
+        follower = session.shadows.follower
+        if follower and (order.standing or self._sources[session.rank].state_from != "shadow"):
+            follower.stop()
+
+    def give(self, channel: SealedSocket, rank: int, boundary: int) -> TransferReport:
+        """The source's part, for our own rank or for a dead one."""
+        session = self._session
+        if not self._sources[rank].state_from:
+            entries, rng_entries = self._state(rank, boundary)
+            return send_state(channel, self._damage.entries(entries), rng_entries, self._damage.sending)
+        parcel.send(channel, Head("boundary"))
+        has = parcel.receive(channel)
+        if has.digests:
+            # Nobody knows a dead rank's state but by what it has said itself, to its shadow or into its file.
+            leader = session.shadows.leader if rank == session.rank else None
+            return TransferReport((leader.said if leader else has).digests, 0, key_id=channel.key_id)
+        entries, _ = self._state(rank, boundary)
+        sums = parcel.checksums(entries, boundary)
+        if rank != session.rank and session.attempts.memory.sharded:
+            if has.kind != "tail":
+                raise StateError(
+                    f"rank {rank} has no replica, and its shadow has not come to step {boundary}"
+                )
+            # Our shard is another one: what is compared is the small rest.
+            entries = [entry for entry in entries if not parcel.is_trained(entry)]
+            head = Head("rest", about="small")
+        else:
+            head = Head("rest", kept=[name for name in sums if sums[name] == has.sums.get(name)])
+        kept = set(head.kept)
+        sent_bytes = parcel.send(channel, head, [entry for entry in entries if entry.name not in kept])
+        return TransferReport(parcel.proof(entries, sums), sent_bytes, key_id=channel.key_id)
+
+    def take(self, channel: SealedSocket, boundary: int) -> TransferReport:
+        """The target's part: afterwards this process is the rank."""
+        session = self._session
+        if not self._sources[session.rank].state_from:
+            report = receive_state(channel, session.state, session.feeds.reopen)
+        else:
+            parcel.receive(channel)  # the source has come to the boundary
+            if self._snapshot:
+                said, came = self._snapshot
+                parcel.send(channel, Head("whole", digests=said.digests))
+                parts, boundary = parcel.settle(came, parcel.residents(session.state)), said.step
+                report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
+            else:
+                parts, report = self._of_shadow(channel, boundary)
+            parcel.install(session.state, parts, session.feeds.reopen)
+            self._snapshot = None
+        session.take_over(boundary)
+        return report
+
+    def go_back(self) -> None:
+        """A survivor's part where all go back to a snapshot, once the new epoch runs: it has no inverse."""
+        if self._snapshot is None:
+            return
+        session, (said, came), self._snapshot = self._session, self._snapshot, None
+        try:
+            session.attempts.abandon()
+            if not session.feeds.rehearse():  # which finds out how a loader is opened anew, but at its end
+                session.feeds.reopen()
+                session.feeds.rehearse()
+            parts = parcel.settle(came, parcel.residents(session.state))
+            parcel.install(session.state, parts, session.feeds.reopen)
+        except Exception as error:  # of the script's own load_state_dict
+            requeue(session, f"it cannot go back to step {said.step}: {error}")
+        session.take_over(said.step)
+        if session.shadows.leader:
+            session.shadows.ended()
+
+    def _of_shadow(self, channel: SealedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
+        follower = self._session.shadows.follower
+        if follower is None:
+            raise StateError("this spare has followed nobody")
+        follower.stop()
+        if follower.has(boundary):
+            parcel.send(channel, Head("whole", digests=follower.said.digests))
+            proof = parcel.proof(follower.parts.values(), follower.sums)
+            return follower.parts, TransferReport(proof, 0, key_id=channel.key_id)
+        tail = follower.catch_up(boundary)
+        live = parcel.residents(self._session.state)
+        sums = parcel.checksums(live.values(), boundary)
+        parcel.send(channel, Head("tail" if tail else "behind", sums=sums))
+        head = parcel.receive(channel)
+        came = parcel.settle(parcel.land(channel, head), live)
+        parts = {name: live[name] for name in head.kept} | came
+        proof = parcel.proof(parts.values(), sums | parcel.checksums(came.values(), boundary))
+        if head.about == "small":
+            parts |= {name: entry for name, entry in live.items() if parcel.is_trained(entry)}
+        parcel.check_fit(parts, live)
+        return parts, TransferReport(proof, sum(e.nbytes for e in came.values()), key_id=channel.key_id)
+
+    def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+        session, source = self._session, self._sources[rank]
+        if rank == session.rank:
+            live = not session.attempts.void
+            return (
+                (session.state.inventory(), session.state.rng_entries)
+                if live
+                else own_state(session, boundary)
+            )
+        memory = session.attempts.memory
+        if rank != memory.ward or (memory.sharded and not source.state_from):
+            raise StateError(f"rank {session.rank} has not what rank {rank} had before step {boundary}")
+        return deputy_state(session, boundary, source.mark)

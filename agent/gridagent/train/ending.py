@@ -1,0 +1,44 @@
+"""How a process of a job ends when its script has not come to its end."""
+
+import contextlib
+import os
+import sys
+import threading
+from typing import TYPE_CHECKING
+
+from gridagent import wire
+from gridagent.train.context import CONTEXT
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+#: Exit status of a process that ends itself so that its scheduler requeues the job (sysexits EX_TEMPFAIL).
+EXIT_REQUEUE = 75
+_HOLD_S = 600.0
+
+
+def hold_s() -> float:
+    """How long a rank stands in a void step before it gives the job back to its scheduler."""
+    return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
+
+
+def end_process(session: "Session", reason: str, status: int) -> None:
+    """Ends this process at once, without the script's own clean-up: it must have no more effects."""
+    if CONTEXT.link is not None:
+        CONTEXT.link.close(wire.Farewell(reason=reason, step=session.step, epoch=session.epoch))
+    with contextlib.suppress(Exception):
+        sys.stdout.flush()
+        sys.stderr.flush()
+    os._exit(status)
+
+
+def end_soon(session: "Session", reason: str) -> None:
+    """Ends it with status 0, once whoever has asked for something has had the answer."""
+    threading.Timer(0.2, end_process, args=(session, reason, 0)).start()
+
+
+def requeue(session: "Session", why: str) -> None:
+    """Says why, and ends with `EXIT_REQUEUE`."""
+    where = f"rank {session.rank}, step {session.step}"
+    print(f"gridagent: {where}: {why}; ending so that the scheduler can requeue the job", file=sys.stderr)
+    end_process(session, "failed", EXIT_REQUEUE)

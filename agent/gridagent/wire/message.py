@@ -1,0 +1,17 @@
+"""What all messages have in common."""
+
+from typing import Any
+
+import msgspec
+
+WIRE_VERSION = 1
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Base of all messages: immutable, keyword only, defaults are not sent."""
+
+
+def plain(message: Message) -> dict[str, Any]:
+    """The message as a dict of builtins, e.g. to become the `args` of a `Command`."""
+    value: dict[str, Any] = msgspec.to_builtins(message, builtin_types=(bytes,))
+    return value

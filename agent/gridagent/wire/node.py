@@ -1,0 +1,209 @@
+"""Between an agent and a controller, or another agent."""
+
+from typing import Any
+
+from gridagent.wire.message import WIRE_VERSION, Message
+from gridagent.wire.protection import Following, Protection
+from gridagent.wire.session import MeetRequest
+
+# ---- HTTPS: controller -> agent
+
+
+class RankStatus(Message):
+    """A live training process on this node."""
+
+    job: str
+    rank: int
+    world_size: int
+    session: str
+    pid: int
+    epoch: int
+    step: int
+    connected: bool
+    #: training, standing (in a step that a peer's death spoilt: nobody has applied it, or all will), frozen
+    #: (a source after commit), finished, lost
+    state: str = "training"
+    ward: int = -1  #: while it stands: the rank whose small rank-local state it keeps
+    mark: str = ""  #: of a process that is gone: "STEP DIGEST", what it wrote down last of its small state
+    t_step_unix_s: float = 0.0
+    step_s_median: float = 0.0
+    loss: float | None = None
+    gpus: list[int] = []
+    digests: dict[str, str] = {}  #: of a finished session
+    protection: Protection = Protection()
+
+
+class SpareStatus(Message):
+    """A parked process that can take a rank."""
+
+    session: str
+    pid: int
+    connected: bool
+    state: str  #: parked, specialising, warm, spent (failed or aborted: it can only be retired)
+    facts: dict[str, str] = {}
+    environment: dict[str, str] | None = None  #: as in Hello
+    gpus: list[int] = []
+    following: Following | None = None
+
+
+class OpStatus(Message):
+    """How an operation stands; `value` is what its kind answers, once it is done."""
+
+    id: str
+    kind: str
+    run: str
+    state: str  #: accepted, done, failed, interrupted (the agent died in it)
+    t_unix_s: float
+    error: str = ""
+    value: Any = None
+
+
+class NodeStatus(Message):
+    """GET /v1/status"""
+
+    node: str
+    url: str
+    serial: str  #: chassis serial: "the replacement is the same machine" is noticed by it
+    boot_id: str
+    version: str
+    now_unix_s: float  #: skew is noticed by it
+    rack: str = ""
+    nvlink_domain: str = ""
+    cooling_zone: str = ""
+    gpus: int = 0
+    gpu_model: str = ""
+    driver: str = ""
+    cordoned: bool = False
+    cordon_reason: str = ""
+    cordon_owner: str = ""  #: who set it: only gridctl's own cordon is ever lifted by gridctl
+    quarantined: bool = False
+    frozen: list[str] = []  #: scopes: "fleet" or a job id
+    frozen_by: dict[str, str] = {}  #: scope -> who froze it, and in brackets why
+    fence: int = 0
+    lease_holder: str = ""
+    lease_left_s: float = 0.0
+    cert_not_after_unix_s: float = 0.0
+    attestation: str = "not_attested"
+    ranks: list[RankStatus] = []
+    spares: list[SpareStatus] = []
+    complete: bool = True  #: False: sessions that an agent before this one had may be on their way here
+    marks: dict[str, str] = {}  #: session -> RankStatus.mark, of processes that this agent does not know
+    running_op: str = ""
+    resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot"
+    series: list[str] = []  #: of which it may keep snapshots
+    stream_seq: int = 0
+    wire: int = WIRE_VERSION
+
+
+class LeaseRequest(Message):
+    """POST /v1/lease. Granted if no other holder's lease is live and `fence` exceeds the highest seen
+    (or equals it, from the same holder: a renewal). `ttl_s` 0 gives the lease back."""
+
+    holder: str
+    fence: int
+    ttl_s: float = 15.0
+
+
+class LeaseReply(Message):
+    """Who holds the node's lease now, and for how long yet."""
+
+    granted: bool
+    fence: int  #: highest seen
+    holder: str
+    left_s: float = 0.0
+
+
+class FreezeRequest(Message):
+    """POST /v1/freeze. Honoured by the agent itself: while frozen it refuses every effect but abort."""
+
+    scope: str  #: "fleet" or a job id
+    frozen: bool
+    who: str
+    reason: str
+
+
+class FreezeReply(Message):
+    """The freeze, or thaw, is in force. `durable` False: not on the agent's disk yet; `text` says why."""
+
+    durable: bool = True
+    text: str = ""
+
+
+class OpRequest(Message):
+    """POST /v1/ops. Journaled before its effect; the same id twice is answered from the journal.
+
+    kinds: handover.specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt (args:
+    see `Command`, plus `session`), rank.kill {session, step}, snapshot.list|expect|fetch|free,
+    node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
+    lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
+    -> `Evidence`, node.reset {boot, device} -> `ResetReport`.
+    """
+
+    id: str
+    run: str
+    fence: int
+    holder: str
+    who: str
+    kind: str
+    job: str = ""
+    args: dict[str, Any] = {}
+    deadline_s: float = 60.0
+
+
+class ResetReport(Message):
+    """How the command ended that resets a device, or reboots the node: where no device is named."""
+
+    status: int | None = None  #: its exit status; None: not known, the node has booted since
+    text: str = ""  #: what it printed, bounded and without secrets, or why it was not begun
+    t_unix_s: float = 0.0  #: when it had ended, by the node's clock
+
+
+class EvidenceItem(Message):
+    """One file of an archive of evidence, or what could not be had: then without a digest."""
+
+    name: str
+    bytes: int = 0
+    sha256: str = ""
+    note: str = ""  #: what is missing or was cut, and why
+
+
+class Evidence(Message):
+    """An archive (tar.gz) in the agent's home; GET /v1/evidence/ID gives its bytes, a part at a time."""
+
+    id: str
+    bytes: int
+    sha256: str
+    t_unix_s: float  #: when the collection began
+    items: list[EvidenceItem] = []
+
+
+class Refusal(Message):
+    """Body of every 4xx/5xx answer."""
+
+    code: str  #: stable word: fenced, frozen, busy, forbidden, unknown-op, disk-full, bad-request, ...
+    text: str  #: what, to what, what to do next
+
+
+class MeetCall(Message):
+    """POST /v1/meet, agent -> agent, certificate role "node"."""
+
+    request: MeetRequest
+
+
+# ---- HTTPS: agent -> controller, GET /v1/stream?after=SEQ
+
+
+class StreamRecord(Message):
+    """One line of the stream, and of the spool. `seq` rises by one per node and never repeats.
+
+    `kind` and `v` follow the recording format (sample, log, beat, progress, probe, note) plus
+    `phase` (hand-over phases), `op` (what the agent carried out), `session` (hello, farewell, lost)
+    and `gap` (records that had to be dropped, with their number).
+    """
+
+    seq: int
+    boot: str
+    t_unix_s: float
+    node: str
+    kind: str
+    v: dict[str, Any] = {}

@@ -1,0 +1,52 @@
+"""The runbook `fence`: a job that hangs for a frozen process, or for a node that is cut off, comes to stand.
+
+It would by itself at its groups' time-out. From there on it is a job that has lost a rank. Pure.
+"""
+
+from collections.abc import Mapping
+
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node, Rank
+from gridctl.model.plans import Request, Step
+from gridctl.runbook.calls import GONE, to_session
+from gridctl.runbook.errand import Errand
+from gridctl.runbook.selection import member_of
+
+#: A job hangs once no step has ended for so many of its usual ones, and for so long.
+HANGS_STEPS, HANGS_S = 5, 3.0
+
+
+def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> Errand:
+    """Raises `Refused` unless the job hangs, and would stand."""
+    node = nodes[request.node]
+    there = [r for r in job.ranks if r.node == node.name and request.rank in (-1, r.rank)]
+    there = [rank for rank in there if rank.state in ("training", "unknown")]
+    others = [rank for rank in job.ranks if rank not in there and rank.state in ("training", "standing")]
+    if not there or not others:
+        raise Refused("nothing-to-move", f"no rank of {job.name} waits for a process on {node.name}")
+    if not all(rank.protection.attempts for rank in others):
+        raise Refused("not-possible", f"the steps of {job.name} are no attempts: it would end. Requeue it")
+    quiet_s = min(_quiet_s(rank, nodes[rank.node]) for rank in others)
+    if quiet_s < max(HANGS_S, HANGS_STEPS * max(rank.step_s_median for rank in others)):
+        raise Refused("not-now", f"{job.name} has ended a step {quiet_s:.1f} s ago: it does not hang")
+    ranks = ", ".join(str(rank.rank) for rank in there)
+    if node.reachable:
+        told, kind, text = there, "rank.kill", f"the process of rank {ranks} on {node.name} is killed"
+    else:
+        told, kind, text = others, "job.interrupt", f"the others stop waiting for rank {ranks} on {node.name}"
+    members = [member_of("survivor", rank.rank, rank, nodes) for rank in told]
+    calls = [
+        to_session(member, kind, job.name, {"step": rank.step}, tolerate=GONE)
+        for member, rank in zip(members, told, strict=True)
+    ]
+    notes = [
+        f"{job.name} has ended no step for {quiet_s:.0f} s. That it waits for {node.name} is your word",
+        "ranks that wait outside of an attempt (in an evaluation, at a checkpoint) end instead of standing",
+        f"afterwards: gridctl recover node {node.name}{'' if node.reachable else ' --assume-dead'}",
+    ]
+    return Errand(members=members, steps=[Step(name="fence", text=text, calls=calls)], notes=notes)
+
+
+def _quiet_s(rank: Rank, node: Node) -> float:
+    """By the node's own clock."""
+    return node.seen_unix_s + node.skew_s - rank.t_step_unix_s

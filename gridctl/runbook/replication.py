@@ -1,0 +1,107 @@
+"""The runbook `replicate`: ranks take snapshots, and each node has a buddy that keeps a copy. Pure."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node
+from gridctl.model.plans import Call, Step
+from gridctl.runbook.calls import GONE, to_node, to_session
+from gridctl.runbook.errand import Errand
+from gridctl.runbook.selection import members_of
+
+
+def buddies(names: Iterable[str], nodes: Mapping[str, Node]) -> dict[str, str]:
+    """Node -> its buddy among the same nodes; "" where it is alone.
+
+    A ring by rack, turned by the size of the largest rack: each keeps one other's copies, and that of
+    another rack unless one rack has more than half of them.
+    """
+    ring = sorted(set(names), key=lambda name: (nodes[name].rack, name))
+    if len(ring) == 1:
+        return {ring[0]: ""}
+    turn = max(Counter(nodes[name].rack for name in ring).values()) % len(ring) or 1
+    return {name: ring[(at + turn) % len(ring)] for at, name in enumerate(ring)}
+
+
+def steps(
+    job: str, members: Sequence[Member], nodes: Mapping[str, Node], series: str, cadence: Cadence
+) -> list[Step]:
+    """Nodes are told whose copies come, then ranks where theirs go. Doing it again does no harm."""
+    buddy = buddies((member.node for member in members), nodes)
+    ward = {its: name for name, its in buddy.items()}
+    tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
+    expect = [
+        to_node(
+            nodes[name],
+            "snapshot.expect",
+            job,
+            {"series": series, "senders": [ward.get(name, name)], "tiers": tiers},
+        )
+        for name in sorted(buddy)
+    ]
+
+    def order(member: Member) -> Call:
+        its = buddy[member.node]
+        told = Replication(series, cadence, its, nodes[its].url if its else "")
+        return to_session(member, "job.replicate", job, plain(told), tolerate=GONE)
+
+    every = f"every rank takes a snapshot each {cadence.memory_steps} steps"
+    return [
+        Step(name="buddies", text="each node makes room for another one's snapshots", calls=expect),
+        Step(name="replicate", text=every, calls=list(map(order, members))),
+    ]
+
+
+def build(
+    job: Job, cadence: Cadence, nodes: Mapping[str, Node], report: SessionReport, series: str
+) -> Errand:
+    """`report`: of any rank. `series`: for a job that has none yet. Raises `Refused`."""
+    members = members_of(job, nodes)
+    every = cadence.memory_steps
+    if not every:
+        return _stop(job, members, nodes)
+    if cadence.disk_steps % every or cadence.remote_steps % every:
+        raise Refused(
+            "bad-request", f"what goes to disk or remote is taken from memory: multiples of {every} steps"
+        )
+    buddy = buddies((member.node for member in members), nodes)
+    size_mb = sum(report.state_bytes.values()) / 1e6
+    near = sum(not its or nodes[its].rack == nodes[name].rack for name, its in buddy.items())
+    notes = [
+        f"a rank that dies without replica or standby costs at most {every} steps",
+        f"each rank stops to write and hash {size_mb:.1f} MB each {every} steps, and sends as much; a node"
+        f" keeps up to {6 * size_mb:.1f} MB a rank in memory (two of its own, two of another's, two on their"
+        " way)",
+        "snapshots travel over mutual TLS and lie unencrypted, readable by the agent's user alone",
+    ]
+    if near:
+        notes.append(
+            f"{near} of {len(buddy)} nodes have no buddy in another rack: the loss of a rack takes both"
+            " copies"
+        )
+    if not job.attempts:
+        notes[0] = "its steps are no attempts: it can be rolled back, but ends when a rank dies"
+    series = job.replication.series if job.replication else series
+    return Errand(members=members, steps=steps(job.name, members, nodes, series, cadence), notes=notes)
+
+
+def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> Errand:
+    if job.replication is None:
+        raise Refused("not-now", f"{job.name} takes no snapshots")
+    series = job.replication.series
+    stop = [to_session(m, "job.replicate", job.name, plain(Replication(series, Cadence()))) for m in members]
+    names = sorted({member.node for member in members})
+    free = [to_node(nodes[name], "snapshot.free", job.name, {"series": series}) for name in names]
+    return Errand(
+        members=members,
+        steps=[
+            Step(name="replicate", text="no rank takes snapshots any more", calls=stop),
+            Step(name="free", text="the nodes give their memory back", calls=free),
+        ],
+        notes=[
+            f"no plan goes back to series {series} afterwards; its folder in a remote store is yours to"
+            " remove"
+        ],
+    )

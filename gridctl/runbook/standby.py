@@ -1,0 +1,51 @@
+"""Hot standbys: which ranks have one, and the runbook `standby-drop`. Pure.
+
+`standby-add` is the first half of a swap by a shadow: see `steps.py`.
+"""
+
+from collections.abc import Mapping
+
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node, Rank, spares
+from gridctl.model.plans import Request, Step
+from gridctl.runbook.calls import GONE, to_node, to_session
+from gridctl.runbook.errand import Errand
+from gridctl.runbook.selection import member_of
+from gridctl.runbook.spares import standbys_of
+
+
+def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
+    """The ranks that a job misses, if each of them has a standby; else none."""
+    missing = [rank for rank in job.ranks if rank.state in ("lost", "unknown")]
+    return missing if missing and len(standbys_of(missing, nodes)) == len(missing) else []
+
+
+def drop(request: Request, nodes: Mapping[str, Node]) -> Errand:
+    """Also one whose job is over. Raises `Refused`."""
+    found = [
+        (spare, its)
+        for spare in spares(nodes.values())
+        if (its := spare.following) and its.standby and (its.job, its.rank) == (request.job, request.rank)
+    ]
+    if not found:
+        raise Refused(
+            "nothing-to-move", f"rank {request.rank} of {request.job} has no standby: `gridctl standby list`"
+        )
+    members = [member_of("target", request.rank, spare, nodes) for spare, _ in found]
+    retire = [
+        to_session(
+            member, "handover.retire", its.job, {"handover": its.handover, "reason": "dropped"}, tolerate=GONE
+        )
+        for member, (_, its) in zip(members, found, strict=True)
+    ]
+    park = [to_node(nodes[s.node], "spare.park", "", {"count": 1, "gpus": s.gpus}, 60.0) for s, _ in found]
+    return Errand(
+        members=members,
+        steps=[
+            Step(name="retire", text="the standby's process ends; training goes on", calls=retire),
+            Step(name="park", text="a new spare is parked in its place", calls=park, deadline_s=75.0),
+        ],
+        notes=[
+            f"if rank {request.rank} dies afterwards, its state comes from a replica or a snapshot, if at all"
+        ],
+    )

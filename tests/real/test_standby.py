@@ -1,0 +1,109 @@
+"""A spare follows a rank to the bit: for a swap with no state in its pause, and to take over at a death."""
+
+import signal
+
+import pytest
+from agents import DEADLINE_S
+from command_line import data, gridctl
+from crash_fleet import CrashFleet
+from drill import drill
+from fleet import Job
+from swap_fleet import wait_for
+from test_attempt import in_full
+
+from gridagent.journal import read
+from gridctl.cli.exits import Exit
+
+YES = ("--yes", "--reason", "a drill")
+
+
+def named(case: object) -> object:
+    return "-".join((case.kind, *case.args)) if isinstance(case, Job) else case
+
+
+MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
+
+
+@pytest.mark.parametrize(
+    "job",
+    [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],
+    ids=named,
+)
+def test_no_state_moves_in_the_pause_of_a_swap_by_a_shadow(crashing: CrashFleet, job: Job) -> None:
+    with drill(crashing, job, attempts=False) as it:
+        plan = it.do(node="n2", shadow=True)
+        assert 0 < plan.cost.shadow_bytes_per_step < plan.cost.state_bytes < plan.cost.shadow_memory_bytes
+        assert it.cut(plan)["digests"]["1"]
+        assert not it.cut(plan).get("state_bytes")
+        assert it.finish() == 0
+
+
+MOMENTS = ("start", "forward", "backward", "late", "memory", "vote", "voted", "tail")
+SAMPLE = [(Job("mixed", world=4), "tail"), (Job("fsdp"), "backward"), (Job("fsdp"), "tail")]
+ALL = [
+    (job, moment) for job in (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4)) for moment in MOMENTS
+]
+
+
+@pytest.mark.parametrize(
+    ("job", "moment"), [*SAMPLE, *in_full(*(c for c in ALL if c not in SAMPLE))], ids=named
+)
+def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: str) -> None:
+    with drill(crashing, job, f"{moment}:0") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike(0)
+        plan = it.goes_on()
+        assert [source.name for source in plan.sources if source.chosen] == ["standby"]
+        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+
+
+def test_it_outlasts_another_swap_and_takes_over_from_a_node_that_is_gone(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("fsdp"), spares=2) as it:
+        it.do(runbook="standby-add", rank=1)
+        it.do(node="n3")
+        it.hold()
+        crashing.agents["n2"].end(signal.SIGKILL)
+        it.kill(1)
+        it.release()
+        assert it.goes_on(epoch=2).assume_dead
+        assert it.finish() == 0
+
+
+def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), spares=2) as it:
+        home, job = it.home.state, it.run.name
+        assert "each step sends it" in gridctl(home, "standby", "add", job, "1", "--dry-run").stdout
+        gridctl(home, "standby", "add", job, "1", expect=Exit.REFUSED)
+        assert "has no rank 7" in gridctl(home, "standby", "add", job, "7", *YES, expect=Exit.REFUSED).stderr
+        for rank in "12":
+            gridctl(home, "standby", "add", job, rank, *YES)
+        assert "has a standby" in gridctl(home, "standby", "add", job, "1", *YES, expect=Exit.REFUSED).stderr
+        listed = {its["session"]: its["following"] for its in data(home, "standby", "list")}
+        assert {(its["rank"], its["state"]) for its in listed.values()} == {(1, "hot"), (2, "hot")}
+        first, second = sorted(it.run.left, key=lambda spare: listed[spare.session]["rank"])
+        first.process.kill()
+        gridctl(home, "standby", "drop", job, "2", *YES)
+        assert second.process.wait(DEADLINE_S) == 0
+        wait_for("none is listed", lambda: not data(home, "standby", "list"))
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
+def test_a_standby_that_is_frozen_is_given_up(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp")) as it:
+        it.do(runbook="standby-add", rank=1)
+        it.run.left[0].process.send_signal(signal.SIGSTOP)
+        assert it.finish() == 0
+        assert "rank 1 has no shadow any more" in it.run.logs()
+
+
+def test_a_freeze_holds_a_take_over_back(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        gridctl(it.home.state, "freeze", it.run.name, *YES)
+        it.strike(1)
+        wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
+        it.stands()
+        gridctl(it.home.state, "thaw", it.run.name, *YES)
+        it.goes_on()
+        assert it.finish() == 0

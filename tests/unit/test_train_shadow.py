@@ -1,0 +1,213 @@
+"""Leader and follower over a real sealed channel, in one process: every optimizer that torch has."""
+
+import io
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from gridagent import wire
+from gridagent.train import leader, parcel, snapshots
+from gridagent.train.follower import Follower
+from gridagent.train.leader import Leader
+from gridagent.train.sealed import KeyPair, Listener, connect
+from gridagent.train.state import Entry, RankState, StateError, digests
+
+OPTIMIZERS = sorted(
+    name
+    for name, kind in vars(torch.optim).items()
+    if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer) and name != "Optimizer"
+)
+#: Of these the state is sent in each step, not the gradients: a closure, sparse gradients.
+COPIED = ("LBFGS", "SparseAdam")
+
+
+class Rank:
+    """As much of a session as either end looks at."""
+
+    def __init__(self, name: str, **options: Any) -> None:
+        self.name, self.step, self.rank = name, 0, 0
+        self.attempts = SimpleNamespace(broken=False)
+        tables = [nn.Embedding(rows, 64, sparse=name == "SparseAdam") for rows in (200, 100, 70)]
+        self.model = nn.ModuleList(tables)
+        groups = [{"params": its.parameters(), "lr": 0.01 / (at + 1)} for at, its in enumerate(tables)]
+        self.optimizer = getattr(torch.optim, name)(
+            self.model.parameters() if name == "LBFGS" else groups, **options
+        )
+        self.scaler = torch.amp.GradScaler("cpu", enabled=bool(options.get("fused")))
+        self.state = RankState({"model": self.model, "optimizer": self.optimizer})
+        self.train()
+
+    def greet(self) -> None:
+        pass
+
+    def train(self) -> None:
+        batch = torch.randint(70, (8,))
+
+        def closure() -> torch.Tensor:
+            self.optimizer.zero_grad()
+            loss = (self.model[0](batch) * self.model[1](batch)).sin().mean()  # the third is stale
+            self.scaler.scale(loss).backward()
+            return loss
+
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+        if self.name == "LBFGS":
+            self.optimizer.step(closure)
+        else:
+            closure()
+            self.scaler.step(self.optimizer)
+            self.scaler.update()
+        self.step += 1
+
+    def digests(self) -> dict[str, str]:
+        return digests(self.state.inventory())
+
+
+class Pair:
+    def __init__(self, name: str, **options: Any) -> None:
+        self.rank: Any = Rank(name, **options)
+        self.spare: Any = Rank(name, **options)
+        self.spare.state.poison()
+        listener, keys = Listener("127.0.0.1", "h"), KeyPair()
+        ours = connect(
+            listener.host, listener.port, keys, listener.meet(keys.public, "shadow"), "h", "shadow"
+        )
+        self.leader = Leader(self.rank, ours)
+        self.follower = Follower(self.spare, listener.accept(60)[1], wire.Following("h", "j", 0, "s", True))
+        listener.close()
+        self.follower.start()
+
+    def step(self, after: Callable[[], object] = lambda: None) -> set[str]:
+        """Returns the parameters and moments that had to be sent."""
+        self.rank.train()
+        after()
+        self.leader.ended()
+        assert not self.leader.why
+        return {e.name for e in self.rank.state.inventory() if parcel.is_trained(e)} - {
+            *self.leader.said.kept
+        }
+
+
+@contextmanager
+def pair(name: str = "AdamW", **options: Any) -> Iterator[Pair]:
+    made = Pair(name, **options)
+    try:
+        yield made
+    finally:
+        made.follower.stop()
+        made.leader.close()
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        *((name, {}) for name in OPTIMIZERS),
+        ("AdamW", {"fused": True}),
+        ("Adam", {"foreach": True, "amsgrad": True}),
+        ("SGD", {"momentum": 0.9}),
+    ],
+)
+def test_gradients_keep_a_shadow_equal(name: str, options: dict[str, Any]) -> None:
+    with pair(name, **options) as it:
+        assert it.step()
+        for _ in range(3):
+            assert bool(it.step()) == (name in COPIED)
+            assert it.spare.digests() == it.rank.digests()
+
+
+def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader, "_COPY_BYTES_MIN", 1)
+    monkeypatch.setattr(leader, "_COPY_STEPS", 1000)
+    with pair() as it:
+        for table in (2, 1, 0):
+            assert it.follower.status.state == "copying"
+            assert {name for name in it.step() if name.startswith("model/")} == {f"model/{table}.weight"}
+        assert (it.follower.status.state, it.spare.digests()) == ("hot", it.rank.digests())
+
+
+@pytest.mark.parametrize("whose", ["rank", "spare"])
+def test_one_value_that_changes_unseen_is_mended_and_no_last_step_is_trusted(whose: str) -> None:
+    with pair() as it:
+        it.step()
+        weight = getattr(it, whose).model[2].weight
+        assert it.step(lambda: weight.data[3, 5].mul_(1.0000002)) == {"model/2.weight"}
+        assert it.spare.digests() == it.rank.digests()
+        it.rank.train()
+        it.follower.stop()
+        assert not it.follower.catch_up(it.rank.step)
+
+
+def test_what_sums_cannot_see_a_digest_finds_within_its_steps() -> None:
+    with pair() as it:
+        it.step()
+        words = it.spare.model[2].weight.data.view(-1).view(torch.int64)
+        words[[0, 509]] = words[[509, 0]]
+        assert [sent for _ in range(parcel.DIGEST_STEPS) if (sent := it.step())] == [{"model/2.weight"}]
+
+
+def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
+    def void(*_: object) -> None:
+        raise InterruptedError
+
+    with pair() as it:
+        it.step()
+        before = it.spare.digests()["parameters"]
+        hooks = it.rank.optimizer._optimizer_step_pre_hooks
+        commit = next(reversed(hooks))
+        vote = it.rank.optimizer.register_step_pre_hook(void)
+        hooks.move_to_end(commit)
+        with pytest.raises(InterruptedError):
+            it.rank.train()
+        it.follower.stop()
+        assert it.follower.has(it.rank.step)
+        assert it.spare.digests()["parameters"] == before
+        vote.remove()
+        it.rank.optimizer.step()
+        assert it.follower.catch_up(it.rank.step + 1)
+        assert it.spare.digests() == it.rank.digests()
+
+
+@given(st.integers(1, 40_000), st.integers(0, 7), st.data())
+def test_any_bit_changes_a_checksum_and_its_place_in_memory_none(size: int, offset: int, data: Any) -> None:
+    def of(tensor: torch.Tensor) -> dict[str, str]:
+        return parcel.checksums([Entry("m/w", "parameters", tensor)], size)
+
+    tensor = torch.randint(256, (offset + size,), dtype=torch.uint8)[offset:]
+    other = tensor.clone()
+    assert of(other) == of(tensor)
+    other[data.draw(st.integers(0, size - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    assert of(other) != of(tensor)
+
+
+WANTED = wire.Snapshot("0123abcd", rank=1, epoch=0, step=5)
+
+
+def written(*values: float) -> bytes:
+    file = io.BytesIO()
+    snapshots.write(
+        file, WANTED, [Entry("m/w", "parameters", torch.tensor(values)), Entry("l", "other", b"at")]
+    )
+    return file.getvalue()
+
+
+def test_a_snapshot_is_what_was_written_or_is_refused() -> None:
+    whole = written(1.0, 2.0)
+    head, _ = snapshots.read(io.BytesIO(whole), WANTED)
+    for at in range(len(whole)):
+        with pytest.raises(StateError):
+            snapshots.read(io.BytesIO(whole[:at]), WANTED)
+        with suppress(StateError):
+            _, came = snapshots.read(
+                io.BytesIO(whole[:at] + bytes([whole[at] ^ 4]) + whole[at + 1 :]), WANTED
+            )
+            assert digests(list(came.values())) == head.digests
+    with pytest.raises(StateError, match="another one"):
+        snapshots.read(io.BytesIO(whole), wire.Snapshot("0123abcd", rank=2, epoch=0, step=5))
+    with pytest.raises(StateError, match="NaN"):
+        snapshots.read(io.BytesIO(written(float("nan"))), WANTED)
