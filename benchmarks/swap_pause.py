@@ -161,9 +161,10 @@ class Torchrun:
 class Torchft:
     """Three replica groups and a spare; the second group leaves."""
 
-    def __init__(self, python: Path, heartbeat_ms: int, join_ms: int) -> None:
+    def __init__(self, python: Path, heartbeat_ms: int, join_ms: int, *, kill: bool = False) -> None:
         self.python, self.heartbeat_ms, self.join_ms = python, heartbeat_ms, join_ms
-        self.name = f"torchft leave, timeouts {heartbeat_ms / 1000:.0f} s, {join_ms / 1000:.0f} s"
+        self.kill, how = kill, "kill" if kill else "leave"
+        self.name = f"torchft {how}, timeouts {heartbeat_ms / 1000:.0f} s, {join_ms / 1000:.0f} s"
         self._undisturbed: dict[tuple[int, int], str] = {}
 
     def measure(self, folder: Path) -> Result:
@@ -193,10 +194,18 @@ class Torchft:
             children = []
             for group in range(groups):
                 words = [str(self.python), str(PEERS / "torchft_group.py"), str(folder), str(STEPS)]
-                words += [str(group), str(groups), str(LEAVES_AT if leaves and group == 1 else -1)]
+                words += [
+                    str(group),
+                    str(groups),
+                    str(LEAVES_AT if leaves and group == 1 and not self.kill else -1),
+                ]
                 children.append(start(words, TORCHFT_LIGHTHOUSE=address.read_text().strip()))
-            wait("torchft's job", log, lambda: all(child.poll() is not None for child in children[:WORLD]))
-            if any(child.returncode for child in children[:WORLD]):
+            del children[WORLD:]
+            if leaves and self.kill:
+                wait("the job's first steps", log, lambda: len(rows(folder, 1)) >= LEAVES_AT)
+                children.pop(1).kill()
+            wait("torchft's job", log, lambda: all(child.poll() is not None for child in children))
+            if any(child.returncode for child in children):
                 raise SystemExit(f"a torchft group failed\n{log.read_text()[-3000:]}")
         return [rows(folder, group) for group in range(groups)]
 

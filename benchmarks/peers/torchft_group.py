@@ -1,4 +1,4 @@
-"""The demo's job as written for torchft: one replica group, three of which train and one is the spare.
+"""The demo's job as written for torchft: one replica group, all of which train but one, the spare.
 
 Batches and dropout are drawn anew for every (step, rank), so that whoever has a rank draws what that rank
 would have drawn. One group leaves at a step, as politely as torchft allows: it shuts
@@ -24,7 +24,6 @@ from torchft.manager import WorldSizeMode
 
 from gridctl.demo.train import VOCABULARY, ByteModel, Text, rate
 
-ACTIVE = 3
 SPARE_RANK = 1_000  #: what a spare draws its batches for; its gradients count as zero
 
 
@@ -57,7 +56,7 @@ def main() -> None:
         pg=ProcessGroupGloo(timeout=timedelta(seconds=20)),
         load_state_dict=write,
         state_dict=read,
-        min_replica_size=ACTIVE,
+        min_replica_size=groups - 1,
         world_size_mode=WorldSizeMode.FIXED_WITH_SPARES,
         rank=0,
         world_size=1,

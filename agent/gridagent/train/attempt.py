@@ -71,7 +71,7 @@ class Attempts:
         self._again: dict[int, deque[Any]] = {}  #: loader -> batches to be given out once more
         self._rngs: deque[Rng] = deque()  #: random states to be set with them
         self._positions: dict[str, Packed] = {}  #: where other loaders were as the window began
-        self._contents: list[int] = []  #: of a void step: of what is not put back, as it was void
+        self._contents: list[str] = []  #: of a void step: of what is not put back, as it was void
         self._looks = _LOOKS
 
     # -------------------------------------------------------------------- what is asked of it

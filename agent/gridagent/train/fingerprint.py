@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
+import torch
 from torch import Tensor
 
 from gridagent.train.packing import memory_of
@@ -22,6 +23,26 @@ _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder(enc_hook=lambda value: [value.dtype.str, value.tobytes()]).encode
 #: A step, a blank and a SHA-256, with blanks to the end.
 MARK_BYTES = 96
+#: A prime: rows of any usual width spread over all lanes.
+_LANES = 509
+_ROW_BYTES = 8 * _LANES
+
+
+def checksum(tensor: Tensor, *, whole: bool = False) -> str:
+    """Of a tensor's content: summed as 64-bit words in lanes, where it lies and at the speed of its memory.
+
+    Changes that cancel within every lane do not show. `whole`: SHA-256 of every byte, as of a small one.
+    """
+    digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
+    if whole or tensor.nbytes < 4 * _ROW_BYTES:
+        digest.update(memory_of(tensor.cpu().contiguous()))
+        return digest.hexdigest()
+    flat = tensor.contiguous().view(-1).view(torch.uint8)
+    flat = flat.clone() if flat.storage_offset() % 8 else flat
+    rows_bytes = tensor.nbytes - tensor.nbytes % _ROW_BYTES
+    digest.update(memory_of(flat[:rows_bytes].view(torch.int64).view(-1, _LANES).sum(0).cpu()))
+    digest.update(memory_of(flat[rows_bytes:].cpu()))
+    return digest.hexdigest()
 
 
 def fingerprint(layout: bytes, rng: bytes, buffers: Iterable[Tensor], objects: Iterable[object]) -> str:

@@ -11,20 +11,16 @@ from dataclasses import replace
 from typing import Protocol
 
 import msgspec
-import torch
 from torch import Tensor
 
-from gridagent.train.packing import memory_of
+from gridagent.train.fingerprint import checksum
 from gridagent.train.rng import Rng
 from gridagent.train.sealed import Buffer
-from gridagent.train.state import Entry, RankState, category_digests, entry_bytes, flat_bytes
+from gridagent.train.state import Entry, RankState, category_digests, entry_bytes
 from gridagent.train.transfer import Landing, ManifestEntry, Reader, TransferError, chunks, read_back
 
 #: Within so many steps each tensor is compared by SHA-256 once.
 DIGEST_STEPS = 16
-#: A prime: rows of any usual width spread over all lanes.
-_LANES = 509
-_ROW_BYTES = 8 * _LANES
 
 
 class Frames(Protocol):
@@ -97,23 +93,13 @@ def is_trained(entry: Entry) -> bool:
 def checksums(entries: Iterable[Entry], step: int) -> dict[str, str]:
     """Of the resident tensors, by content: versions do not tell of writes through `.data` or fused kernels.
 
-    Each is summed as 64-bit words in lanes, where it lies and at the speed of its memory. Those whose turn
-    it is in this step are hashed whole.
+    Those whose turn it is in this step are hashed whole.
     """
-    found = {}
-    for entry in filter(is_resident, entries):
-        assert isinstance(entry.data, Tensor)
-        digest = hashlib.sha256(f"{entry.dtype} {entry.shape}".encode())
-        if entry.nbytes < 4 * _ROW_BYTES or (zlib.crc32(entry.name.encode()) + step) % DIGEST_STEPS == 0:
-            digest.update(entry_bytes(entry))
-        else:
-            flat = flat_bytes(entry.data.contiguous())
-            flat = flat.clone() if flat.storage_offset() % 8 else flat
-            whole = entry.nbytes - entry.nbytes % _ROW_BYTES
-            digest.update(memory_of(flat[:whole].view(torch.int64).view(-1, _LANES).sum(0).cpu()))
-            digest.update(memory_of(flat[whole:].cpu()))
-        found[entry.name] = digest.hexdigest()
-    return found
+    return {
+        entry.name: checksum(entry.data, whole=(zlib.crc32(entry.name.encode()) + step) % DIGEST_STEPS == 0)
+        for entry in filter(is_resident, entries)
+        if isinstance(entry.data, Tensor)
+    }
 
 
 def proof(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:

@@ -341,7 +341,7 @@ class Session:
             self.greet()
             for callback in self._callbacks:
                 self._call_back(callback)
-        else:
+        elif not self.attempts.void:  # else it does as it leaves that step
             self.greet()
 
     def _call_back(self, callback: Callable[[], None]) -> None:

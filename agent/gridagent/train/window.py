@@ -7,7 +7,6 @@ and `rewind` refuses if something did.
 
 import hashlib
 import weakref
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import unwrap
+from gridagent.train.fingerprint import checksum
 from gridagent.train.optimizers import OF_THE_SCALER, plain_groups, put_back_groups
 from gridagent.train.packing import PackError, memory_of, put_back, unpack
 from gridagent.train.rng import Rng
@@ -298,7 +298,7 @@ class Window:
                 return f"{name} changed a large tensor between end_step and the next batch"
         return ""
 
-    def contents(self) -> list[int]:
+    def contents(self) -> list[str]:
         """Checksums of all that `rewind` does not put back, by content: reads every byte of it."""
         tensors = [*self._parameters]
         for optimizer in self._state.optimizers.values():
@@ -306,7 +306,7 @@ class Window:
         for kept in self._trees.values():
             pairs = zip(kept.tensors, kept.copies, strict=True)
             tensors += [tensor for tensor, copy in pairs if copy is None]
-        return [zlib.crc32(memory_of(local(tensor).cpu().contiguous())) for tensor in tensors]
+        return [checksum(local(tensor)) for tensor in tensors]
 
     def _keep(self) -> None:
         state = self._state
