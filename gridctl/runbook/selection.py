@@ -138,6 +138,8 @@ def select(
             _unproven(rank, job) for rank in dead if not _is_known(rank, job, takers[rank.rank], way)
         ]
     involved = {member.node for move in moves for member in (move.source, move.target)}
+    # A deputy whose target has the state has nothing to send, and in the chair no channel to make to it.
+    idle = {move.source.session for move in moves if move.source.state_from}
     members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
     return Selection(
         request=request,
@@ -145,7 +147,7 @@ def select(
         moves=moves,
         spares=chosen,
         members=members + [move.target for move in moves],
-        chair=min(survivors, key=lambda member: (member.node in involved, member.rank)),
+        chair=min(survivors, key=lambda its: (its.session not in idle, its.node in involved, its.rank)),
         blockers=blockers,
         notes=claims.notes(chosen, job.name),
         way=way,

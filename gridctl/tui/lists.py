@@ -100,7 +100,7 @@ class ListView(View):
         self._keep()
 
     def read_ahead(self) -> None:
-        self._search.read_ahead(self.table.rows)
+        self._search.read_ahead(self.table.rows, self.picture)
 
     def put(self, verb: str, value: str) -> None:
         """`sort` COLUMN [desc], or `columns` A,B,C; no value: as it was made. Raises `UsageError`."""

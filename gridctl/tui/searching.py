@@ -1,6 +1,6 @@
 """A filter as a test of a table's rows."""
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
 from itertools import islice
 from typing import Generic, TypeVar
@@ -11,8 +11,8 @@ from gridctl.tui.table import Column
 
 T = TypeVar("T")
 
-#: So many rows are read ahead at a time: a key waits for no more than that, some 6 ms.
-AHEAD_ROWS = 1000
+#: So many rows are read ahead at a time: a key waits for no more than that, 12 ms where all are new.
+AHEAD_ROWS = 2000
 _WORDED_MAX = 32_768
 
 
@@ -22,6 +22,8 @@ class Search(Generic[T]):
     def __init__(self, columns: Sequence[Column[T]], key: Callable[[T], str]) -> None:
         self._columns, self._key = columns, key
         self._worded: dict[str, tuple[T, str]] = {}
+        self._as_of: object = None
+        self._ahead: Iterator[T] = iter(())
 
     def test(self, where: Where, now_unix_s: Callable[[], float]) -> Callable[[T], bool]:
         """Whether a row fits."""
@@ -33,10 +35,11 @@ class Search(Generic[T]):
             return _of_one(where, *compared[0])
         return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
 
-    def read_ahead(self, rows: Collection[T]) -> None:
-        """Words some of the rows that are not yet, while a filter is typed."""
-        new = (row for row in rows if self._worded.get(self._key(row), (None,))[0] is not row)
-        for row in islice(new, AHEAD_ROWS):
+    def read_ahead(self, rows: Collection[T], as_of: object) -> None:
+        """Words some more of the rows, while a filter is typed: each once for every new `as_of`."""
+        if as_of is not self._as_of:
+            self._as_of, self._ahead = as_of, iter(list(rows))
+        for row in islice(self._ahead, AHEAD_ROWS):
             self._text(row)
 
     def _text(self, row: T) -> str:
