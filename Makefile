@@ -8,8 +8,9 @@ BIN := .venv/bin
 # Test files that run at a time. Processes of their own on two workers keep two cores busy.
 WORKERS ?= 2
 # A real Secret Service on a private bus, for the tests of the CA's key; a compiler, for the stubs of NVML and AMD SMI;
-# Prometheus, which judges the agent's page of metrics; Alertmanager, which gets notices; tmux and Chromium, for the console.
-TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium
+# Prometheus, which judges the agent's page of metrics; Alertmanager, which gets notices; tmux and Chromium, for the console;
+# iproute2, for a partition.
+TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2
 
 demo: .venv/ready
 	@$(BIN)/gridctl demo $(ARGS)
