@@ -199,10 +199,21 @@ def jobs(
         if job is None:
             raise Refused("unknown-job", f"no job {name!r} trains; `gridctl jobs` lists them")
         facts = [("job", job.name), ("state", job.state), ("epoch", job.epoch), ("step", job.step)]
+        facts += _protection(job)
         job = msgspec.structs.replace(job, ranks=kept(job.ranks, RANKS, where))
         return Page(data=full(job), columns=RANKS, items=job.ranks, facts=facts)
 
     read(lambda: console.controller.view("jobs", Job), page, output, watch)
+
+
+def _protection(job: Job) -> list[tuple[str, str]]:
+    facts = [("goes on without", f"rank {rank}") for rank in job.absent]
+    if job.replication:
+        its = job.replication.cadence
+        tiers = {"memory": its.memory_steps, "disk": its.disk_steps, "remote": its.remote_steps}
+        facts.append(("snapshots", ", ".join(f"{tier} every {n} steps" for tier, n in tiers.items() if n)))
+    failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
+    return [*facts, ("snapshot FAILED", several(failed))] if failed else facts
 
 
 def spares(

@@ -259,6 +259,8 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
             "unknown-job",
             f"no rank of job {request.job} is live on {source.name}; there: {', '.join(live) or 'none'}",
         )
+    # On a silent node the ranks of long-gone jobs are unknown too.
+    live = [name for name in live if any(r.state in GOING for r in found[name].ranks)] or live
     if not request.job and len(live) > 1:
         raise Refused(
             "bad-request",

@@ -53,6 +53,13 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
             "why not", lambda: "nothing of it goes on" in str(person.app.screen.query_one("#said").render())
         )
         await person.presses("escape", "escape")
+        for line in (f"recover {job.name}", f"rewind {job.name}", "fence n1"):  # of a job that needs none
+            await person.presses("colon")
+            await person.types(line)
+            await person.presses("enter")
+            await person.sees("why not", lambda: "Nothing was done. R" in person.page())
+            assert "gridctl recover " in person.foot()
+            await person.presses("escape")
 
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

@@ -3,6 +3,7 @@
 import shutil
 import signal
 
+import agents
 import pytest
 from command_line import data, gridctl
 from crash_fleet import CrashFleet
@@ -22,6 +23,10 @@ EVERYWHERE = Cadence(EVERY, EVERY, EVERY, keep=1000)
 
 def chosen(plan: Plan) -> list[str]:
     return [source.name for source in plan.sources if source.chosen]
+
+
+def planned(it: Drill, *words: str) -> Plan:
+    return it.client.one("plan", data(it.home.state, "recover", *words)["id"], Plan)
 
 
 def stored(it: Drill) -> None:
@@ -58,7 +63,8 @@ def test_fsdp_goes_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment:
         it.strike(0, more=EVERY + 2)
         it.stands()
         crashing.agents["n1"].end(signal.SIGKILL)
-        first = it.do(runbook="recover-node", node="n1", assume_dead=True)
+        first = planned(it, "node", "n1", "--assume-dead")
+        assert it.apply(first).state == "done"
         it.home.policy_file.write_text(f"auto = true\nauto_steps_lost_max = {EVERY}\n")
         it.told()  # a view makes the controller read its files
         it.hold(EVERY + 2)
@@ -94,7 +100,7 @@ def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) ->
             content = bytearray(path.read_bytes())
             content[len(content) // 2] ^= 1
             path.write_bytes(content)
-        found = it.apply(it.plan(runbook="recover-rank", source="disk"))
+        found = it.apply(planned(it, "rank", it.run.name, "--from", "disk"))
         assert (found.state, "has not the digests" in found.text) == ("aborted", True), found.text
         it.spares_anew(2)
         plan = it.do(runbook="recover-rank", source="remote")
@@ -112,7 +118,9 @@ def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: Cras
         stored(it)
         with pytest.raises(Refused, match="none of step 1, but of"):
             it.plan(runbook=ROLLBACK, step=1)
-        plan = it.do(runbook=ROLLBACK)
+        assert f"disk every {EVERY} steps" in gridctl(it.home.state, "jobs", it.run.name).stdout
+        plan = planned(it, "rollback", it.run.name)
+        gridctl(it.home.state, "recover", "apply", plan.id, *YES)
         back = next(step for step in plan.steps if step.name == "join").calls[0].args["back_to"]["step"]
         it.do(runbook="replicate", cadence=Cadence())
         it.hold(it.cut(plan)["boundary_step"] - back)
@@ -143,3 +151,23 @@ def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
             )
             assert len(ours) == len(theirs)
             assert ours[: step + 12] == pytest.approx(theirs[: step + 12], rel=1e-4)
+
+
+def test_an_agent_keeps_only_whole_snapshots_of_nodes_that_it_was_told_of() -> None:
+    def put(who: str, series: str = "0badcafe", body: bytes = b"four") -> None:
+        buddy.client(who).request(
+            "PUT", f"/v1/snapshot/kept?series={series}&rank=0&epoch=0&step=5&bytes=4", body
+        )
+
+    with agents.fleet() as fleet:
+        buddy = fleet.agent("n1", f'snapshot_memory = "{fleet.root}"\n').start()
+        for name in ("n2", "n3"):
+            fleet.agent(name)
+        buddy.client().lease()
+        buddy.client().op("snapshot.expect", {"series": "0badcafe", "senders": ["n2"]})
+        for wrong in (["n3"], ["viewer"], ["n2", "0badf00d"], ["n2", "../../x"], ["n2", "0badcafe", b"fo"]):
+            with pytest.raises(agents.Refused, match=r"^40[03]"):
+                put(*wrong)
+        assert not list(fleet.root.glob("**/*.snapshot"))
+        put("n2")
+        assert [path.read_bytes() for path in fleet.root.glob("**/*.snapshot")] == [b"four"]

@@ -48,6 +48,13 @@ def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: i
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
 
 
+@pytest.mark.parametrize("how", ["wait", "future"])
+def test_a_death_in_the_middle_of_a_message_holds_nobody(how: str) -> None:
+    script = Path(__file__).with_name("half_sent.py")
+    done = subprocess.run([sys.executable, script, how], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet) -> None:
     with drill(crashing, FOUR, "start:0", "start:2", spares=3) as it:
         it.strike(0, 2)
@@ -81,8 +88,10 @@ def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, par
         wait_for("it is held there", lambda: stat.read_text().rpartition(")")[2].split()[0] == "T")
         victim.process.kill()
         it.bury(*[3] * party.startswith("survivor"))
-        assert ended(it.client, run.id).state != "done"
-        if party == "survivor:3@COMMITTED":  # no epoch is whole any more
+        found = ended(it.client, run.id)
+        assert found.state != "done"
+        # Whether there is a way back hangs on what the chair hears first: the death, or a peer's failure.
+        if party == "survivor:3@COMMITTED" and "still stand" not in found.text:
             assert [holder.process.wait(DEADLINE_S) for holder in it.run.ranks.values()] == [75, 75]
             return
         it.run.job = FOUR  # new spares are held nowhere

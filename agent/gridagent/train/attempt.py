@@ -10,6 +10,7 @@ The window begins with the first batch after `end_step`; several batches may fal
 
 import functools
 import logging
+import math
 import queue
 import time
 from collections import deque
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("gridagent.train")
 #: Steps of a process that are looked at for what would keep them from being repeated.
 _LOOKS = 3
+#: Before our vote no peer can be through with a step. From then on one may be, and end as it should.
+_VOTE_PATIENCE_S = 5.0
 
 
 class Attempts:
@@ -136,7 +139,7 @@ class Attempts:
         self._session.micro = self._micros
         if self._active():
             assert self._tolerance is not None
-            self._tolerance.armed = True
+            self._tolerance.armed, self._tolerance.patience_s = True, 0.0
             if not self._fetched:
                 self._unfed = self._ended_calls >= 0  # the first batch of all came before anybody could see
                 self._begin()
@@ -393,14 +396,17 @@ class Attempts:
 
         The vote is a barrier: whoever comes out knows that all have gone in, with their ward's letter.
         """
+        tolerance = CONTEXT.registry.tolerate()
         try:
             if self.on:
                 self.memory.exchange(self._session.step)
             world: Any = dist.group.WORLD
-            world.inner.barrier().wait()
-            self.memory.sent()
+            tolerance.patience_s = _VOTE_PATIENCE_S
+            works = [world.inner.barrier(), *self.memory.sending()]
+            tolerance.wait(lambda: [work.wait() for work in works])
+            tolerance.patience_s = math.inf
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
-            self.memory.let_go()
+            self.memory.sending()
             return f"the vote on step {self._session.step}: {error}"
         return ""
 

@@ -273,9 +273,17 @@ class GroupRegistry:
         """From now on failures are recorded, in steps that are attempts. Called by the training thread."""
         if self.tolerance is None:
             self.tolerance = Tolerance(
-                lambda: [part for group in self.groups() for part in group.take_inner()]
+                lambda: [part for group in self.groups() for part in group.take_inner()],
+                self._peers,
             )
         return self.tolerance
+
+    def _peers(self) -> sockets.Sockets:
+        """None where they are not told from the script's own for sure: the end of one stops the job."""
+        for world in self.groups()[:1]:
+            if len(found := sockets.of([world.inner])) == world.size() - 1:
+                return found
+        return {}
 
     def create(self, options: Any, _backend_options: Any = None) -> ForwardingGroup:
         """torch's factory call for one group (extended API)."""
@@ -298,7 +306,7 @@ class GroupRegistry:
 
     def groups(self) -> list[ForwardingGroup]:
         """Live groups in creation order."""
-        return [group for ref in self._groups.values() if (group := ref()) is not None]
+        return [group for ref in list(self._groups.values()) if (group := ref()) is not None]
 
     def describe(self) -> list[str]:
         """One "name:rank,rank" for each group; equal on a source and its target."""
@@ -370,7 +378,7 @@ def inner_group(store: Store, rank: int, size: int, timeout: timedelta) -> Proce
     options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._timeout = timeout
     options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
-    with sockets.noting():
+    with sockets.noting(group):
         gloo = ProcessGroupGloo(PrefixStore("gloo", store), rank, size, options)
     gloo._set_sequence_number_for_group()
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)

@@ -188,7 +188,7 @@ class Handovers:
         if session.step > int(args["step"]) + 1:
             raise HandoverError(f"it does not hang: it has come to step {session.step}")
         if not session.attempts.broken:
-            sockets.sever()
+            sockets.sever(sockets.of(group.inner for group in CONTEXT.registry.groups()))
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:

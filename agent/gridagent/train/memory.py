@@ -325,14 +325,10 @@ class Memory:
         except StateError as error:
             _log.warning("rank %s: %s", session.rank, error)
 
-    def sent(self) -> None:
-        """Waits until our letter is away. Raises `RuntimeError` of the group."""
-        while self._sending:
-            self._sending.pop().wait()
-
-    def let_go(self) -> None:
-        """Drops what is being sent: it holds the group's sockets."""
-        self._sending.clear()
+    def sending(self) -> list[Any]:
+        """Gives away the works that send our letter: they hold the group's sockets."""
+        works, self._sending = self._sending, []
+        return works
 
     def applied(self, step: int) -> None:
         """The vote of `step` succeeded."""
@@ -389,7 +385,7 @@ class Memory:
         if out.numel():
             self._sending.append(inner.send([out], buddy, tag))
         if work is not None:
-            work.wait()
+            CONTEXT.registry.tolerate().wait(work.wait)
 
 
 def shift(world_size: int) -> int:

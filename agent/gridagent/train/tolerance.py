@@ -6,14 +6,18 @@ groups are dropped at once, and every later collective returns finished work unt
 
 Dropping closes gloo's sockets, and that is what frees ranks that are no neighbours of the dead one:
 they would sit out the time-out (gloo's `abort` wakes nobody). It works only if nothing holds the old
-works either, for they hold the sockets; hence `TolerantWork`, which lets go of its own.
+works either, for they hold the sockets; hence `TolerantWork`, which lets go of its own. What gloo
+never ends is left behind: see waits.py.
 """
 
+import functools
+import math
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from queue import SimpleQueue
 from types import FrameType
 from typing import Any
 
@@ -22,6 +26,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 
+from gridagent.train import sockets
+from gridagent.train.waits import Ended, Waits
+
+#: How often a wait that does not end is looked at.
+_LOOK_S = 0.05
+#: gloo never reads to its end a connection whose next message is for a work that has failed.
+_UNREAD_S = 1.0
 #: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
 #: Collectives whose first argument is nothing but output: what they did not receive is zeros.
@@ -47,17 +58,76 @@ class StepAborted(BaseException):
 class Tolerance:
     """Records the first failure of this process's collectives and answers the later ones."""
 
-    def __init__(self, drop: Callable[[], list[Any]]) -> None:
+    def __init__(self, drop: Callable[[], list[Any]], peers: Callable[[], sockets.Sockets]) -> None:
+        self._peers = peers  #: the connections to all other ranks
         self._drop = drop  #: takes the inner groups and pending works out of all groups, and returns them
         self._lock = threading.Lock()
         self._works: weakref.WeakSet[TolerantWork] = weakref.WeakSet()
         self._dropping: threading.Thread | None = None
+        self._dropped: sockets.Sockets = {}
+        self._aborted = threading.Event()
+        self._waits = Waits()
         self._trainer = threading.get_ident()
         self.armed = False  #: a step is an attempt just now
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
         self.spoilt = False  #: the training thread was given what no peer sent
         self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
+        self.patience_s = (
+            math.inf
+        )  #: a wait has failed that lasts so long after a peer's connection has ended
+        threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
+
+    def wait(self, wait: Callable[[], object]) -> None:
+        """Until a work's `wait` returns. Raises `RuntimeError` if it, or anything else, has failed."""
+        outcome: SimpleQueue[str] = SimpleQueue()
+        self._waits.aside(self._begin(outcome.put), wait)
+        del wait
+        if why := outcome.get():
+            raise RuntimeError(why)
+
+    def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
+        """A future that has the value of `inner`, or the first argument once anything has failed."""
+        devices: Any = list({tensor.device for tensor in _tensors(args) if tensor.is_cuda})
+        ours: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+
+        def failed(_why: str) -> None:
+            self._spoil(thread)
+            ours.set_result(args[0] if args else [])
+
+        def settle(done: Any) -> None:
+            if self._waits.take(key) is None:  # given up, perhaps many epochs ago
+                return
+            try:
+                value = done.value()
+            except Exception as error:
+                self.fail(f"{method}: {error}")
+                failed(self.failure)
+            else:
+                ours.set_result(value)
+
+        key = self._begin(failed)
+        inner.add_done_callback(settle)
+        return ours
+
+    def _begin(self, ended: Ended) -> object:
+        key = self._waits.begin(ended)
+        if self.failure:
+            self._waits.end(key, self.failure)
+        return key
+
+    def _watch(self) -> None:
+        """Notices the death of which gloo tells nobody."""
+        before: set[object] = set()
+        since_s: dict[object, float] = {}
+        while True:
+            time.sleep(_LOOK_S)
+            now_s, pending = time.monotonic(), self._waits.pending()
+            lasting, before = before & pending, pending
+            cut = lasting and (peers := self._peers()) != sockets.still_open(peers)
+            since_s = {key: since_s.get(key, now_s) for key in lasting if cut}
+            if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
+                self.fail("the connection to a peer ended in the middle of a collective")
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wraps work that was just started."""
@@ -77,13 +147,16 @@ class Tolerance:
                 return
             self.failure, self.failed_s = why, time.monotonic()
             dropped = self._drop()
+            self._dropped, self._aborted = sockets.of(dropped), threading.Event()
             for work in list(self._works):
                 dropped.append(work.let_go())
             # A group's end waits for its works, and a work's callback may be what runs here.
             self._dropping = threading.Thread(
-                target=_end, args=(dropped,), name="gridagent-drop-groups", daemon=True
+                target=_end, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
             )
             self._dropping.start()
+        for key in self._waits.pending():
+            self._waits.end(key, why)
 
     def finished(self, method: str, args: tuple[Any, ...]) -> Any:
         """Finished work in the place of a collective. Raises `StepAborted` if the script itself called."""
@@ -93,20 +166,36 @@ class Tolerance:
 
     def took(self, method: str, args: tuple[Any, ...], thread: int) -> None:
         """Somebody is about to be given what no peer sent. Raises `StepAborted` if it is the script."""
-        others = {t.ident for t in threading.enumerate()} - {self._trainer}
-        if thread not in others:  # the training thread, or autograd's own, which Python does not know
-            self.spoilt = True
+        self._spoil(thread)
         frame = sys._getframe(1)
         if method == "broadcast" and is_bucket_layout(frame, args):
             self.buckets_spoilt = True
         if called_by_script(frame):
             raise StepAborted(f"a collective failed: {self.failure}")
 
+    def _spoil(self, thread: int) -> None:
+        others = {t.ident for t in threading.enumerate()} - {self._trainer}
+        if thread not in others:  # the training thread, or autograd's own, which Python does not know
+            self.spoilt = True
+
     def terminal(self, timeout_s: float) -> bool:
         """Waits until no work of the dropped groups can write any more."""
-        if self._dropping is not None:
-            self._dropping.join(timeout_s)
-            return not self._dropping.is_alive()
+        with self._lock:
+            dropping = self._dropping
+        began_s = busy_s = time.monotonic()
+        while dropping is not None:
+            dropping.join(_LOOK_S)
+            sockets.sever(self._dropped)
+            now_s, unread = time.monotonic(), sockets.still_open(self._dropped)
+            if not (dropping.is_alive() or unread):
+                break
+            if not (self._aborted.is_set() and sockets.workers_sleep()):
+                busy_s = now_s
+            if now_s - busy_s > (_UNREAD_S if unread else 2 * _LOOK_S):
+                break
+            if now_s - began_s > timeout_s:
+                return False
+            time.sleep(0.001)
         return True
 
     def reset(self) -> None:
@@ -135,7 +224,8 @@ class TolerantWork(dist.Work):
     def wait(self, *args: Any) -> bool:
         try:
             if self._work is not None:
-                return bool(self._work.wait(*args))
+                self._tolerance.wait(functools.partial(self._work.wait, *args))
+                return True
         except Exception as error:
             self._tolerance.fail(f"{self._method}: {error}")
         self._tolerance.took(self._method, self._args, self._thread)
@@ -156,25 +246,14 @@ class TolerantWork(dist.Work):
         work = self._work
         if work is None:
             return _future(self._args)
-        # The callback may outlive this work by a while and must not hold the inner one.
-        tolerance, method, args, thread = self._tolerance, self._method, self._args, self._thread
-        del work
-
-        def settle(future: Any) -> Any:
-            try:
-                return future.value()
-            except Exception as error:
-                tolerance.fail(f"{method}: {error}")
-                tolerance.took(method, args, thread)
-                return args[0]
-
-        return self._work.get_future().then(settle)
+        return self._tolerance.future(work.get_future(), self._method, self._args, self._thread)
 
 
-def _end(dropped: list[Any]) -> None:
+def _end(dropped: list[Any], aborted: threading.Event) -> None:
     """nccl's kernels wait for a dead peer until their communicator is aborted; gloo ends with its objects."""
     if torch.cuda.is_available():
         _abort_nccl(dropped)
+    aborted.set()
     dropped.clear()
 
 
