@@ -43,6 +43,9 @@ class Shelf:
         }
         #: Those of which something may be on this node.
         self.series = {path.name for tier in _FORGOTTEN_S for path in self._folders(tier)}
+        for part in self.roots["memory"].glob("*/*.part"):  # of an agent that was killed
+            with contextlib.suppress(OSError):
+                part.unlink()
 
     def folder(self, tier: str, series: str) -> Path:
         """Made if need be. Raises `OpFailed` for a tier that this node has not, or not for itself."""

@@ -196,7 +196,15 @@ def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
 
 def spares(nodes: Iterable[Node]) -> list[Spare]:
     """All spare processes, by node."""
-    return [_spare(node, spare) for node in nodes if node.status for spare in node.status.spares]
+    nodes = list(nodes)
+    found = [_spare(node, spare) for node in nodes if node.status for spare in node.status.spares]
+    hot = {its.session for its in found if its.following and its.following.state == "hot"}
+    if not hot:
+        return found
+    ranks = (rank for node in nodes if node.status for rank in node.status.ranks)
+    stale = hot.intersection(session for rank in ranks for session in rank.protection.given_up)
+    why = "it did not answer its rank, which has given it up"
+    return [msgspec.structs.replace(s, state="lost", why=why) if s.session in stale else s for s in found]
 
 
 def _claim(rank: Rank) -> tuple[bool, int, bool, int]:

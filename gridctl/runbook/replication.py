@@ -3,6 +3,8 @@
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -25,10 +27,9 @@ def buddies(names: Iterable[str], nodes: Mapping[str, Node]) -> dict[str, str]:
     return {name: ring[(at + turn) % len(ring)] for at, name in enumerate(ring)}
 
 
-def steps(
-    job: str, members: Sequence[Member], nodes: Mapping[str, Node], series: str, cadence: Cadence
-) -> list[Step]:
+def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Replication) -> list[Step]:
     """Nodes are told whose copies come, then ranks where theirs go. Doing it again does no harm."""
+    series, cadence = wanted.series, wanted.cadence
     buddy = buddies((member.node for member in members), nodes)
     ward = {its: name for name, its in buddy.items()}
     tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
@@ -44,7 +45,7 @@ def steps(
 
     def order(member: Member) -> Call:
         its = buddy[member.node]
-        told = Replication(series, cadence, its, nodes[its].url if its else "")
+        told = replace(wanted, buddy=its, buddy_url=nodes[its].url if its else "")
         return to_session(member, "job.replicate", job, plain(told), tolerate=GONE)
 
     every = f"every rank takes a snapshot each {cadence.memory_steps} steps"
@@ -60,6 +61,8 @@ def build(
     """`report`: of any rank. `series`: for a job that has none yet. Raises `Refused`."""
     members = members_of(job, nodes)
     every = cadence.memory_steps
+    if not every and (cadence.disk_steps or cadence.remote_steps):
+        raise Refused("bad-request", "what goes to disk or remote is taken from memory: --every cannot be 0")
     if not every:
         return _stop(job, members, nodes)
     if cadence.disk_steps % every or cadence.remote_steps % every:
@@ -83,8 +86,17 @@ def build(
         )
     if not job.attempts:
         notes[0] = "its steps are no attempts: it can be rolled back, but ends when a rank dies"
-    series = job.replication.series if job.replication else series
-    return Errand(members=members, steps=steps(job.name, members, nodes, series, cadence), notes=notes)
+    before = job.replication or Replication(series, Cadence())
+    if not job.replication:
+        first = (job.step // every + 1) * every
+        notes.insert(
+            1, f"NOT until the first snapshot: at a multiple of {every}, step {first} at the earliest"
+        )
+    for tier in TIERS:
+        if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
+            notes.append(f"no snapshots go to {tier} any more: --{tier}-every keeps that")
+    wanted = replace(before, cadence=cadence)
+    return Errand(members=members, steps=steps(job.name, members, nodes, wanted), notes=notes)
 
 
 def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> Errand:

@@ -77,9 +77,8 @@ def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelve
     # While a job trains, what is in memory is gone before anybody has read a plan.
     order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
     homes = {rank.rank: rank.node for rank in job.ranks}
-    # What lies ahead, in an earlier epoch, is of steps that were rolled back.
     copies = sorted(
-        (its for its in shelves.copies if its.snapshot.step <= job.step or its.snapshot.epoch == job.epoch),
+        (its for its in shelves.copies if _is_past(its.snapshot, job)),
         key=lambda its: (order.index(its.snapshot.tier), its.node != homes.get(its.snapshot.rank), its.node),
     )
     needy = {rank.rank for rank in dead or job.ranks}
@@ -100,6 +99,12 @@ def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelve
         told = f"has steps {_steps(sets)}" if sets else "has no step of all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, told))
     return Way(back=back, steps_lost=_lost(job, back), sources=sources)
+
+
+def _is_past(snapshot: Snapshot, job: Job) -> bool:
+    """Not of steps that were rolled back, perhaps because they had diverged."""
+    rewinds = [*(job.replication.rewinds if job.replication else []), [job.epoch - 1, job.step]]
+    return not any(snapshot.epoch <= epoch and snapshot.step > step for epoch, step in rewinds)
 
 
 def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:

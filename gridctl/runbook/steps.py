@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import (
     ChairOffer,
@@ -231,10 +232,12 @@ class Steps:
 
     def _replicate(self) -> list[Step]:
         """Other nodes have other buddies, and a new process knows of none."""
-        job = self.selection.job
-        if not (its := job.replication) or not self.selection.moves:
+        job, back = self.selection.job, self.selection.way.back
+        if not (its := job.replication) or not (self.selection.moves or back):
             return []
-        return replication.steps(job.name, self._afterwards(), self.nodes, its.series, its.cadence)
+        if back:
+            its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
+        return replication.steps(job.name, self._afterwards(), self.nodes, its)
 
     def _afterwards(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]

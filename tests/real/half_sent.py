@@ -1,4 +1,4 @@
-"""A rank dies while a message to it is half sent; by itself gloo would wait for an hour."""
+"""A rank is slow, then dies while a message to it is half sent; by itself gloo would wait for an hour."""
 
 import fcntl
 import os
@@ -31,6 +31,7 @@ def until(happened: Callable[[], bool]) -> None:
 
 
 def main(how: str, folder: str) -> None:
+    alive = os.pipe()
     child = os.fork()
     register(registry := GroupRegistry())
     store = dist.FileStore(f"{folder}/store", 2)
@@ -39,17 +40,29 @@ def main(how: str, folder: str) -> None:
     )
     large = torch.zeros(64 << 20, dtype=torch.uint8)
     if not child:
+        if not os.fork():  # a loader's worker that outlives it
+            os.close(alive[1])
+            os.read(alive[0], 1)
+            os._exit(0)
+        store.wait(["late"])
+        dist.barrier()
+        dist.send(torch.ones(1), 0)
         store.wait(["ask"])
         dist.broadcast(large, 0)
         os._exit(1)
+    tolerance = registry.tolerate()
+    tolerance.armed, tolerance.patience_s = True, 0.0
+    slow = dist.barrier(async_op=True)
+    with suppress(RuntimeError):
+        slow.wait(timeout=timedelta(seconds=0.3))
+    store.set("late", "")
+    assert (slow.wait(), dist.recv(torch.ones(1)), tolerance.failure) == (True, 1, "")
     (descriptor,) = sockets.of([registry.groups()[0].inner]).values()
     before = received_bytes(descriptor)
     store.set("ask", "")
     until(lambda: received_bytes(descriptor) > before)  # it is ready to receive
     os.kill(child, signal.SIGSTOP)
     os.waitpid(child, os.WUNTRACED)
-    tolerance = registry.tolerate()
-    tolerance.armed, tolerance.patience_s = True, 0.0
     work = dist.broadcast(large, 0, async_op=True)
     until(lambda: int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder) > 4096)
     os.kill(child, signal.SIGKILL)

@@ -122,6 +122,14 @@ def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: Cras
         plan = planned(it, "rollback", it.run.name)
         gridctl(it.home.state, "recover", "apply", plan.id, *YES)
         back = next(step for step in plan.steps if step.name == "join").calls[0].args["back_to"]["step"]
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        assert wait_for("it is told", lambda: (job := it.told()) and job.replication).rewinds == [[0, back]]
+        disk = next(crashing.root.glob(f"n2/snapshots/{it.told().replication.series}"))
+        wait_for(
+            "a file is in the folder's place",
+            lambda: shutil.rmtree(disk, True) or disk.touch() or disk.is_file(),
+        )
+        wait_for("it is said", lambda: "FAILED" in gridctl(it.home.state, "jobs", it.run.name).stdout)
         it.do(runbook="replicate", cadence=Cadence())
         it.hold(it.cut(plan)["boundary_step"] - back)
         assert (chosen(plan), it.finish()) == (["disk"], it.cut(plan)["boundary_step"] - back)

@@ -13,6 +13,7 @@ from test_attempt import in_full
 
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
+from gridctl.model.plans import Gate
 
 YES = ("--yes", "--reason", "a drill")
 
@@ -90,9 +91,15 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
 
 @pytest.mark.matrix
 def test_a_standby_that_is_frozen_is_given_up(crashing: CrashFleet) -> None:
-    with drill(crashing, Job("ddp")) as it:
+    with drill(crashing, Job("ddp"), policy="auto = true\n") as it:
         it.do(runbook="standby-add", rank=1)
         it.run.left[0].process.send_signal(signal.SIGSTOP)
+        wait_for("it is said", lambda: "given it up" in data(it.home.state, "standby", "list")[0]["why"])
+        it.park()
+        it.hold()
+        it.kill(1)
+        it.release()
+        assert [source.name for source in it.goes_on().sources if source.chosen] == ["replica"]
         assert it.finish() == 0
         assert "rank 1 has no shadow any more" in it.run.logs()
 
@@ -105,5 +112,24 @@ def test_a_freeze_holds_a_take_over_back(crashing: CrashFleet) -> None:
         wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
         it.stands()
         gridctl(it.home.state, "thaw", it.run.name, *YES)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
+def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: CrashFleet) -> None:
+    def copies() -> bool:
+        return any(
+            (r.data.get("run"), r.data.get("step")) == (adding.id, "shadow") for r in read(it.home.journal)
+        )
+
+    with drill(crashing, Job("wide"), spares=2) as it:
+        it.do(runbook="standby-add", rank=1)
+        plan = it.plan(runbook="standby-add", rank=2)
+        it.run.pace(1.0)
+        adding = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
+        wait_for("it copies", copies)
+        it.kill(1)
+        it.run.pace(0.02)
         it.goes_on()
         assert it.finish() == 0

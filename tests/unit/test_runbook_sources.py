@@ -4,11 +4,11 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from runbook_world import JOB, NOW, fleet, node, rank, spare, status
 
-from gridagent.wire import Following, Protection, Snapshot
+from gridagent.wire import Cadence, Following, Protection, Replication, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import Request
@@ -21,7 +21,9 @@ from gridctl.runbook.sources import Copy, Shelves
 
 def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:
     """Rank 1 has died in step 50."""
-    its = Protection(attempts=True, sharded=sharded)
+    its = Protection(
+        attempts=True, sharded=sharded, replication=Replication("0123abcd", Cadence(5), rewinds=[[0, 40]])
+    )
     following = Following("h", JOB, 1, "s1", True, "orphaned", **standby) if standby else None
     return fleet(
         n1={"ranks": [rank(0, state="standing", ward=2, protection=its)]},
@@ -60,8 +62,10 @@ def test_no_other_shard_is_taken_for_a_dead_ranks(standby: dict[str, Any]) -> No
 TIER = st.sampled_from(["memory", "disk", "remote"])
 
 
-@given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40]), TIER), min_size=5))
+@example({(number, step, "disk") for number in range(3) for step in (40, 45)})
+@given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40, 45]), TIER), min_size=5))
 def test_all_go_back_to_the_newest_step_that_all_have(there: set[tuple[int, int, str]]) -> None:
+    """Step 45 was rolled back once."""
     shelves = Shelves(
         [Copy("n1", Snapshot("0123abcd", number, 0, step, tier)) for number, step, tier in there], ""
     )

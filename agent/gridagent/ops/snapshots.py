@@ -59,6 +59,7 @@ class Snapshots:
         self.shelf = shelf
         self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
+        self._unstored: dict[tuple[str, int, str], str] = {}  #: why the last one is not there
 
     def check(self, request: OpRequest) -> None:
         """Raises `Refused` for wrong args."""
@@ -72,7 +73,7 @@ class Snapshots:
                     await asyncio.to_thread(self.shelf.folder, tier, series)
                 self.shelf.expect(series, {*senders, *self.shelf.senders(series)})
             case _Fetch(snapshot, node, url):
-                with await asyncio.to_thread(lambda: self.shelf.path(snapshot).open("rb")) as file:
+                with await asyncio.to_thread(self._opened, snapshot) as file:
                     if node == self._node:
                         await asyncio.to_thread(_copy, file, self.shelf.path(snapshot, wanted=True))
                     else:
@@ -136,13 +137,17 @@ class Snapshots:
         path.with_name(f"{taken.rank}.draft").replace(path)
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
         self.shelf.thin(taken, MEMORY_KEPT)
-        for tier, steps in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)):
-            if steps and taken.step % steps == 0:
+        tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}
+        for tier, steps in tiers.items():
+            if taken.step % steps == 0:
                 self._store(session.job, path, msgspec.structs.replace(taken, tier=tier), cadence.keep)
         if replication.buddy:
             url, timeout_s = replication.buddy_url, _PATIENCE_S + taken.bytes / _PATIENCE_BYTES
             with path.open("rb") as file:
                 await self._send(file, taken, replication.buddy, f"{url}/v1/snapshot/kept", timeout_s)
+        for tier in tiers:
+            if why := self._unstored.get((taken.series, taken.rank, tier)):
+                raise OpFailed(why)
 
     def _store(self, job: str, path: Path, snapshot: Snapshot, keep: int) -> None:
         """Beside training, one at a time: an open file holds its memory."""
@@ -151,7 +156,7 @@ class Snapshots:
             f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"
         )
         if key in self._storing:
-            self._spool.append("note", {"text": f"{what}: the one before is still being written"})
+            self._missed(key, f"{what}: the one before is still being written")
             return
         file = path.open("rb")
 
@@ -163,12 +168,24 @@ class Snapshots:
         async def store() -> None:
             try:
                 await asyncio.to_thread(write)
+                self._unstored.pop(key, None)
             except (OSError, OpFailed) as error:
-                self._spool.append("note", {"text": f"{what}: {error}"})
+                self._missed(key, f"{what}: {error}")
             finally:
                 del self._storing[key]
 
         self._storing[key] = asyncio.ensure_future(store())
+
+    def _missed(self, key: tuple[str, int, str], why: str) -> None:
+        if key not in self._unstored:
+            self._spool.append("note", {"text": why})
+        self._unstored[key] = why
+
+    def _opened(self, snapshot: Snapshot) -> BinaryIO:
+        try:
+            return self.shelf.path(snapshot).open("rb")
+        except FileNotFoundError:
+            raise OpFailed(f"the snapshot of step {snapshot.step} is not kept any more: plan anew") from None
 
     async def _send(self, file: BinaryIO, snapshot: Snapshot, node: str, url: str, timeout_s: float) -> None:
         timeout = aiohttp.ClientTimeout(total=timeout_s, connect=_CONNECT_S)

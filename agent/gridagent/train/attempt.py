@@ -10,7 +10,6 @@ The window begins with the first batch after `end_step`; several batches may fal
 
 import functools
 import logging
-import math
 import queue
 import time
 from collections import deque
@@ -39,7 +38,7 @@ _log = logging.getLogger("gridagent.train")
 #: Steps of a process that are looked at for what would keep them from being repeated.
 _LOOKS = 3
 #: Before our vote no peer can be through with a step. From then on one may be, and end as it should.
-_VOTE_PATIENCE_S = 5.0
+_VOTE_PATIENCE_S, _TAIL_PATIENCE_S = 5.0, 60.0
 
 
 class Attempts:
@@ -404,7 +403,7 @@ class Attempts:
             tolerance.patience_s = _VOTE_PATIENCE_S
             works = [world.inner.barrier(), *self.memory.sending()]
             tolerance.wait(lambda: [work.wait() for work in works])
-            tolerance.patience_s = math.inf
+            tolerance.patience_s = _TAIL_PATIENCE_S
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
             self.memory.sending()
             return f"the vote on step {self._session.step}: {error}"

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent import framing, wire
+from gridagent.train.sockets import TELLTALES
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S = 0.25
@@ -122,6 +123,7 @@ class Link:
         wait_s = 0.05
         while not self._closed:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            TELLTALES.add(sock)
             try:
                 sock.settimeout(_SEND_S)
                 sock.connect(self._path)

@@ -24,6 +24,8 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import GCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+from gridagent.train.sockets import TELLTALES
+
 Buffer = bytes | bytearray | memoryview
 
 TAG_BYTES = 16
@@ -139,6 +141,7 @@ class SealedSocket:
     ) -> None:
         self.key_id = key_id
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        TELLTALES.add(sock)
         self._sock = sock
         self._out = _Direction(send_key, handover.encode())
         self._in = _Direction(receive_key, handover.encode())

@@ -384,6 +384,7 @@ class Session:
                 absent=self.sharing.absent,
                 replication=self.snapshots.replication,
                 trouble=self.snapshots.trouble,
+                given_up=self.shadows.given_up,
             ),
             following=follower.status if follower else None,
         )

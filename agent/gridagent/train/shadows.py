@@ -18,6 +18,8 @@ from gridagent.train.sealed import SealedSocket
 if TYPE_CHECKING:
     from gridagent.train.session import Session
 
+_LOOK_S = 0.1
+
 
 class Shadows:
     """This process's part in one: it leads at most one spare, or follows one rank."""
@@ -25,6 +27,8 @@ class Shadows:
     def __init__(self, session: "Session") -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
+        self.given_up: list[str] = []  #: sessions of spares; a frozen one cannot say so itself
+        self._led = ""
         self._session = session
         self._channels: Channels | None = None
         self._expects = threading.Event()
@@ -41,8 +45,13 @@ class Shadows:
         channels.call(CONTEXT.link, target, "shadow", source)
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
         try:
-            leader: Leader = self._session.at_boundary(lambda: self._lead(channel), order.ttl_s)
-            if not leader.settled.wait(until_s - time.monotonic()) or leader.why:
+            leader: Leader = self._session.at_boundary(
+                lambda: self._lead(channel, target.session), order.ttl_s
+            )
+            while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
+                if self._session.attempts.broken:  # the recovery waits for this run's end
+                    raise HandoverError("the job has come to stand before the shadow was equal")
+            if not leader.settled.is_set() or leader.why:
                 raise HandoverError(f"the shadow did not become equal: {leader.why or 'too few steps came'}")
         except Exception:
             channel.close()
@@ -61,6 +70,8 @@ class Shadows:
         self.leader.ended()
         if self.leader.why:
             self.close()
+            self.given_up.append(self._led)
+            self._session.greet()
 
     def close(self) -> None:
         """Leads nobody any more."""
@@ -68,12 +79,12 @@ class Shadows:
             self.leader.close()
             self.leader = None
 
-    def _lead(self, channel: SealedSocket) -> Leader:
+    def _lead(self, channel: SealedSocket, spare: str) -> Leader:
         if self.leader is not None:
             raise HandoverError(f"rank {self._session.rank} has a shadow already")
         if hidden := wrapped(self._session.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register that one")
-        self.leader = Leader(self._session, channel)
+        self.leader, self._led = Leader(self._session, channel), spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:

@@ -139,9 +139,14 @@ def read(file: BinaryIO, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]
     if found != head.digests:
         raise StateError("it has not the digests that it was written with")
     for entry in filter(parcel.is_trained, came.values()):
-        if isinstance(entry.data, Tensor) and not torch.isfinite(entry.data).all():
+        if isinstance(entry.data, Tensor) and _diverged(entry.data):
             raise StateError(f"{entry.name} holds NaN or infinity: choose an earlier step")
     return head, came
+
+
+def _diverged(tensor: Tensor) -> bool:
+    """Minus infinity is what masks are made of."""
+    return not (tensor < torch.inf if tensor.is_floating_point() else tensor.isfinite()).all()
 
 
 def _name(snapshot: wire.Snapshot) -> str:

@@ -16,6 +16,8 @@ from pathlib import Path
 Sockets = dict[int, int]
 
 _of: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
+#: Our other connections by whose end somebody learns of this process's.
+TELLTALES: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 @contextmanager
@@ -24,6 +26,9 @@ def noting(group: object) -> Iterator[None]:
     before = _open()
     yield
     _of[group] = {inode: descriptor for inode, descriptor in _open().items() if inode not in before}
+    for descriptor in still_open(_of[group]).values():
+        with suppress(OSError):
+            os.set_inheritable(descriptor, False)
 
 
 def of(groups: Iterable[object]) -> Sockets:
@@ -74,3 +79,14 @@ def _open() -> Sockets:
                     if ours.getpeername() and any(ours.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)):
                         found[its.st_ino] = descriptor
     return found
+
+
+def _let_go() -> None:
+    """A forked child, a loader's worker say, would keep them open beyond the rank's death."""
+    with open(os.devnull, "rb") as nothing:
+        for descriptor in (*still_open(of(list(_of))).values(), *(its.fileno() for its in TELLTALES)):
+            if descriptor >= 0:
+                os.dup2(nothing.fileno(), descriptor, inheritable=False)
+
+
+os.register_at_fork(after_in_child=_let_go)

@@ -17,6 +17,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
@@ -221,12 +222,14 @@ class TolerantWork(dist.Work):
         work, self._work = self._work, None
         return work
 
-    def wait(self, *args: Any) -> bool:
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         try:
             if self._work is not None:
-                self._tolerance.wait(functools.partial(self._work.wait, *args))
+                self._tolerance.wait(functools.partial(self._work.wait, timeout))
                 return True
         except Exception as error:
+            if timeout and not self.is_completed():  # the script's own patience: a slow peer is not dead
+                raise
             self._tolerance.fail(f"{self._method}: {error}")
         self._tolerance.took(self._method, self._args, self._thread)
         return True
@@ -238,6 +241,11 @@ class TolerantWork(dist.Work):
     def is_success(self) -> bool:
         work = self._work
         return work is not None and bool(work.is_success())
+
+    def _source_rank(self) -> int:
+        if (work := self._work) is None:
+            raise StepAborted(f"a collective failed: {self._tolerance.failure}")
+        return int(work._source_rank())
 
     def result(self) -> Any:
         return self._args[0]

@@ -29,6 +29,8 @@ class Replication(Message):
     cadence: Cadence
     buddy: str = ""  #: the node whose agent gets each; "": there is no other
     buddy_url: str = ""
+    #: Epoch and step of each time that the job went back: later steps, up to that epoch, are not its past.
+    rewinds: list[list[int]] = []
 
 
 class Snapshot(Message):
@@ -51,6 +53,7 @@ class Protection(Message):
     absent: list[int] = []  #: ranks without which the job goes on
     replication: Replication | None = None
     trouble: str = ""  #: why its last snapshot was not kept as it should be
+    given_up: list[str] = []  #: sessions of spares that it has stopped feeding
 
 
 class Following(Message):
