@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import sys
 
 import pytest
@@ -12,6 +13,8 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 # Two tests at a time share the cores: threads that wait for each other in a busy loop take them away.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# A shell starts `make test &` with Ctrl-C ignored, which every process of the tests would inherit.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The same few examples in every run: a change is judged by what it changes. `make matrix` looks for new ones.
 patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])

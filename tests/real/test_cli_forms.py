@@ -35,7 +35,7 @@ PLAIN = (
     ("doctor",),
     ("version",),
 )
-#: Their output is that of `run attach`, or goes through its forms in the tests of its own.
+#: Their output is that of `run attach` or `swap plan`, or goes through its forms in the tests of its own.
 ELSEWHERE = {
     "run abort",
     "run rollback",
@@ -53,6 +53,10 @@ ELSEWHERE = {
     "history retain",
     "notify silence",
     "notify test",
+    *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
+    "standby add",
+    "standby drop",
+    "standby list",
 }
 
 
@@ -122,6 +126,7 @@ def test_every_command_prints_real_values_in_every_form(
             ("jobs", job, "--where", "rank>=1 & node!=n1"),
             ("jobs", "--where", f"nodes=n3 & name={job}"),
             ("spares",),
+            ("replicate", job, "--every", "5", "--dry-run"),
             ("incidents", "--all"),
             ("incident show", plan["incident"]),
             ("run list",),

@@ -9,11 +9,20 @@ from swap_fleet import parked, swap_fleet, training, wait_for
 from gridctl.model.runs import Incident, Run
 
 
+async def recoveries_are_refused(person: Person, job: str) -> None:
+    for line in (f"recover {job}", f"rewind {job}", "fence n1"):  # of a job that needs none
+        await person.presses("colon")
+        await person.types(line)
+        await person.presses("enter")
+        await person.sees("why not", lambda: "Nothing was done. R" in person.page())
+        assert "gridctl recover " in person.foot()
+        await person.presses("escape")
+
+
 def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
     async def play(person: Person) -> None:
         assert "read-only" in person.top()
-        await person.presses("2", "j", "a")
-        await person.presses("s")
+        await person.presses("2", "j", "a", "s")
         await person.sees("a plan", lambda: "To carry it out" in person.page())
         plan = person.page()
         for words in (
@@ -53,13 +62,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
             "why not", lambda: "nothing of it goes on" in str(person.app.screen.query_one("#said").render())
         )
         await person.presses("escape", "escape")
-        for line in (f"recover {job.name}", f"rewind {job.name}", "fence n1"):  # of a job that needs none
-            await person.presses("colon")
-            await person.types(line)
-            await person.presses("enter")
-            await person.sees("why not", lambda: "Nothing was done. R" in person.page())
-            assert "gridctl recover " in person.foot()
-            await person.presses("escape")
+        await recoveries_are_refused(person, job.name)
 
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

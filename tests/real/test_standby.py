@@ -13,6 +13,7 @@ from test_attempt import in_full
 
 from gridagent.journal import read
 from gridctl.cli.exits import Exit
+from gridctl.cli.output import Format
 from gridctl.model.plans import Gate
 
 YES = ("--yes", "--reason", "a drill")
@@ -79,6 +80,8 @@ def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: C
         for rank in "12":
             gridctl(home, "standby", "add", job, rank, *YES)
         assert "has a standby" in gridctl(home, "standby", "add", job, "1", *YES, expect=Exit.REFUSED).stderr
+        for form in Format:
+            assert "hot" in gridctl(home, "standby", "list", "-o", form.value).stdout
         listed = {its["session"]: its["following"] for its in data(home, "standby", "list")}
         assert {(its["rank"], its["state"]) for its in listed.values()} == {(1, "hot"), (2, "hot")}
         first, second = sorted(it.run.left, key=lambda spare: listed[spare.session]["rank"])

@@ -138,7 +138,7 @@ def test_the_menu_of_acts_takes_arrows_and_says_how_it_is_left() -> None:
         assert "Esc: back" in painted(world)
         await pilot.press("down", "down", "up", "enter")
         assert asked(world).question.title == "reset n2"
-        await pilot.press("escape", "a", "down", "down", "down", "enter")
+        await pilot.press("escape", "a", "down", "down", "down", "down", "enter")
         assert isinstance(world.app.screen, Menu), "what cannot be done is not chosen"
         assert "uncordon: n2 is ready" in painted(world)
 

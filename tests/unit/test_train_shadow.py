@@ -96,6 +96,7 @@ class Pair:
 
 @contextmanager
 def pair(name: str = "AdamW", **options: Any) -> Iterator[Pair]:
+    torch.manual_seed(0)
     made = Pair(name, **options)
     try:
         yield made
@@ -119,6 +120,13 @@ def test_gradients_keep_a_shadow_equal(name: str, options: dict[str, Any]) -> No
         for _ in range(3):
             assert bool(it.step()) == (name in COPIED)
             assert it.spare.digests() == it.rank.digests()
+
+
+def test_a_number_of_the_spares_optimizer_gives_way_to_a_tensor() -> None:
+    with pair() as it:
+        next(iter(it.spare.optimizer.state.values()))["step"] = 1
+        it.spare.state.apply_optimizers({entry.name: entry for entry in it.rank.state.inventory()})
+        assert all(torch.is_tensor(its["step"]) for its in it.spare.optimizer.state.values())
 
 
 def test_the_copy_is_spread_over_steps_and_the_hottest_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -422,7 +422,8 @@ def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict
         for key, value in wanted.items():
             if _is_reference(value):
                 landed = _tensor(received[f"{name}/{index}/{key}"])
-                if key not in state or local(state[key]).data_ptr() != landed.data_ptr():
+                had = state.get(key)  # LBFGS has a number at first where it has a tensor later
+                if not isinstance(had, Tensor) or local(had).data_ptr() != landed.data_ptr():
                     state[key] = like_parameter(landed, parameter) if value == ("sharded",) else landed
             else:
                 state[key] = value
