@@ -98,6 +98,10 @@ def deaths(fleet: CrashFleet, repetitions: int, peers: list[Torchrun | Torchft],
         for at, peer in enumerate(peers):
             result = peer.measure(root / f"{at}-{number}")
             rows.setdefault(peer.name, []).append((result.pause_ms, result.redone, result.identical))
+        show(rows)  # as far as it has come: a peer may fail in the next round
+
+
+def show(rows: dict[str, list[tuple[float, int, bool]]]) -> None:
     base_ms = statistics.median(row[0] for row in next(iter(rows.values())))
     print(
         "| | kill to next step, less a step, ms | ratio | steps redone | bit-identical"

@@ -222,8 +222,17 @@ def torchft_environment(folder: Path) -> Path:
     ).stdout.strip()
     paths = {sysconfig.get_path("purelib"), str(Path(__file__).parents[1]), str(PEERS.parents[1] / "agent")}
     (Path(site) / "shared.pth").write_text("\n".join(sorted(paths)) + "\n")
-    words = [str(python), "-m", "pip", "install", "-q", "--disable-pip-version-check", "torchft-nightly"]
-    subprocess.run(words, check=True)
+    words = [
+        str(python),
+        "-m",
+        "pip",
+        "install",
+        "-q",
+        "--disable-pip-version-check",
+        "torchft-nightly==2026.10.26",
+    ]
+    subprocess.run([*words, "opentelemetry-sdk<1.40"], check=True)  # the newest lacks what torchft imports
+    subprocess.run([python, "-c", "import torchft"], check=True)
     return python
 
 
