@@ -22,6 +22,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
 
 import drill as drills
+import fleet as fleets
 import swap_pause
 from crash_fleet import CrashFleet
 from drill import Drill, drill
@@ -37,6 +38,7 @@ SHARES = (0.0, 0.25, 0.5)
 WORLD = swap_pause.WORLD = 4
 os.environ.update(OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")  # of ranks and spares alike
 drills.PACE_S, drills.ROUND_STEPS = 0.0, 1
+fleets.DEADLINE_S = 3600.0  # for the undisturbed run of a gigabyte
 
 
 def job(kind: str) -> Job:

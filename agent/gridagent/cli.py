@@ -54,6 +54,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     execute = add("exec", _exec, "Register a rank with the agent, then become it.")
     execute.add_argument("--job", required=True)
+    execute.add_argument("--tenant", help="whose job it is: checkpoints open for that tenant alone")
+    execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
     execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     add("park", _park, "Wait as a warm spare until a rank is given to this process.")
     join = add("join", _join, "Enrol this node with a one-time token.")
@@ -76,7 +78,11 @@ def _exec(arguments: argparse.Namespace) -> int:
 
     home = Home(arguments.home)
     argv: list[str] = arguments.argv
+    if arguments.tenant:
+        os.environ["GRIDAGENT_TENANT"] = arguments.tenant
     environment = register(home, home.config(), arguments.job, argv)
+    if arguments.resume:
+        environment["GRIDAGENT_RESUME"] = "1"
     if not _answers(home):
         print(
             f"gridagent: nothing serves {home.root} yet: no rank here can move until it does", file=sys.stderr

@@ -17,7 +17,7 @@ from gridagent.journal import JournalError
 from gridagent.launch import Launches
 from gridagent.lease import Lease
 from gridagent.meet import meet_there
-from gridagent.ops import Effect
+from gridagent.ops import Effect, checkpoints
 from gridagent.ops.desk import Desk
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
@@ -90,6 +90,7 @@ class Daemon:
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
         self.snapshots = Snapshots(Shelf(home, config), config.node, self.spool, self._client_tls, home.trust)
+        self.checkpoints = checkpoints.Checkpoints(home, config, self.sessions)
         self.desk = Desk(
             self.log, self.lease, self.freezes, self.spool, self._effects(), allow_damage=allow_damage
         )
@@ -106,6 +107,7 @@ class Daemon:
             ),
             "handover.retire": RetireSpare(self.sessions, self.handovers),
             **dict.fromkeys(KINDS, self.snapshots),
+            **dict.fromkeys(checkpoints.KINDS, self.checkpoints),
             "rank.kill": KillRank(self.sessions),
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
@@ -147,6 +149,7 @@ class Daemon:
             running_op=self.desk.running,
             resets=[*["gpu"][: len(config.reset_gpu)], *["reboot"][: len(config.reboot)]],
             series=sorted(self.snapshots.shelf.series),
+            object_store=config.checkpoint_object,
             stream_seq=self.spool.seq,
         )
 
@@ -176,6 +179,7 @@ class Daemon:
         await self._service.stop()
         await runner.cleanup()
         await self.sessions.stop()
+        self.checkpoints.close()
         ends: list[object] = []
         writer = tasks.pop(1)
         for group in (tasks, [writer]):  # sources wait at their end until the spool has what they told
@@ -230,6 +234,7 @@ class Daemon:
             self._park.reap()
             self.freezes.save()
             self.snapshots.sweep(self.sessions)
+            self.checkpoints.sweep()
             now_s = time.monotonic()
             if now_s >= renew_at_s:
                 renew_at_s = now_s + RENEWAL_S
@@ -259,6 +264,8 @@ class Daemon:
                 )
             case "shelf" | "snapshot":
                 return await self.snapshots.asked(session, ask)
+            case "vault":
+                return self.checkpoints.vault()
             case "saved":
                 figures = {name: its for name in ("step", "bytes") if type(its := ask.args.get(name)) is int}
                 path = str(ask.args.get("path"))[:PATH_CHARS_MAX]

@@ -15,7 +15,7 @@ from pathlib import Path
 from gridagent.redact import is_secret, redacted_text
 
 #: What gridagent itself reads and a job decides: a spare forgets its own and takes the rank's.
-OF_THE_JOB = ("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER")
+OF_THE_JOB = ("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT")
 
 CARRIED = (
     "RANK",

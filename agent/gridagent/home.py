@@ -35,9 +35,11 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     env_allow: list[str] = []  #: further patterns of environment names that a launch keeps
     reset_gpu: list[str] = []  #: the command that resets a GPU, e.g. ["nvidia-smi", "-r", "-i", "{uuid}"]
     reboot: list[str] = []  #: the command that reboots the node, e.g. ["systemctl", "reboot"]
-    snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots of ranks here and of those of others
+    snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots, and for checkpoints of other nodes
     snapshot_disk: str = ""  #: a folder on the node's fastest disk; "": the home
     snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
+    checkpoint_object: str = ""  #: URL of object storage, e.g. "s3://bucket/checkpoints"; "": there is none
+    checkpoint_timeout_s: float = 30.0  #: for one chunk, to or from there or another node
     spool_bytes_max: int = SPOOL_BYTES_MAX
     sysroot: str = "/"  #: where /sys and /proc are read
 
@@ -62,6 +64,7 @@ class Home:
         self.launch = self.root / "launch"
         self.handovers = self.root / "handovers"
         self.socket = self.root / "agent.sock"
+        self.vault_socket = self.root / "vault.sock"
         self.url_file = self.root / "url"
         self.lease_file = self.root / "lease.json"
         self.freeze_file = self.root / "freeze.json"

@@ -140,17 +140,23 @@ def peer_of(
         peer = read_peer(x509.load_der_x509_certificate(der))
     except ValueError as error:
         raise IdentityError(f"the peer's certificate cannot be read: {error}") from None
-    own, lists = _state(trust_dir)
+    own = own_identity(trust_dir)
     now = time.time() if now_unix_s is None else now_unix_s
     if peer.fleet != own.fleet:
         raise IdentityError(f"{peer} is of another fleet than this party ({own.fleet})")
-    if peer.serial in lists.revoked or peer.issuer_serial in lists.revoked_issuers:
+    if is_revoked(peer, trust_dir):
         raise IdentityError(f"the certificate of {peer} is revoked; enrol it anew if it is to come back")
     if now > peer.not_after_unix_s:
         raise IdentityError(f"the certificate of {peer} has expired; enrol it anew")
     if node and (peer.role, peer.name) != ("node", node):
         raise IdentityError(f"expected node {node}, but {peer} answered; is the address in fleet.toml right?")
     return peer
+
+
+def is_revoked(peer: Peer, trust_dir: Path) -> bool:
+    """Its certificate, or its issuer's. Raises `IdentityError`."""
+    lists = _state(trust_dir)[1]
+    return peer.serial in lists.revoked or peer.issuer_serial in lists.revoked_issuers
 
 
 def read_peer(certificate: x509.Certificate) -> Peer:

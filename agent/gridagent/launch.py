@@ -10,7 +10,7 @@ import msgspec
 from gridagent.environment import carried, withheld
 from gridagent.errors import AgentError
 from gridagent.home import AgentConfig, Home
-from gridagent.identity import write_file
+from gridagent.identity import NAME, write_file
 from gridagent.names import job_flaw
 from gridagent.redact import is_secret
 from gridagent.wire import LaunchSpec
@@ -93,6 +93,8 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     be written.
     """
     check_job(job)
+    if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):
+        raise LaunchError(f"{tenant!a} is no name of a tenant: letters and digits, between them also . _ -")
     try:
         rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))

@@ -12,10 +12,13 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridagent import identity
+from gridagent.checkpoint.stores import FILE_BYTES_MAX
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.launch import LaunchError, Launches
 from gridagent.lease import Lease
+from gridagent.names import job_flaw
+from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.desk import Desk
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.freeze import Freezes
@@ -63,6 +66,7 @@ class Node(Protocol):
     desk: Desk
     evidence: CollectEvidence
     snapshots: Snapshots
+    checkpoints: Checkpoints
 
     def status(self) -> NodeStatus:
         """GET /v1/status"""
@@ -94,6 +98,13 @@ class Service:
                 web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
                 web.post("/v1/meet", self._for(NODE, self._meet)),
                 web.put("/v1/snapshot/{as:kept|wanted}", self._for(NODE, self._snapshot)),
+                web.get("/v1/checkpoints/{where:node|object}", self._for(READERS, self._holdings)),
+                web.get(
+                    "/v1/manifest/{tier:disk|memory|erasure|object}/{path:.+}",
+                    self._for(READERS, self._items),
+                ),
+                web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for(NODE, self._give)),
+                web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for(NODE, self._take)),
                 web.post("/v1/probe", self._for(OPERATOR, self._probe)),
                 web.put("/v1/crl", self._for(OPERATOR, self._crl)),
                 web.get("/metrics", self._for(ANY, self._metrics)),
@@ -186,10 +197,7 @@ class Service:
     async def _meet(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         call = await _body(request, MeetCall)
         self._node.handovers.check_incoming(call.request, peer)
-        try:
-            return _json(await meet_here(self._node.sessions, call.request))
-        except OpFailed as error:
-            raise Refused("failed", str(error)) from None
+        return _json(await meet_here(self._node.sessions, call.request))
 
     async def _snapshot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         try:
@@ -198,6 +206,24 @@ class Service:
             raise Refused("bad-request", f"{request.path}: {error}") from None
         wanted = request.match_info["as"] == "wanted"
         await self._node.snapshots.take(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
+        return _json({})
+
+    async def _holdings(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        job, bucket = request.query.get("job", ""), request.match_info["where"] == "object"
+        if job and (flaw := job_flaw(job)):
+            raise Refused("bad-request", flaw)
+        return _json(await self._node.checkpoints.holdings(job, bucket=bucket))
+
+    async def _items(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.checkpoints.items(**request.match_info))
+
+    async def _give(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return web.Response(body=await self._node.checkpoints.give(**request.match_info))
+
+    async def _take(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        self._node.checkpoints.admit(peer.name, request.match_info["path"])
+        content = await request.clone(client_max_size=FILE_BYTES_MAX).read()
+        await self._node.checkpoints.take(**request.match_info, content=content)
         return _json({})
 
     async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
@@ -232,6 +258,8 @@ async def _refusals(request: web.Request, handler: Handler) -> web.StreamRespons
         return await handler(request)
     except Refused as refused:
         return _refusal(refused.code, str(refused), refused.status)
+    except OpFailed as error:
+        return _refusal("failed", str(error), 502)
     except web.HTTPException as error:
         code = {404: "not-found", 405: "bad-request", 413: "bad-request"}.get(error.status, "bad-request")
         text = f"{request.method} {ascii(request.path)[1:-1]}: {error.reason}"

@@ -366,7 +366,7 @@ class Sessions:
     async def _answer(self, session: Session, ask: Ask) -> None:
         try:
             answer = Answer(id=ask.id, ok=True, value=await self._on_ask(session, ask))
-        except OpFailed as error:
+        except (OpFailed, OSError) as error:
             answer = Answer(id=ask.id, ok=False, error=str(error))
         if session.writer:
             with contextlib.suppress(ConnectionError):  # then it asks again, or is gone

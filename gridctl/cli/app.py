@@ -48,6 +48,7 @@ _COMMANDS = {
     "swap": "swap:app",
     "recover": "recover:app",
     "standby": "standby:app",
+    "checkpoint": "checkpoint:app",
     "reset": "reset:app",
     "run": "run:app",
     "incident": "incident:app",

@@ -21,10 +21,24 @@ STATE = "state"
 
 #: Words that are worth a colour; the word itself is always there too.
 _SGR = {
-    "31": {"lost", "failed", "undo-failed", "unreachable", "fail", "faulty", "open", "held", "expired"},
+    "31": {
+        "lost",
+        "failed",
+        "undo-failed",
+        "unreachable",
+        "fail",
+        "faulty",
+        "open",
+        "held",
+        "expired",
+        "damaged",
+        "rejected",
+        "untrusted",
+    },
     "33": {
         "unknown",
         "incomplete",
+        "resuming",
         "standing",
         "aborted",
         "interrupted",

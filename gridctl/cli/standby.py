@@ -47,7 +47,7 @@ def add(
 
     Confirming it arms the take-over: when the rank dies, a controller that runs asks nobody.
     """
-    _do(
+    plan_and_apply(
         context,
         Request(runbook="standby-add", job=job, rank=rank, to=to),
         reason,
@@ -84,7 +84,7 @@ def drop(
     output: Output = Format.table,
 ) -> None:
     """End a rank's standby, and park a spare in its place."""
-    _do(
+    plan_and_apply(
         context, Request(runbook="standby-drop", job=job, rank=rank), reason, output, yes=yes, dry_run=dry_run
     )
 
@@ -110,12 +110,13 @@ def replicate(
     A death without replica (FSDP2) then costs at most --every steps, and the job can be rolled back.
     """
     request = Request(runbook="replicate", job=job, cadence=Cadence(every, disk_every, remote_every, keep))
-    _do(context, request, reason, output, yes=yes, dry_run=dry_run)
+    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
 
 
-def _do(
+def plan_and_apply(
     context: typer.Context, request: Request, reason: str, form: Format, *, yes: bool, dry_run: bool
 ) -> None:
+    """A runbook that moves no rank: its plan, the gate and its run in one command."""
     if dry_run:
         propose(context, request, form)
         return

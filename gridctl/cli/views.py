@@ -1,7 +1,7 @@
 """What is live: fleet, nodes, jobs, spares."""
 
 import dataclasses
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Annotated, Any, NamedTuple
 
@@ -213,7 +213,31 @@ def _protection(job: Job) -> list[tuple[str, str]]:
         tiers = {"memory": its.memory_steps, "disk": its.disk_steps, "remote": its.remote_steps}
         facts.append(("snapshots", ", ".join(f"{tier} every {n} steps" for tier, n in tiers.items() if n)))
     failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
-    return [*facts, ("snapshot FAILED", several(failed))] if failed else facts
+    return [*facts, ("snapshot FAILED", several(failed)), *_checkpoints(job)]
+
+
+def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
+    if job.state == "resuming":
+        yield "waits for", f"gridctl checkpoint restore {job.name}"
+    if job.checkpointing is None:
+        return
+    from gridctl.runbook.checkpointing import in_words
+
+    yield "checkpoints", in_words(job.checkpointing.schedule)
+    told = {rank.rank: its for rank in job.ranks if (its := rank.protection.saving)}
+    stall_s, write_s, waited_s, missed = (
+        max(getattr(its, name) for its in told.values())
+        for name in ("stall_s", "write_s", "waited_s", "missed")
+    )
+    if (step := min(its.step for its in told.values())) >= 0:
+        yield "the last", f"step {step}: stalled {stall_s * 1e3:.0f} ms, on the disk after {write_s:.2f} s"
+    if waited_s or missed:
+        yield "back-pressure", f"training has waited {waited_s:.1f} s for the storage; {missed} were missed"
+    untold = [f"rank {rank.rank} takes none: start them anew" for rank in job.ranks if rank.rank not in told]
+    yield (
+        "checkpoint FAILED",
+        several([*untold, *(f"rank {r}: {s.trouble}" for r, s in told.items() if s.trouble)]),
+    )
 
 
 def spares(

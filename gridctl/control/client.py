@@ -13,6 +13,7 @@ from gridagent.journal import Record
 from gridagent.wire import Blocker
 from gridctl.errors import ConfigError, GridctlError, Hangs, Refused, Unanswered
 from gridctl.home import Home
+from gridctl.model.checkpoints import Wish
 from gridctl.model.evidence import Collected, Wanted
 from gridctl.model.fleet import Node
 from gridctl.model.live import Live
@@ -32,6 +33,8 @@ FREEZE_S = 30.0
 PLAN_S = 120.0
 #: A node may take five minutes to collect; then its archive is fetched.
 EVIDENCE_S = 1200.0
+#: Several checkpoints may be tried, each for an hour.
+RESTORE_S = 12 * 3600.0
 #: A line a second is promised.
 RECORDS_S = 15.0
 NAME_CHARS_MAX = 256
@@ -148,6 +151,11 @@ class Client:
     def collect(self, wanted: Wanted) -> Collected:
         """Takes evidence of a node, or of an incident's node."""
         return self._ask("POST", "/v1/evidence", Collected, wanted, EVIDENCE_S)
+
+    def checkpoint(self, verb: str, wish: Wish, answer: type[T]) -> T:
+        """A verb of `gridctl checkpoint`. One that tries or removes waits for another of the same job."""
+        read_s = 2 * PLAN_S if verb in ("ls", "show", "diff") else RESTORE_S
+        return self._ask("POST", f"/v1/checkpoint/{verb}", answer, wish, read_s)
 
     def act(self, incident: str, verb: str, act: Act) -> Incident:
         """note, link, ack, assign, close, reopen or merge: the incident as it is then."""

@@ -15,6 +15,7 @@ from gridagent.wire import FreezeRequest, StreamRecord
 from gridctl.control.alarm import Alarm
 from gridctl.control.assessor import Assessor
 from gridctl.control.autopilot import Autopilot
+from gridctl.control.checkpoints.curator import Curator
 from gridctl.control.cordons import uncordon
 from gridctl.control.devicelog import DeviceLog
 from gridctl.control.driver import Driver
@@ -72,6 +73,7 @@ class Controller:
         self.assessor = Assessor(self)
         self.herald = Herald(self)
         self.notary = Notary(self)
+        self.curator = Curator(self)
         self.poll = Poll(self.agents)
         self.alarm = Alarm(self.poll, lambda: self.sentinel.nodes_changed(self.nodes.values()))
         self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
@@ -120,6 +122,7 @@ class Controller:
             ("watching the time", self._let_time_pass),
             ("telling people", self.herald.turn),
             ("signing the journal", self.notary.turn),
+            ("looking after checkpoints", self.curator.turn),
             ("keeping the history", self.keeper.turn),
         )
         self._turning = asyncio.create_task(turn_for_ever(parts, POLL_S))
@@ -140,6 +143,7 @@ class Controller:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.herald.close()
+        await self.curator.close()
         await self.poll.close()
         await self.witnesses.close()
         await self.followers.close()
@@ -317,6 +321,12 @@ class Controller:
         """Raises `Refused` where this controller changes nothing."""
         if why := self.read_only:
             raise Refused("read-only", f"this controller changes nothing: {why}")
+
+    def may_begin(self, job: str) -> None:
+        """Raises `Refused` where nothing is done to this job, or `ConfigError`."""
+        self.may_act()
+        self._refuse_unsound()
+        self._refuse_frozen(job)
 
     def _refuse_unsound(self) -> None:
         """Nothing begins on files that cannot be read or on a journal that somebody changed."""

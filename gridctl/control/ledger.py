@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from gridagent.journal import Journal, JournalError, JournalFull, JournalLocked, Record, Tail, read, verify
+from gridctl.assess.checkpoints import Marks
 from gridctl.assess.rates import tables
 from gridctl.assess.record import FleetRecord
 from gridctl.control.incidents import Incidents
@@ -42,6 +43,7 @@ class Ledger:
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that this has not reached yet
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
+        self.marks = Marks()
         self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
         self.said: set[tuple[Any, ...]] = set()  #: what was journaled of the stream: never twice
@@ -191,14 +193,22 @@ class Ledger:
         elif record.kind == "facts":
             self.facts[data["node"]] = data
         elif record.kind == "checkpoint":
-            self.saved[data["job"]] = msgspec.convert(data, Saved)
+            self._take_checkpoint(data)
         elif death := data.get("death"):
             self.deaths[data["job"]] = msgspec.convert(death, Death)
         if key := data.get("key"):
             self.said.add(tuple(key))
         self.told.take(record.kind, data, record.t_unix_s)
+        self.marks.take(record.kind, data)
         self.incidents.take(record)
         self.record.take(record.kind, data, record.t_unix_s)
+
+    def _take_checkpoint(self, data: dict[str, Any]) -> None:
+        last, state = self.saved.get(data["job"]), data.get("state", "told")
+        if state == "told" or (state == "written" and not (last and last.t_unix_s > data["t_unix_s"])):
+            self.saved[data["job"]] = msgspec.convert(data, Saved)
+        elif last and last.path == data["path"]:
+            self.saved[data["job"]] = msgspec.structs.replace(last, state=state)
 
     def _take_audit(self, audit: dict[str, Any]) -> None:
         if audit.get("what") in ("freeze", "thaw"):

@@ -8,22 +8,25 @@ from typing import Protocol
 
 import msgspec
 
-from gridagent.wire import LaunchSpec, Member, OpRequest, OpStatus, SessionReport, Snapshot
+from gridagent.wire import Checkpointing, LaunchSpec, Member, OpRequest, OpStatus, SessionReport, Snapshot
 from gridctl.control.assessor import Assessor
 from gridctl.control.devicelog import DeviceLog
 from gridctl.control.lease import FleetLease
 from gridctl.control.ledger import Ledger
 from gridctl.control.sentinel import Sentinel
 from gridctl.errors import Refused
-from gridctl.model.fleet import Node
+from gridctl.home import Home
+from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import CUTS, RUNBOOKS, Move, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, Agents, AgentUnreachable
-from gridctl.runbook import fence, gates, replication, reset, standby
+from gridctl.runbook import checkpointing, fence, gates, replication, reset, standby
+from gridctl.runbook.errand import Errand
 from gridctl.runbook.hot_swap import build
 from gridctl.runbook.selection import Selection, located, members_of, refuse_if_fatal, select
 from gridctl.runbook.sources import Copy, Shelves
+from gridctl.trust.escrow import Escrow
 
 DESCRIBE_S = 15.0
 
@@ -31,6 +34,7 @@ DESCRIBE_S = 15.0
 class World(Protocol):
     """What the planner needs of the controller."""
 
+    home: Home
     agents: Agents
     ledger: Ledger
     lease: FleetLease
@@ -116,14 +120,29 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
         errand = fence.build(request, job, nodes)
     else:
         request, job = located(request, nodes)
-        if job.state != "training" or (job.absent and request.cadence.memory_steps):
+        begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
+        if job.state != "training" or (job.absent and begins):
             raise Refused(
                 "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
             )
         report = await _describe(world, members_of(job, nodes)[0])
-        refuse_if_fatal(report.blockers if request.cadence.memory_steps else [])
-        errand = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
+        refuse_if_fatal(report.blockers if begins else [])
+        if request.runbook == "checkpoint":
+            errand = _checkpointing(world, request, job, nodes, report)
+        else:
+            errand = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
     return errand.plan(request, nodes, world.policy, (_new("p"), _new("i")), time.time())
+
+
+def _checkpointing(
+    world: World, request: Request, job: Job, nodes: Mapping[str, Node], report: SessionReport
+) -> Errand:
+    escrow = Escrow(world.home.trust, job.tenant)
+    wanted = Checkpointing(secrets.token_hex(8), job.tenant, escrow.public(), request.schedule)
+    # Another home begins a series of its own: it would remove what the first has pinned.
+    if (before := job.checkpointing) and before.escrow in escrow.generations:
+        wanted = msgspec.structs.replace(wanted, series=before.series, rewinds=before.rewinds)
+    return checkpointing.build(job, wanted, nodes, report, str(escrow.path))
 
 
 def _new(letter: str) -> str:

@@ -14,10 +14,12 @@ from aiohttp.typedefs import Handler
 
 from gridctl import __version__
 from gridctl.control import acts, taps
+from gridctl.control.checkpoints.curator import VERBS
 from gridctl.control.controller import Controller
 from gridctl.control.evidence import collect
 from gridctl.control.live import LIVE_S, Pictures
 from gridctl.errors import ConfigError, GridctlError, Refused
+from gridctl.model.checkpoints import Wish
 from gridctl.model.evidence import Wanted
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import jobs, spares
@@ -69,6 +71,8 @@ class Service:
                 web.get("/v1/records", self._records),
                 web.get("/v1/live", self._live),
                 web.post("/v1/evidence", self._evidence),
+                web.get("/v1/job/" + _any("id"), self._job),
+                web.post("/v1/checkpoint/{verb:" + "|".join(VERBS) + "}", self._checkpoint),
                 web.post("/v1/plan", self._plan),
                 web.post("/v1/apply", self._apply),
                 web.post("/v1/run/" + _any("id") + "/{verb:abort|rollback|resume}", self._steer),
@@ -183,6 +187,19 @@ class Service:
 
     async def _evidence(self, request: web.Request) -> web.StreamResponse:
         return _json(await _to_the_end(collect(self._controller, await _body(request, Wanted))))
+
+    async def _job(self, request: web.Request) -> web.StreamResponse:
+        """As its nodes say just now, for who changes something of it."""
+        name = request.match_info["id"]
+        for job in jobs((await self._controller.survey(set())).values()):
+            if job.name == name:
+                return _json(job)
+        raise Refused("unknown-job", f"no job {name!r} trains; `gridctl jobs` lists them")
+
+    async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
+        self._controller.refresh()
+        wish = await _body(request, Wish)
+        return _json(await _to_the_end(self._controller.curator.answer(request.match_info["verb"], wish)))
 
     async def _plan(self, request: web.Request) -> web.StreamResponse:
         return _json(await self._controller.plan(await _body(request, Request)))

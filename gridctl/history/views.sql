@@ -374,7 +374,8 @@ GROUP BY incident, run, until_unix_s;
 --   path            where it lies
 --   bytes           its size, where the script has told it
 --   sha256          over its bytes; null: gridctl has not read it
---   state           told: the script says that it is written, and nobody has verified it
+--   state           told: the script says that it is written, and nobody has verified it; of ours
+--                   written, verified, rejected, failed or removed, a row for each
 CREATE VIEW checkpoints AS SELECT seq, t_unix_s, job, step, path, bytes, sha256, state FROM row_checkpoints;
 
 -- node_spans: what a node was, and from when to when; a time before its first facts has none

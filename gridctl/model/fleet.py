@@ -5,7 +5,15 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import Following, NodeStatus, Protection, RankStatus, Replication, SpareStatus
+from gridagent.wire import (
+    Checkpointing,
+    Following,
+    NodeStatus,
+    Protection,
+    RankStatus,
+    Replication,
+    SpareStatus,
+)
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,7 +81,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     ranks: list[Rank]
     #: training, finished, standing (a rank's process died, or its node with it; the others hold the step and
-    #: wait for a new one), incomplete (a rank is missing, lost or unknown)
+    #: wait for a new one), incomplete (a rank is missing, lost or unknown), resuming (all wait for a
+    #: checkpoint)
     state: str
     absent: list[int] = []  #: ranks without which it goes on, since it has shrunk
 
@@ -81,6 +90,17 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     def replication(self) -> Replication | None:
         """Series and cadence of its snapshots."""
         return next(filter(None, (r.protection.replication for r in self.ranks if r.state in AT_WORK)), None)
+
+    @property
+    def checkpointing(self) -> Checkpointing | None:
+        """Series and schedule of its checkpoints."""
+        return next(
+            (its.order for r in self.ranks if r.state in AT_WORK and (its := r.protection.saving)), None
+        )
+
+    @property
+    def tenant(self) -> str:
+        return self.ranks[0].protection.tenant
 
     @property
     def attempts(self) -> bool:
@@ -172,15 +192,17 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
 def jobs(nodes: Iterable[Node]) -> list[Job]:
     """All jobs. Where two processes claim a rank the one that trains in the newest epoch holds it."""
     holders: dict[str, dict[int, Rank]] = {}
-    sizes: dict[str, int] = {}
+    sizes: dict[str, tuple[bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
     for node in nodes:
         for reported in node.status.ranks if node.status else []:
-            sizes[reported.job] = max(sizes.get(reported.job, 0), reported.world_size)
+            lives = node.reachable and reported.state in AT_WORK
+            size = (reported.world_size > 0, lives, reported.epoch, reported.world_size)
+            sizes[reported.job] = max(sizes.get(reported.job, size), size)
         for rank in ranks_of(node):
             held = holders.setdefault(rank.job, {})
             if rank.rank not in held or _claim(rank) > _claim(held[rank.rank]):
                 held[rank.rank] = rank
-    return [_job(name, sizes[name], held) for name, held in sorted(holders.items()) if name in sizes]
+    return [_job(name, sizes[name][-1], held) for name, held in sorted(holders.items()) if name in sizes]
 
 
 def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
@@ -207,9 +229,15 @@ def spares(nodes: Iterable[Node]) -> list[Spare]:
     return [msgspec.structs.replace(s, state="lost", why=why) if s.session in stale else s for s in found]
 
 
-def _claim(rank: Rank) -> tuple[bool, int, bool, int]:
+def _claim(rank: Rank) -> tuple[bool, bool, int, bool, int]:
     alive = rank.state in ("training", "standing", "finished")
-    return (alive, rank.epoch, rank.state in ("training", "standing"), rank.step)
+    return (
+        alive,
+        alive and rank.protection.resuming,
+        rank.epoch,
+        rank.state in ("training", "standing"),
+        rank.step,
+    )
 
 
 def _rank(node: Node, rank: RankStatus) -> Rank:
@@ -237,9 +265,12 @@ def _job(name: str, world_size: int, held: dict[int, Rank]) -> Job:
     newest = max(held.values(), key=lambda rank: (rank.state in AT_WORK, _claim(rank)))
     absent = newest.protection.absent
     ranks = [held[rank] for rank in sorted(held) if rank not in absent]
+    ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in AT_WORK] or ranks
     whole = len(ranks) + len(absent) == world_size
     states = {rank.state for rank in ranks}
-    if whole and states == {"finished"}:
+    if any(resuming := [rank.protection.resuming and rank.state == "training" for rank in ranks]):
+        state = "resuming" if whole and all(resuming) else "incomplete"
+    elif whole and states == {"finished"}:
         state = "finished"
     elif whole and states <= {"training", "finished"}:
         state = "training"

@@ -42,13 +42,14 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
 
 
 class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A checkpoint of `step` steps, by the word of the script that wrote it."""
+    """A checkpoint of `step` steps."""
 
     job: str
     step: int
     path: str
     t_unix_s: float
     bytes: int | None = None
+    state: str = "told"  #: by the script that wrote it; else as in `gridctl checkpoint ls`
 
 
 class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from gridagent.wire import Blocker, Cadence, Member
+from gridagent.wire import Blocker, Cadence, Member, Schedule
 
 #: An agent's refusal to end a spare that is parked, or another run's: this run never had it.
 NOT_TAKEN = "not-taken"
@@ -24,6 +24,7 @@ RUNBOOKS = {
     "standby-add": ("standby add {job} {rank}", "rank {rank} of {job} gets a standby"),
     "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": ("replicate {job} --every {every}", "{job} changes how it takes snapshots"),
+    "checkpoint": ("checkpoint start {job}", "{job} changes how it takes checkpoints"),
 }
 
 
@@ -45,6 +46,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     step: int = -1  #: of the snapshot to go back to; -1: the newest
     shrink: bool = False  #: dead ranks get no new process
     cadence: Cadence = Cadence()
+    schedule: Schedule = Schedule()
 
 
 class Source(msgspec.Struct, frozen=True):

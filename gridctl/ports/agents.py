@@ -10,6 +10,8 @@ import msgspec
 from gridagent.wire import (
     FreezeReply,
     FreezeRequest,
+    Holdings,
+    Item,
     LaunchSpec,
     LeaseReply,
     LeaseRequest,
@@ -32,6 +34,8 @@ CheckPeer = Callable[[str, Any], None]
 
 CONNECT_S = 3.0
 READ_S = 10.0
+#: A node gives an object store a little less.
+LIST_S = 100.0
 #: An agent that has nothing to say sends a beat more often than this; silence means a dead connection.
 STREAM_SILENCE_S = 60.0
 
@@ -119,6 +123,15 @@ class Agents:
         """A part of an archive from `offset` on, nothing at its end."""
         answer = await self._ask("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
         return answer.content
+
+    async def holdings(self, url: str, where: str, job: str) -> Holdings:
+        """Checkpoints on the "node", or in its "object" store."""
+        return await self._call(
+            "GET", f"{url}/v1/checkpoints/{where}", Holdings, params={"job": job}, read_s=LIST_S
+        )
+
+    async def items(self, url: str, tier: str, path: str) -> list[Item]:
+        return await self._call("GET", f"{url}/v1/manifest/{tier}/{path}", list[Item], read_s=LIST_S)
 
     async def stream(self, url: str, after: int) -> AsyncIterator[StreamRecord]:
         """Records with a seq above `after` until the connection ends. Raises `AgentError`."""

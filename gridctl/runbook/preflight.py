@@ -58,6 +58,9 @@ def of_job(job: Job) -> Iterator[Blocker]:
     if job.absent:
         yield fatal("shrunk", f"{job.name} has shrunk: requeue it from its next checkpoint to make it whole")
         return
+    if job.state == "resuming":
+        yield fatal("not-now", f"{job.name} does not train yet: `gridctl checkpoint restore {job.name}`")
+        return
     stands = any(rank.state == "standing" for rank in job.ranks)
     present = {rank.rank for rank in job.ranks}
     for missing in sorted(set(range(job.world_size)) - present):

@@ -22,7 +22,7 @@ from gridagent.wire import (
 from gridctl.model.fleet import Node
 from gridctl.model.plans import NOT_TAKEN, ROLLBACK, Call, Move, Step
 from gridctl.model.policy import Policy
-from gridctl.runbook import replication
+from gridctl.runbook import checkpointing, replication
 from gridctl.runbook.calls import ENDING, LEFT, to_node, to_session
 from gridctl.runbook.price import LEAD_STEPS, WARMUP_STEPS
 from gridctl.runbook.references import Other, launch_reference, result_reference
@@ -84,6 +84,7 @@ class Steps:
                 self._join(),
                 self._cut(),
                 *self._replicate(),
+                *self._checkpoint(),
                 self._watch(),
                 self._release(),
             ]
@@ -238,6 +239,15 @@ class Steps:
         if back:
             its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
         return replication.steps(job.name, self._afterwards(), self.nodes, its)
+
+    def _checkpoint(self) -> list[Step]:
+        """As `_replicate`."""
+        job, back = self.selection.job, self.selection.way.back
+        if not (its := job.checkpointing) or not (self.selection.moves or back):
+            return []
+        if back:
+            its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
+        return checkpointing.steps(job.name, self._afterwards(), self.nodes, its, strict=False)
 
     def _afterwards(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]

@@ -19,6 +19,7 @@ TONES = {
         "quarantined",
         "standing",
         "incomplete",
+        "resuming",
         "running",
         "specialising",
         "aborted",

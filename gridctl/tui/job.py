@@ -145,7 +145,8 @@ def _checkpoint(row: JobRow) -> str:
     if row.saved is None:
         return "not known: the script tells of none (session.saved)"
     behind = row.step - row.saved.step
-    return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, not verified: {row.saved.path}"
+    state = "not verified" if row.saved.state in ("told", "written") else row.saved.state
+    return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, {state}: {row.saved.path}"
 
 
 def _head(row: JobRow) -> Iterator[str]:

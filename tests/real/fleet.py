@@ -35,6 +35,7 @@ class Job:
     steps: int = 36
     env: tuple[tuple[str, str], ...] = ()
     script: str = "zoo.py"
+    options: tuple[str, ...] = ()  #: of `gridagent exec`
 
 
 @dataclass
@@ -170,15 +171,27 @@ class TrainingFleet(Fleet):
 
     # ----------------------------------------------------------------------------------- processes
 
-    def start(self, job: Job, *, hold: int | None = HOLD, execute: bool = False) -> Run:
-        """Starts rank r on node r+1; all wait before step `hold`. `execute`: by a real `gridagent exec`."""
+    def start(
+        self, job: Job, *, hold: int | None = HOLD, execute: bool = False, name: str = "", first: int = 1
+    ) -> Run:
+        """Starts rank r on node r+`first`; all wait before `hold`. `execute`: by a real `gridagent exec`."""
         run = self._new(job)
+        run.name = name or run.name
         if hold is not None:
             run.limit(hold)
         start = self._execute if execute else self._fork
         for rank, environment in enumerate(self._environments(job)):
-            agent = self.node(rank + 1)
-            argv = ["exec", "--home", str(agent.home), "--job", run.name, "--", *self._argv(run)]
+            agent = self.node(rank + first)
+            argv = [
+                "exec",
+                "--home",
+                str(agent.home),
+                "--job",
+                run.name,
+                *job.options,
+                "--",
+                *self._argv(run),
+            ]
             run.ranks[rank] = Holder(agent, start(run, f"rank-{rank}", argv, environment))
         return run
 

@@ -39,6 +39,7 @@ TRAINING = (
     "cryptography.hazmat.primitives.ciphers.aead",
     "torch._dynamo",
     "torch._inductor",
+    "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.tensor",
     "torch.onnx",

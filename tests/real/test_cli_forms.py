@@ -54,6 +54,7 @@ ELSEWHERE = {
     "notify silence",
     "notify test",
     *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
+    *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
     "standby add",
     "standby drop",
     "standby list",

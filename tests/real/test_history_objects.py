@@ -1,13 +1,12 @@
 """The store in object storage, against a real S3 server (moto): the same layout, the same answers."""
 
-import subprocess
-import sys
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
 import obstore
 import pytest
+from s3 import moto
 
 from gridagent.journal import Journal
 from gridctl.history import History, HistoryError
@@ -17,25 +16,11 @@ from gridctl.history.store import StoreError, store_at
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 
-SERVE = """
-import sys
-from moto.server import DomainDispatcherApplication, create_backend_app
-from werkzeug.serving import make_server
-server = make_server("127.0.0.1", 0, DomainDispatcherApplication(create_backend_app), threaded=True)
-print(server.port, flush=True)
-server.serve_forever()
-"""
-
 
 @pytest.fixture(scope="module")
 def endpoint() -> Iterator[str]:
-    server = subprocess.Popen(
-        [sys.executable, "-c", SERVE], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
-    )
-    assert server.stdout is not None
-    yield f"http://127.0.0.1:{server.stdout.readline().strip()}"
-    server.kill()
-    server.communicate()
+    with moto() as (url, _):
+        yield url
 
 
 @pytest.fixture

@@ -97,7 +97,7 @@ from gridagent.train.context import CONTEXT
 first = CONTEXT.environment
 launch = wire.LaunchSpec(job="lm", rank=1, world_size=3, argv=["python", sys.argv[1]], cwd="/",
                          env={"MYJOB_LR": "2", "GRIDAGENT_CUDA_INNER": "gloo"})
-park._become(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
+park.become(wire.Specialise(handover="h", launch=launch, epoch=0, step=5))
 now = CONTEXT.environment
 assert first.keys() ^ now.keys() == {"MYJOB_LR"}, (first, now)
 assert first["LOSS_SCALE"] == now["LOSS_SCALE"]

@@ -95,6 +95,8 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         "gridagent.folder", "gridagent.redact", "gridagent.script", "torch", "msgspec", "cryptography",
     )  # fmt: skip
     unexpected = {
-        n for n in foreign - {"gridagent"} if not any(n == a or n.startswith(a + ".") for a in allowed)
+        n
+        for n in foreign - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.line"}
+        if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
     assert unexpected == set()

@@ -27,6 +27,8 @@ RUNS_OVER = 256
 ENDS_RUN = frozenset({"handover.release", "handover.retire", "handover.abort", "run.end"})
 #: These only look: without a lease, beside a run, and while frozen.
 READ_ONLY = frozenset({"job.describe", "evidence.collect", "snapshot.list"})
+#: These touch no rank, and must not stand in a recovery's way: without a lease and beside a run.
+BESIDE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
 
 
 class Hold:
@@ -68,7 +70,7 @@ class Hold:
             and request.kind not in ENDS_RUN
         ):
             raise Refused("run-over", f"run {request.run} has let go of this node; make a new plan")
-        others = [e for e in running if e.request.run != request.run and e.request.kind not in READ_ONLY]
+        others = [e for e in running if e.request.run != request.run and e.request.kind not in BESIDE]
         # A rank that hangs never answers this one, and must be reached by the next run.
         others = [
             e for e in others if not (e.request.kind == "handover.shadow" and e.request.run in self._over)
@@ -169,9 +171,11 @@ class Desk:
             raise Refused("bad-request", f"deadline_s must lie between 0 and {DEADLINE_S_MAX:.0f}")
         if request.args.get("damage") and not self._allow_damage:
             raise Refused("forbidden", "damage is for drills: this agent was not started with --allow-damage")
-        if request.kind not in READ_ONLY:
+        if request.kind not in BESIDE:
             self._lease.check(request.holder, request.fence)
+        if request.kind not in READ_ONLY:
             self._freezes.check(request.kind, jobs)
+        if request.kind not in BESIDE:
             self._hold.check(request, [self._log.entries[op] for op in self._tasks])
         effect.check(request)
 

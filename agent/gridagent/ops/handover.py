@@ -19,6 +19,7 @@ from gridagent.ops.node import Cordons
 from gridagent.redact import is_secret
 from gridagent.sessions import Sessions
 from gridagent.wire import (
+    Checkpointing,
     HandoverCut,
     HandoverJoin,
     HandoverOpen,
@@ -27,6 +28,7 @@ from gridagent.wire import (
     Member,
     OpRequest,
     Replication,
+    Resume,
     Shadow,
     Specialise,
     plain,
@@ -80,6 +82,9 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "job.describe": _Describe,
     "job.interrupt": _Interrupt,
     "job.replicate": Replication,
+    "job.checkpoint": Checkpointing,
+    "job.probe": _Describe,
+    "job.resume": Resume,
 }
 MEET_DEADLINE_S = 10.0
 

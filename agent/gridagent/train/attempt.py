@@ -248,7 +248,11 @@ class Attempts:
         if self._window is not None or self.off or not session.is_owner:
             return self._window is not None and session.is_owner
         self.off = unfit(session)
-        if session.epoch == 0 and session.world_size > 1 and not all_fit(session, not self.off):
+        if (
+            session.epoch == session.first_epoch
+            and session.world_size > 1
+            and not all_fit(session, not self.off)
+        ):
             self.off = self.off or "another rank says that its steps cannot be attempts"
         if self.off:
             if CONTEXT.link is not None:

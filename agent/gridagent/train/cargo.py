@@ -91,10 +91,9 @@ class Cargo:
             return
         session, (said, came), self._snapshot = self._session, self._snapshot, None
         try:
+            session.saver.settle()
             session.attempts.abandon()
-            if not session.feeds.rehearse():  # which finds out how a loader is opened anew, but at its end
-                session.feeds.reopen()
-                session.feeds.rehearse()
+            session.feeds.rehearse_now()
             parts = parcel.settle(came, parcel.residents(session.state))
             parcel.install(session.state, parts, session.feeds.reopen)
         except Exception as error:  # of the script's own load_state_dict

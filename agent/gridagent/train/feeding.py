@@ -106,6 +106,12 @@ class Feeds:
                     self.trouble.append(("loader-reopened", text, True))
         return told
 
+    def rehearse_now(self) -> None:
+        """`rehearse` for who has no further step: a loader that is at its end begins anew."""
+        if not self.rehearse():
+            self.reopen()
+            self.rehearse()
+
     def _rehearse(self, name: str, feed: Feed) -> bool:
         begin = _Begin(name, feed.loader, self._state)
         try:

@@ -219,6 +219,10 @@ class ForwardingGroup(ProcessGroup):
 
     setGroupDesc = _set_group_desc
 
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device("cpu")]  # DCP's async_save asks whether there is a backend for it
+
     def _get_backend(self, device: torch.device) -> Any:
         return self._live()._get_backend(device)
 

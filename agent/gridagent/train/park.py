@@ -70,12 +70,13 @@ def main() -> int:
     if order is None:
         return 0
     try:
-        return _become(order)
+        return become(order)
     finally:
         link.settle(_SETTLE_S)  # whoever asked hears why the script ended
 
 
-def _become(order: wire.Specialise) -> int:
+def become(order: wire.Specialise) -> int:
+    """Runs the rank's script against stand-in groups. Returns its exit status."""
     launch = order.launch
     CONTEXT.take_over(launch.env)
     for name in OF_THE_JOB:

@@ -31,6 +31,8 @@ import torch.distributed as dist
 from gridagent import wire
 from gridagent.names import job_flaw
 from gridagent.train.attempt import Attempts
+from gridagent.train.checkpoint.resuming import Resuming
+from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.context import CONTEXT
 from gridagent.train.deputy import CALLED_BEFORE, objection
 from gridagent.train.errors import SessionError
@@ -68,11 +70,14 @@ class Session:
         self.rank = dist.get_rank()
         self.world_size = dist.get_world_size()
         self.job = os.environ.get("GRIDAGENT_JOB", "job")
+        self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         spare = CONTEXT.spare
+        self.resuming = Resuming(self) if os.environ.get("GRIDAGENT_RESUME") and not spare else None
+        self.first_epoch = 0  #: in which all processes of the job have begun together
         self.epoch = spare.epoch if spare else 0
         self.step = spare.step if spare else 0  #: steps done; the index of the step that runs now
         self.micro = 0  #: index of the batch within the step, where several fall into one; from 0
-        self.is_owner = spare is None  #: does this process hold its rank in the live epoch?
+        self.is_owner = not (spare or self.resuming)  #: does this process hold its rank in the live epoch?
         self.takeovers = 0  #: rises when this process takes a rank over: iterators made before are stale
         self._warmup_left = spare.warmup_steps if spare else 0
         self._warming_up = spare is not None
@@ -92,9 +97,13 @@ class Session:
         self.handovers = Handovers(self)
         self.attempts = Attempts(self)
         self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
+        self.saver = Saver(self)
         CONTEXT.registry.methods.clear()
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
+        self._connect()
+
+    def _connect(self) -> None:
         flaw = job_flaw(self.job)
         self._link = None if flaw else CONTEXT.connect()
         if flaw:
@@ -107,9 +116,12 @@ class Session:
                 "digest": lambda _args: self.at_boundary(self._digest),
                 "shadow": self.shadows.begin,
                 "replicate": self.snapshots.replicate,
+                "checkpoint": self.saver.order,
                 **self.handovers.handlers,
             }
-            if spare is None:
+            if its := self.resuming:
+                self._link.handlers |= {"load": its.load, "probe": its.probe, "resume": its.resume}
+            if CONTEXT.spare is None:
                 self._link.send(self.hello())
 
     # ----------------------------------------------------------------------- what a script calls
@@ -186,7 +198,11 @@ class Session:
             self.shadows.ended()
         if self.snapshots.replication is not None:
             self.snapshots.ended()
-        if self._warming_up:
+        if self.saver.status is not None:
+            self.saver.ended(_number(loss), step_s)
+        if self.resuming is not None:
+            self.resuming.ended(_number(loss))
+        elif self._warming_up:
             self._warm_up()
         elif self.attention:
             self._at_boundary()
@@ -210,9 +226,12 @@ class Session:
         They also go to the agent, as the proof of what this run ended with. Empty where the state
         holds what cannot be digested.
         """
+        if self.resuming is not None:
+            self.resuming.closing()
         self.handovers.refuse("the training has come to its end")
         self.shadows.close()
         self.snapshots.settle()
+        self.saver.close()
         if self._link is not None:
             self._link.settle(_SETTLE_S)
         try:
@@ -365,7 +384,7 @@ class Session:
         attempts, follower = self.attempts, self.shadows.follower
         stands = attempts.void or (attempts.broken and self.stop_at >= 0)  # or it applies a step on the way
         return wire.Hello(
-            role="rank" if self.is_owner or self.handovers.frozen else "spare",
+            role="rank" if self.is_owner or self.handovers.frozen or self.resuming else "spare",
             session=CONTEXT.session_id,
             pid=os.getpid(),
             job=self.job,
@@ -385,6 +404,9 @@ class Session:
                 replication=self.snapshots.replication,
                 trouble=self.snapshots.trouble,
                 given_up=self.shadows.given_up,
+                saving=self.saver.status,
+                resuming=self.resuming is not None,
+                tenant=self.tenant,
             ),
             following=follower.status if follower else None,
         )

@@ -7,7 +7,28 @@ A reader ignores fields that it does not know. A change that an older one would 
 `WIRE_VERSION`; both ends compare it when they meet.
 """
 
-from gridagent.wire.message import WIRE_VERSION, Message, plain
+from gridagent.wire.checkpoint import (
+    CHECKPOINT_TIERS,
+    DEFAULT_TENANT,
+    PARTS,
+    Checkpointing,
+    Chunk,
+    Copy,
+    Holder,
+    Holdings,
+    Item,
+    Manifest,
+    Name,
+    Release,
+    Resume,
+    Saving,
+    Schedule,
+    Shard,
+    Sought,
+    Terms,
+    Vitals,
+)
+from gridagent.wire.message import WIRE_VERSION, Message, Series, plain
 from gridagent.wire.node import (
     Evidence,
     EvidenceItem,
@@ -25,7 +46,7 @@ from gridagent.wire.node import (
     SpareStatus,
     StreamRecord,
 )
-from gridagent.wire.protection import TIERS, Cadence, Following, Protection, Replication, Series, Snapshot
+from gridagent.wire.protection import TIERS, Cadence, Following, Protection, Replication, Snapshot
 from gridagent.wire.session import (
     Answer,
     Ask,
@@ -54,6 +75,9 @@ from gridagent.wire.session import (
 )
 
 __all__ = [
+    "CHECKPOINT_TIERS",
+    "DEFAULT_TENANT",
+    "PARTS",
     "TIERS",
     "WIRE_VERSION",
     "Answer",
@@ -61,7 +85,10 @@ __all__ = [
     "Blocker",
     "Cadence",
     "ChairOffer",
+    "Checkpointing",
+    "Chunk",
     "Command",
+    "Copy",
     "CutReport",
     "Evidence",
     "EvidenceItem",
@@ -74,14 +101,19 @@ __all__ = [
     "HandoverJoin",
     "HandoverOpen",
     "Hello",
+    "Holder",
+    "Holdings",
+    "Item",
     "LaunchSpec",
     "LeaseReply",
     "LeaseRequest",
+    "Manifest",
     "MeetCall",
     "MeetReply",
     "MeetRequest",
     "Member",
     "Message",
+    "Name",
     "NodeStatus",
     "OpRequest",
     "OpStatus",
@@ -90,17 +122,25 @@ __all__ = [
     "Protection",
     "RankStatus",
     "Refusal",
+    "Release",
     "Replication",
     "Reply",
     "ResetReport",
+    "Resume",
+    "Saving",
+    "Schedule",
     "Series",
     "SessionReport",
     "Shadow",
+    "Shard",
     "Snapshot",
+    "Sought",
     "SpareStatus",
     "Specialise",
     "StepEntry",
     "StreamRecord",
+    "Terms",
     "ToSession",
+    "Vitals",
     "plain",
 ]

@@ -91,6 +91,7 @@ class NodeStatus(Message):
     running_op: str = ""
     resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot"
     series: list[str] = []  #: of which it may keep snapshots
+    object_store: str = ""  #: where it can put checkpoints
     stream_seq: int = 0
     wire: int = WIRE_VERSION
 
@@ -132,8 +133,9 @@ class FreezeReply(Message):
 class OpRequest(Message):
     """POST /v1/ops. Journaled before its effect; the same id twice is answered from the journal.
 
-    kinds: handover.specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt (args:
-    see `Command`, plus `session`), rank.kill {session, step}, snapshot.list|expect|fetch|free,
+    kinds: handover.specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt|
+    checkpoint|probe|resume (args: see `Command`, plus `session`), rank.kill {session, step},
+    snapshot.list|expect|fetch|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
     lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`.

@@ -4,13 +4,11 @@ from typing import Annotated
 
 import msgspec
 
-from gridagent.wire.message import Message
+from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
+from gridagent.wire.message import Count, Message, Series
 
 #: Where a snapshot may lie, the nearest first.
 TIERS = ("memory", "disk", "remote")
-#: Names the snapshots of one run of a job, and their folder: the next run has the job's name, too.
-Series = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8,32}\Z")]
-Count = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Cadence(Message):
@@ -54,6 +52,9 @@ class Protection(Message):
     replication: Replication | None = None
     trouble: str = ""  #: why its last snapshot was not kept as it should be
     given_up: list[str] = []  #: sessions of spares that it has stopped feeding
+    saving: Saving | None = None  #: its checkpoints
+    resuming: bool = False  #: it does not train before it has been given one
+    tenant: str = DEFAULT_TENANT
 
 
 class Following(Message):

@@ -71,7 +71,8 @@ class Reply(Message, tag="reply"):
 class Ask(Message, tag="ask"):
     """The session wants of its agent: "meet" (args: `MeetRequest` fields + url) -> `MeetReply`; "damage"
     (may a drill spoil what is handed over?) -> {}, or a refusal; "saved" (a checkpoint) -> {};
-    "shelf" {series} -> its folder in memory; "snapshot" (`Snapshot`, written there) -> {}."""
+    "shelf" {series} -> its folder in memory; "snapshot" (`Snapshot`, written there) -> {};
+    "vault" -> the path of its socket."""
 
     id: int
     kind: str
@@ -108,6 +109,10 @@ class Command(Message, tag="command"):
     retire          {handover, reason}     {} ; a spare specialised for this hand-over ends its process
     shadow          `Shadow`               once it is hot: `Following` of the spare, {} of the rank
     replicate       `Replication`          {} ; snapshots from now on, or none
+    checkpoint      `Checkpointing`        {} ; checkpoints from now on, or none
+    load            {vault, offer}         `Vitals`; this and the next two of a process that resumes
+    probe           {}                     the loss of one step that is thrown away
+    resume          `Resume`               {} ; it trains
     interrupt       {step}                 {} ; breaks its groups' connections, so that it stands
     digest          {}                     {"step", "epoch", "digests"} at the next boundary
     """

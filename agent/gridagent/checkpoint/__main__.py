@@ -1,0 +1,16 @@
+"""The vault's process: HOME DESCRIPTOR, a socket that listens. It ends with its stdin, the agent's pipe."""
+
+import os
+import socket
+import sys
+import threading
+
+from gridagent.checkpoint.vault import Vault
+from gridagent.home import Home
+
+if __name__ == "__main__":
+    os.nice(10)  # training comes first
+    listener = socket.socket(fileno=int(sys.argv[2]))
+    threading.Thread(target=Vault(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
+    sys.stdin.read()
+    os._exit(0)

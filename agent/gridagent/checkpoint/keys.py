@@ -1,0 +1,113 @@
+"""Data keys: what they seal, how they are wrapped to an escrow, and the one time that a node gets them back.
+
+Wrapping is ephemeral X25519, HKDF-SHA256 and AES-256-GCM, as HPKE's base mode is built (RFC 9180). Nonces are
+random: a data key serves one process for a day, far below the 2^32 uses of NIST SP 800-38D, 8.3.
+"""
+
+import os
+import time
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.wire import Release, Shard, Terms
+
+KEY_BYTES = 32
+_NONCE_BYTES = 12
+#: What sealing adds: nonce and tag.
+SEAL_BYTES = _NONCE_BYTES + 16
+_OFFERS_MAX = 64
+
+Bytes = bytes | bytearray | memoryview
+
+
+def seal(key: bytes, plain: Bytes, name: str, into: memoryview | None = None) -> memoryview:
+    """What opens under this name alone; at the start of `into`, if there is one."""
+    size = len(plain) + SEAL_BYTES
+    sealed = memoryview(bytearray(size)) if into is None else into[:size]
+    sealed[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
+    AESGCM(key).encrypt_into(nonce, plain, name.encode(), sealed[_NONCE_BYTES:])
+    return sealed
+
+
+def unseal(key: bytes, sealed: Bytes, name: str) -> bytes:
+    """Raises `CheckpointError`."""
+    view = memoryview(sealed)
+    try:
+        return AESGCM(key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], name.encode())
+    except (InvalidTag, ValueError):
+        raise CheckpointError("its seal is broken") from None
+
+
+def public_of(key: X25519PrivateKey) -> str:
+    """In hexadecimal."""
+    return key.public_key().public_bytes_raw().hex()
+
+
+def wrap(public: str, secret: bytes, purpose: str) -> str:
+    """For the holder of that key, and that purpose."""
+    own = X25519PrivateKey.generate()
+    return public_of(own) + seal(_agreed(own, public), secret, purpose).hex()
+
+
+def unwrap(key: X25519PrivateKey, wrapped: str, purpose: str) -> bytes:
+    """Raises `CheckpointError`."""
+    theirs, sealed = wrapped[: 2 * KEY_BYTES], wrapped[2 * KEY_BYTES :]
+    try:
+        return unseal(_agreed(key, theirs), bytes.fromhex(sealed), purpose)
+    except (CheckpointError, ValueError):
+        raise CheckpointError("foreign key: it was wrapped for something else") from None
+
+
+def purpose_of(what: Shard | Terms) -> str:
+    """What a wrapped key is bound to."""
+    if isinstance(what, Shard):
+        return f"escrow {what.order.tenant} {what.folder}"
+    return f"release {msgspec.json.encode(what).decode()}"
+
+
+def check_unexpired(terms: Terms) -> None:
+    """Raises `CheckpointError`."""
+    if (late_s := time.time() - terms.expires_unix_s) > 0:
+        raise CheckpointError(
+            f"expired key: its time ended {late_s:.0f} s ago by {terms.node}'s clock; ask anew"
+        )
+
+
+class Offers:
+    """Keys of a node to which a release may be wrapped: in memory only, and gone with their first use."""
+
+    def __init__(self, node: str) -> None:
+        self._node = node
+        self._open: dict[str, X25519PrivateKey] = {}
+
+    def make(self) -> str:
+        """A new one's public key."""
+        key = X25519PrivateKey.generate()
+        self._open[public_of(key)] = key
+        for old in list(self._open)[:-_OFFERS_MAX]:
+            self._open.pop(old, None)
+        return public_of(key)
+
+    def redeem(self, release: Release) -> list[bytes]:
+        """Each rank's data key. Raises `CheckpointError`, which says foreign, stale or expired."""
+        terms = release.terms
+        if terms.node != self._node:
+            raise CheckpointError(f"foreign key: it was released to {terms.node}, and this is {self._node}")
+        key = self._open.pop(terms.offer, None)
+        if key is None:
+            raise CheckpointError("stale key: it was used before, or the agent has restarted since; ask anew")
+        check_unexpired(terms)
+        keys = unwrap(key, release.wrapped_keys, purpose_of(terms))
+        return [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
+
+
+def _agreed(own: X25519PrivateKey, theirs: str) -> bytes:
+    shared = own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(theirs)))
+    both = " ".join(["gridctl checkpoint", *sorted([public_of(own), theirs])])
+    return HKDF(SHA256(), KEY_BYTES, salt=None, info=both.encode()).derive(shared)

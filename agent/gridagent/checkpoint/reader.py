@@ -1,0 +1,98 @@
+"""A checkpoint whose keys were released to this node: each chunk from the nearest place that has it sound."""
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from gridagent.checkpoint import keys, manifest
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.tiers import Places, coder, path_of
+from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
+
+T = TypeVar("T")
+
+
+class Reader:
+    """Raises `CheckpointError`, which names every place that was tried."""
+
+    def __init__(self, places: Places, release: Release, data_keys: list[bytes]) -> None:
+        self.terms = release.terms
+        self.flaws: dict[str, str] = {}  #: by place: the first that was found there, made good or not
+        self._trust, self._sought, self._keys = places.trust, release.shards, data_keys
+        self._store = functools.cache(places.at)
+        self._silent: dict[str, str] = {}  #: places that are not waited for a second time
+        self.manifests = [self._manifest(rank) for rank in range(len(release.shards))]
+
+    def launch(self, rank: int) -> bytes:
+        """How it was started, as JSON."""
+        its = self.manifests[rank]
+        return keys.unseal(self._keys[rank], bytes.fromhex(its.launch), its.shard.path)
+
+    def chunk(self, rank: int, index: int) -> bytes:
+        """As it was sealed. Whoever loads it compares its hash."""
+        keys.check_unexpired(self.terms)
+        whole, tried = self.manifests[rank], list[str]()
+        chunk, schedule = whole.chunks[index], whole.shard.order.schedule
+        for tier in CHECKPOINT_TIERS:
+            fragments = []
+            for piece in self._pieces(rank, chunk, tier, tried):
+                if tier != "erasure":
+                    return piece
+                fragments.append(piece)
+                if len(fragments) == schedule.data:
+                    return bytes(coder(schedule).decode(fragments))
+            if fragments:
+                tried.append(f"{len(fragments)} of the {schedule.data} fragments that it takes are sound")
+        raise CheckpointError(
+            f"rank {rank}'s chunk {chunk.name[:16]} ({chunk.part}) is lost: {'; '.join(tried)}"
+        )
+
+    def scrub(self) -> None:
+        """Reads every copy of every chunk, not the nearest alone; `flaws` tells."""
+        for rank, whole in enumerate(self.manifests):
+            for chunk in whole.chunks:
+                keys.check_unexpired(self.terms)
+                for tier in CHECKPOINT_TIERS:
+                    list(self._pieces(rank, chunk, tier, []))
+
+    def _pieces(self, rank: int, chunk: Chunk, tier: str, tried: list[str]) -> Iterator[bytes]:
+        for holder in self._sought[rank].places.get(tier, []):
+            path = path_of(self.manifests[rank].shard, chunk, tier, holder.node)
+            yield from self._read(tier, holder, path, functools.partial(keys.unseal, self._keys[rank]), tried)
+
+    def _manifest(self, rank: int) -> Manifest:
+        sought, tried = self._sought[rank], list[str]()
+
+        def opened(content: bytes, path: str) -> Manifest:
+            found, sha256, _ = manifest.read(content, path, self._trust)
+            if (sha256, found.shard.checkpoint, found.shard.rank) != (
+                sought.sha256,
+                self.terms.checkpoint,
+                rank,
+            ):
+                raise CheckpointError("it is another one than was chosen")
+            return found
+
+        for tier in CHECKPOINT_TIERS:
+            for holder in sought.places.get(tier, []):
+                for found in self._read(tier, holder, sought.path, opened, tried):
+                    return found
+        raise CheckpointError(f"rank {rank}'s manifest is lost: {'; '.join(tried)}")
+
+    def _read(
+        self, tier: str, holder: Holder, path: str, opened: Callable[[bytes, str], T], tried: list[str]
+    ) -> list[T]:
+        """One, or none."""
+        place = "the object store" if tier == "object" else f"{tier} of {holder.node}"
+        if not (why := self._silent.get(place, "")):
+            try:
+                return [opened(self._store(tier, holder).get(path), path)]
+            except FileNotFoundError:
+                why = "it is missing"
+            except ConnectionError as error:
+                why = self._silent[place] = str(error)
+            except (OSError, CheckpointError) as error:
+                why = str(error)
+        tried.append(f"{place}: {why}")
+        self.flaws.setdefault(place, f"{place}: {path}: {why}")
+        return []

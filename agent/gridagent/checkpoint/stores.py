@@ -1,0 +1,224 @@
+"""Where files of checkpoints lie: a folder, another node's folder, a bucket. All raise `OSError`.
+
+Paths are `JOB/SERIES/NODE/KEY/FILE` in each. A file appears whole or not at all, and is durable once a
+manifest has been put beside it.
+"""
+
+import contextlib
+import errno
+import http.client
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from gridagent import identity
+from gridagent.checkpoint.keys import Bytes
+from gridagent.folder import sync_folder
+from gridagent.wire import Holder, Refusal
+
+_NAME = r"(?!\.)[A-Za-z0-9_.:-]{1,64}"
+FOLDER = re.compile(rf"(?P<series>{_NAME}/[0-9a-f]{{8,32}})/(?P<node>{_NAME})/[0-9a-f]{{8,32}}")
+FILE = re.compile(
+    rf"{FOLDER.pattern}/(?P<number>[0-9]{{1,18}})(\.manifest|-[0-9a-f]{{64}}(\.[0-9]{{1,3}})?)(?P<draft>\.\w+\.part)?"
+)
+FILE_BYTES_MAX = 256 << 20
+#: The agent's journal may lie on the same disk, and without that no rank can move.
+_RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.05, 1 << 30
+_CONNECT_S = 3.0
+
+
+class Listed(NamedTuple):
+    """A file by its listing."""
+
+    bytes: int
+    t_unix_s: float
+
+
+class Store(Protocol):
+    """Files by their paths. `str` of it says where they are."""
+
+    def put(self, path: str, content: Bytes) -> None: ...
+
+    def get(self, path: str) -> bytes: ...
+
+    def listed(self, folder: str) -> dict[str, Listed]:
+        """All below it, however deep."""
+        ...
+
+
+class Folder:
+    """On this node."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+
+    def __str__(self) -> str:
+        return str(self.root)
+
+    def put(self, path: str, content: Bytes) -> None:
+        target, commits = self.root / path, path.endswith(".manifest")
+        self.prepare(path.rpartition("/")[0])
+        total, _, free = shutil.disk_usage(self.root)
+        if free - len(content) < min(total * _RESERVE_SHARE, _RESERVE_BYTES_MAX):
+            raise OSError(errno.ENOSPC, "no space left but a reserve", str(self.root))
+        if commits:
+            sync_folder(target.parent)
+        draft = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
+        try:
+            _write(draft, memoryview(content))
+            os.replace(draft, target)
+        except OSError:
+            draft.unlink(missing_ok=True)
+            raise
+        if commits:
+            sync_folder(target.parent)
+
+    def prepare(self, folder: str) -> None:
+        """Makes it, durably. The root's parent is not made: that would hide a disk that is not mounted."""
+        path = self.root.parent
+        for name in (self.root.name, *Path(folder).parts):
+            path /= name
+            with contextlib.suppress(FileExistsError):
+                path.mkdir(mode=0o700)
+                sync_folder(path.parent)
+            if path == self.root and path.lstat().st_uid != os.getuid():
+                raise PermissionError(f"{path} is somebody else's: remove it")
+
+    def get(self, path: str) -> bytes:
+        with open(
+            self.root / path, "rb", opener=lambda name, how: os.open(name, how | os.O_NONBLOCK)
+        ) as file:
+            return file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
+
+    def listed(self, folder: str) -> dict[str, Listed]:
+        found = {}
+        for where, _, names in os.walk(self.root / folder, onerror=_unless_gone):
+            below = os.path.relpath(where, self.root)
+            for name in names:
+                with contextlib.suppress(FileNotFoundError):
+                    its = os.stat(f"{where}/{name}")
+                    found[f"{below}/{name}"] = Listed(its.st_size, its.st_mtime)
+        return found
+
+    def remove(self, paths: Sequence[str]) -> None:
+        """One that is not there is no error."""
+        for path in paths:
+            (self.root / path).unlink(missing_ok=True)
+
+
+def _unless_gone(error: OSError) -> None:
+    if not isinstance(error, FileNotFoundError):
+        raise error
+
+
+def _write(path: Path, content: memoryview) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        while content:
+            content = content[os.write(descriptor, content) :]
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+class Neighbour:
+    """A tier of another node, through its agent."""
+
+    def __init__(self, holder: Holder, tier: str, trust: Path, timeout_s: float) -> None:
+        self._holder, self._tier, self._trust, self._timeout_s = holder, tier, trust, timeout_s
+        self._tls = identity.client_context(trust)
+
+    def __str__(self) -> str:
+        return f"{self._tier} of {self._holder.node}"
+
+    def put(self, path: str, content: Bytes) -> None:
+        self._ask("PUT", path, content)
+
+    def get(self, path: str) -> bytes:
+        return self._ask("GET", path)
+
+    def listed(self, folder: str) -> dict[str, Listed]:
+        return msgspec.json.decode(self._ask("GET", folder), type=dict[str, Listed])
+
+    def _ask(self, method: str, path: str, body: Bytes | None = None) -> bytes:
+        address = self._holder.url.removeprefix("https://").rstrip("/")
+        connection = http.client.HTTPSConnection(address, context=self._tls, timeout=_CONNECT_S)
+        try:
+            connection.connect()
+            identity.peer_of(connection.sock, self._trust, node=self._holder.node)
+            connection.sock.settimeout(self._timeout_s)
+            connection.request(method, f"/v1/checkpoint/{self._tier}/{path}", body)
+            answer = connection.getresponse()
+            content = answer.read(FILE_BYTES_MAX)
+            if answer.status == 200:
+                return content
+            text = msgspec.json.decode(content, type=Refusal).text
+        except (OSError, http.client.HTTPException, identity.IdentityError, msgspec.MsgspecError) as error:
+            raise ConnectionError(f"no answer: {error}") from None
+        finally:
+            connection.close()
+        raise (FileNotFoundError if answer.status == 404 else OSError)(text)
+
+
+class Bucket:
+    """Object storage by its URL. Credentials and endpoint are those of the agent's environment."""
+
+    def __init__(self, url: str, timeout_s: float) -> None:
+        self._url = url
+        if not url:
+            raise OSError("this node has no object store: checkpoint_object of agent.toml names one")
+        try:
+            from obstore.store import from_url
+        except ImportError:
+            raise OSError("object storage needs `pip install gridctl-agent[checkpoints]`") from None
+        patience = timedelta(seconds=timeout_s)
+        plain = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")  # options replace what it says
+        with _speaking():
+            self._store = from_url(
+                url,
+                client_options={"timeout": patience, "allow_http": plain},
+                retry_config={"max_retries": 3, "retry_timeout": patience},
+            )
+
+    def __str__(self) -> str:
+        return self._url
+
+    def put(self, path: str, content: Bytes) -> None:
+        from obstore.exceptions import AlreadyExistsError
+
+        # A manifest is never replaced. One that is there is that of a try whose answer was lost.
+        once = path.endswith(".manifest")
+        with _speaking(), contextlib.suppress(AlreadyExistsError):
+            self._store.put(path, bytes(content), mode="create" if once else "overwrite", use_multipart=False)
+
+    def get(self, path: str) -> bytes:
+        with _speaking():
+            found = self._store.get(path)
+            return bytes(found.bytes()) if found.meta["size"] <= FILE_BYTES_MAX else b""
+
+    def listed(self, folder: str) -> dict[str, Listed]:
+        with _speaking():
+            found = self._store.list(folder or None).collect()
+        return {its["path"]: Listed(its["size"], its["last_modified"].timestamp()) for its in found}
+
+    def remove(self, paths: Sequence[str]) -> None:
+        """One that is not there is no error."""
+        with _speaking():
+            self._store.delete(list(paths))
+
+
+@contextlib.contextmanager
+def _speaking() -> Iterator[None]:
+    try:
+        yield
+    except FileNotFoundError:
+        raise FileNotFoundError("it is not there") from None
+    except Exception as error:  # obstore has many kinds, each with pages of text
+        raise ConnectionError(str(error).partition("\n")[0][:400]) from None

@@ -1,0 +1,78 @@
+"""A tier: stores over which chunks are spread, as they are or as k+m fragments, each sealed by itself."""
+
+import functools
+import hashlib
+import os
+import threading
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from gridagent.checkpoint.keys import SEAL_BYTES, Bytes
+from gridagent.checkpoint.stores import Bucket, Folder, Listed, Neighbour, Store
+from gridagent.home import AgentConfig, Home
+from gridagent.wire import Chunk, Holder, Schedule, Shard
+
+_making = threading.Lock()
+
+
+class Places:
+    """The stores that a node can reach."""
+
+    def __init__(self, home: Home, config: AgentConfig) -> None:
+        self.node, self.trust, self._config = config.node, home.trust, config
+        own = hashlib.sha256(os.fsencode(home.root.absolute())).hexdigest()[:12]
+        disk = Path(config.snapshot_disk or home.root)
+        self.own = {
+            "disk": Folder(disk / "checkpoints"),
+            "memory": Folder(Path(config.snapshot_memory) / f"gridagent-{own}-checkpoints"),
+            "erasure": Folder(disk / "fragments"),
+        }
+
+    def here(self, tier: str) -> Folder | Bucket:
+        """Without another agent's help. Raises `OSError`."""
+        if tier == "object":
+            return Bucket(self._config.checkpoint_object, self._config.checkpoint_timeout_s)
+        return self.own[tier]
+
+    def at(self, tier: str, holder: Holder) -> Store:
+        """Raises `OSError`."""
+        if tier == "object" or holder.node == self.node:
+            return self.here(tier)
+        return Neighbour(holder, tier, self.trust, self._config.checkpoint_timeout_s)
+
+
+def path_of(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:
+    """Of what this holder has of a chunk: its seal is bound to that."""
+    stripe = [its.node for its in shard.order.stripe] if tier == "erasure" else []
+    return f"{shard.folder}/{chunk.name}" + (f".{stripe.index(holder)}" if holder in stripe else "")
+
+
+def flaw_of(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[str, Listed]) -> str:
+    """What a listing shows to be wrong with it; "": nothing."""
+    found = files.get(path_of(shard, chunk, tier, holder))
+    if found is None:
+        return "is missing"
+    size = found.bytes - SEAL_BYTES
+    fits = size * shard.order.schedule.data >= chunk.bytes if tier == "erasure" else size == chunk.bytes
+    return "" if fits else f"has the wrong size, {found.bytes} bytes"
+
+
+def coder(schedule: Schedule) -> Any:
+    """Reed-Solomon over a Cauchy matrix: any k fragments will do. Raises `OSError`."""
+    with _making:
+        return _coder(schedule.data, schedule.parity)
+
+
+@functools.cache
+def _coder(data: int, parity: int) -> Any:
+    try:
+        from pyeclib.ec_iface import ECDriver
+    except ImportError:
+        raise OSError("erasure coding needs `pip install gridctl-agent[checkpoints]`") from None
+    return ECDriver(k=data, m=parity, ec_type="isa_l_rs_cauchy")
+
+
+def pieces_of(plain: bytes, tier: str, schedule: Schedule) -> list[Bytes]:
+    """What the holders of a tier get, in their order."""
+    return list(coder(schedule).encode(plain)) if tier == "erasure" else [plain]

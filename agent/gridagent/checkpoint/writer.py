@@ -1,0 +1,183 @@
+"""One rank's checkpoints on their way: out of its shared memory onto the disk, then to other tiers."""
+
+import contextlib
+import mmap
+import secrets
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+
+from msgspec.structs import replace
+
+from gridagent.checkpoint import keys, manifest
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.stores import Store
+from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
+from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
+
+#: So many chunks are in memory at a time, for the disk and for each other tier.
+THREADS = 4
+#: Under a new key all is written anew: no chunk lies for ever unread while every checkpoint rests on it.
+KEY_S = 86_400.0
+#: How long a rank is held up for a tier that has not taken the one before.
+PATIENCE_S = 5.0
+#: Manifests on this node's disk that are being copied: they are not removed meanwhile.
+COPYING: list[str] = []
+
+
+class Writer:
+    """`begin`, `put` as chunks are hashed, `commit`; and again. Raises `CheckpointError`, `OSError`."""
+
+    def __init__(self, places: Places) -> None:
+        self._places, self._disk = places, places.own["disk"]
+        self._pool = ThreadPoolExecutor(THREADS)
+        self._shard: Shard | None = None
+        self._key, self._key_until_s = b"", 0.0
+        self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
+        self._chunks: list[Chunk] = []
+        self._puts: dict[str, tuple[Chunk, Future[None]]] = {}
+        self._copies: dict[str, threading.Thread] = {}
+        self._troubles: dict[str, str] = {}  #: by tier
+        self._scratch = threading.local()
+
+    def begin(self, shard: Shard, memory: memoryview) -> None:
+        """`memory` does not change until `commit` has returned."""
+        self.abandon()
+        shard, last = replace(shard, node=self._places.node), self._shard
+        if last and last.order == shard.order and time.monotonic() < self._key_until_s:
+            shard = replace(shard, key_id=last.key_id, number=last.number + 1)
+        else:
+            self._key, self._key_until_s = secrets.token_bytes(keys.KEY_BYTES), time.monotonic() + KEY_S
+            shard, self._born, self._troubles = replace(shard, key_id=secrets.token_hex(8)), {}, {}
+        wrapped = keys.wrap(shard.order.escrow, self._key, keys.purpose_of(shard))
+        self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
+        self._there = self._disk.listed(shard.folder)
+
+    def put(self, chunks: Iterable[Chunk]) -> None:
+        """Returns at once."""
+        shard = self._shard
+        assert shard is not None
+        for told in chunks:
+            chunk = replace(told, born=self._born.get(told.sha256, shard.number))
+            self._chunks.append(chunk)
+            path = path_of(shard, chunk, "disk", shard.node)
+            if path not in self._puts and flaw_of(shard, chunk, "disk", shard.node, self._there):
+                self._puts[path] = (chunk, self._pool.submit(self._put, path, chunk))
+
+    def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
+        """Returns once it is on the disk: what went wrong when other tiers had their turn last."""
+        assert self._shard is not None
+        new = _by_part(chunk for chunk, _ in self._puts.values())
+        shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
+        whole = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
+        try:
+            for _, put in self._puts.values():
+                put.result()
+            signed = manifest.sign(whole, self._places.trust)
+            self._disk.put(shard.path, signed)
+        except OSError:
+            self.abandon()
+            raise
+        self._born, self._puts, self._chunks = {c.sha256: c.born for c in whole.chunks}, {}, []
+        late = [tier for tier in tiers if not self._pass_on(tier, whole, signed)]
+        return [
+            *(f"step {shard.step} is not in {tier}: the one before is still on its way" for tier in late),
+            *filter(None, list(self._troubles.values())),
+        ]
+
+    def abandon(self) -> None:
+        """Takes back what was put and not committed: a disk that has run full gets its room again."""
+        wait([put for _, put in self._puts.values() if not put.cancel()])
+        with contextlib.suppress(OSError):
+            self._disk.remove([path for path, (its, _) in self._puts.items() if its.sha256 not in self._born])
+        self._puts, self._chunks = {}, []
+
+    def close(self) -> None:
+        """Returns once all tiers have what they will get."""
+        self.abandon()
+        self._pool.shutdown()
+        self._memory = memoryview(b"")
+        for copy in self._copies.values():
+            copy.join()
+
+    def _put(self, path: str, chunk: Chunk) -> None:
+        if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.SEAL_BYTES:
+            self._scratch.room = memoryview(mmap.mmap(-1, chunk.bytes + keys.SEAL_BYTES, mmap.MAP_PRIVATE))
+        plain = self._memory[chunk.at : chunk.at + chunk.bytes]
+        self._disk.put(path, keys.seal(self._key, plain, path, self._scratch.room))
+
+    def _pass_on(self, tier: str, whole: Manifest, signed: bytes) -> bool:
+        if before := self._copies.get(tier):
+            before.join(PATIENCE_S)
+            if before.is_alive():
+                return False
+        COPYING.append(whole.shard.path)
+        self._copies[tier] = threading.Thread(target=self._copy, args=(tier, whole, signed, self._key))
+        self._copies[tier].start()
+        return True
+
+    def _copy(self, tier: str, whole: Manifest, signed: bytes, key: bytes) -> None:
+        try:
+            why = _Spread(self._places, tier, whole, key).run(signed)
+        except CheckpointError as error:
+            why, self._key_until_s = f"a chunk on this node's disk is damaged: {error}", 0.0
+        except Exception as error:  # also of a library: nobody else would tell
+            why = str(error)
+        finally:
+            COPYING.remove(whole.shard.path)
+        self._troubles[tier] = why and f"step {whole.shard.step} is not whole in {tier}: {why}"
+
+
+class _Spread:
+    """One shard goes to the holders of one tier. One that fails is left out; the others get theirs."""
+
+    def __init__(self, places: Places, tier: str, whole: Manifest, key: bytes) -> None:
+        self._disk, self._tier, self._whole, self._key = places.own["disk"], tier, whole, key
+        order = whole.shard.order
+        holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
+        self._stores: dict[str, Store] = {its.node: places.at(tier, its) for its in holders}
+        self._lacks: dict[str, set[str]] = {}
+        self._failed: dict[str, str] = {}
+
+    def run(self, signed: bytes) -> str:
+        shard, chunks = self._whole.shard, {chunk.name: chunk for chunk in self._whole.chunks}
+        for node, store in self._stores.items():
+            try:
+                there = store.listed(shard.folder)
+                self._lacks[node] = {
+                    n for n, c in chunks.items() if flaw_of(shard, c, self._tier, node, there)
+                }
+            except OSError as error:
+                self._failed[node] = f"{store}: {error}"
+        with ThreadPoolExecutor(THREADS) as pool:
+            list(pool.map(self._chunk, chunks.values()))
+        for node in self._stores.keys() - self._failed.keys():
+            self._put(node, shard.path, signed)
+        return "; ".join(self._failed.values()) if self._stores else "the job has too few nodes"
+
+    def _chunk(self, chunk: Chunk) -> None:
+        shard = self._whole.shard
+        lacking = {n for n, names in self._lacks.items() if chunk.name in names and n not in self._failed}
+        if not lacking:
+            return
+        source = path_of(shard, chunk, "disk", shard.node)
+        plain = keys.unseal(self._key, self._disk.get(source), source)
+        for node, piece in zip(self._stores, pieces_of(plain, self._tier, shard.order.schedule), strict=True):
+            if node in lacking:
+                path = path_of(shard, chunk, self._tier, node)
+                self._put(node, path, keys.seal(self._key, piece, path))
+
+    def _put(self, node: str, path: str, content: keys.Bytes) -> None:
+        try:
+            self._stores[node].put(path, content)
+        except OSError as error:
+            self._failed[node] = f"{self._stores[node]}: {error}"
+
+
+def _by_part(chunks: Iterable[Chunk]) -> dict[str, int]:
+    sums = Counter(dict.fromkeys(PARTS, 0))
+    for chunk in chunks:
+        sums[chunk.part] += chunk.bytes
+    return dict(sums)

@@ -1,0 +1,231 @@
+"""The agent's side of checkpoints: it starts the vault, keeps other nodes' files, and has keys used once."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+import msgspec
+
+from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.stores import FILE, FOLDER
+from gridagent.checkpoint.tiers import Places
+from gridagent.errors import OpFailed, Refused
+from gridagent.home import AgentConfig, Home
+from gridagent.identity import write_file
+from gridagent.ops import arguments
+from gridagent.redact import redacted_text
+from gridagent.sessions import Sessions
+from gridagent.wire import Holdings, Item, Name, OpRequest, Release, Schedule, Series, Terms, Vitals, plain
+
+T = TypeVar("T")
+
+#: A series that nothing has come to for so long leaves the memory.
+_FORGOTTEN_S, _SWEEP_S = 86_400.0, 600.0
+_LIST_S = 90.0
+_TAIL_BYTES = 600
+
+
+class _Offer(msgspec.Struct):
+    pass
+
+
+class _Expect(msgspec.Struct):
+    job: Name
+    series: Series
+    senders: list[str]
+    schedule: Schedule = Schedule()  #: whose tiers must be usable
+
+
+class _Verify(msgspec.Struct):
+    release: Release
+
+
+class _Load(_Verify):
+    sessions: list[str]
+
+
+class _Drop(msgspec.Struct):
+    job: Name
+    checkpoints: dict[str, list[str]]  #: by tier
+
+
+#: Kind -> what its args must be.
+KINDS: dict[str, type[msgspec.Struct]] = {
+    "checkpoint.offer": _Offer,
+    "checkpoint.expect": _Expect,
+    "checkpoint.verify": _Verify,
+    "checkpoint.load": _Load,
+    "checkpoint.drop": _Drop,
+}
+
+
+class Checkpoints:
+    """The effect of all `KINDS`. A node that has nothing to do with checkpoints has no vault."""
+
+    def __init__(self, home: Home, config: AgentConfig, sessions: Sessions) -> None:
+        self._home, self._sessions, self._own = home, sessions, Places(home, config).own
+        self._vault: subprocess.Popen[bytes] | None = None
+        self._calls = ThreadPoolExecutor(32)  # a store that hangs takes no thread of anybody else
+        self._sweep_at_s = 0.0
+
+    def vault(self) -> str:
+        """Its socket, which listens from now on. Raises `OSError`."""
+        path = str(self._home.vault_socket.absolute())
+        if self._vault is None or self._vault.poll() is not None:
+            self.close()
+            self._home.vault_socket.unlink(missing_ok=True)
+            with socket.socket(socket.AF_UNIX) as listener:
+                os.fchmod(listener.fileno(), 0o600)
+                listener.bind(path)
+                listener.listen()
+                words = ["-m", "gridagent.checkpoint", str(self._home.root), str(listener.fileno())]
+                self._vault = subprocess.Popen(
+                    [sys.executable, *words],
+                    stdin=subprocess.PIPE,
+                    pass_fds=[listener.fileno()],
+                    process_group=0,
+                )
+        return path
+
+    def close(self) -> None:
+        """Ends the vault, which may be ended at any moment."""
+        if (vault := self._vault) and vault.stdin:
+            vault.kill()
+            vault.stdin.close()
+
+    def check(self, request: OpRequest) -> None:
+        """Raises `Refused` for wrong args."""
+        arguments(request, KINDS[request.kind])
+
+    async def run(self, request: OpRequest) -> Any:
+        """offer: a public key. verify, load: a list of `Vitals`. drop: bytes."""
+        deadline_s = request.deadline_s
+        async with self._line() as line:
+            match arguments(request, KINDS[request.kind]):
+                case _Expect(job, series, senders, schedule):
+                    self._own["disk"].prepare(folder := f"{job}/{series}")
+                    known = "\n".join({*senders, *self._senders(folder)})
+                    write_file(self._own["disk"].root / folder / ".senders", known.encode(), 0o600)
+                    return await self._call(line, "usable", (folder, schedule), type(None), deadline_s)
+                case _Drop(job, checkpoints):
+                    return await self._call(line, "drop", (job, checkpoints), int, deadline_s)
+                case _Verify() as wanted:
+                    return [plain(its) for its in await self._read(line, wanted, deadline_s)]
+            return await self._call(line, "offer", (), str, deadline_s)
+
+    async def holdings(self, job: str, *, bucket: bool) -> Holdings:
+        """Of a job, "": of all; on this node, or in its object store. Raises `OpFailed`."""
+        tiers = (
+            ["object"] if bucket else [tier for tier, its in self._own.items() if (its.root / job).exists()]
+        )
+        if not tiers:
+            return Holdings()
+        async with self._line() as line:
+            return await self._call(line, "holdings", (job, tiers), Holdings, _LIST_S)
+
+    async def items(self, tier: str, path: str) -> list[Item]:
+        """Of a manifest. Raises `OpFailed`, `Refused`."""
+        if not FILE.fullmatch(path):
+            raise Refused("not-found", f"{path!a} is no manifest")
+        async with self._line() as line:
+            return await self._call(line, "items", (tier, path), list[Item], _LIST_S)
+
+    async def give(self, tier: str, path: str) -> bytes:
+        """A file, sealed as it is, or a folder's listing. Raises `Refused`, `OSError`."""
+        if FOLDER.fullmatch(path):
+            return msgspec.json.encode(await asyncio.to_thread(self._own[tier].listed, path))
+        with contextlib.suppress(FileNotFoundError):
+            if FILE.fullmatch(path):
+                return await asyncio.to_thread(self._own[tier].get, path)
+        raise Refused("not-found", "it is missing")
+
+    def admit(self, sender: str, path: str) -> None:
+        """Raises `Refused` unless it is the sender's own file, of a series that an operator has named."""
+        found = FILE.fullmatch(path)
+        if not found or found["node"] != sender or sender not in self._senders(found["series"]):
+            raise Refused(
+                "forbidden", f"no such file is expected of {sender}: `gridctl checkpoint start` anew"
+            )
+
+    async def take(self, tier: str, path: str, content: bytes) -> None:
+        """One that was admitted. Raises `OSError`, `OpFailed`."""
+        await asyncio.to_thread(self._own[tier].put, path, content)
+        if tier == "memory" and path.endswith(".manifest"):
+            async with self._line() as line:
+                await self._call(line, "thin", (path.rsplit("/", 3)[0],), type(None), _LIST_S)
+
+    def sweep(self) -> None:
+        """Gives back the memory of jobs that are over. To be called now and then."""
+        if time.monotonic() >= self._sweep_at_s:
+            self._sweep_at_s = time.monotonic() + _SWEEP_S
+            with contextlib.suppress(OSError):
+                for folder in self._own["memory"].root.glob("*/*/*/*"):
+                    if time.time() - folder.stat().st_mtime > _FORGOTTEN_S:
+                        shutil.rmtree(folder)
+
+    def _senders(self, series: str) -> list[str]:
+        path = self._own["disk"].root / series / ".senders"
+        return path.read_text().split() if path.exists() else []
+
+    async def _read(self, line: Line, wanted: _Verify, deadline_s: float) -> list[Vitals]:
+        terms = wanted.release.terms
+        await self._call(line, "redeem", (wanted.release,), type(None), deadline_s)
+        if isinstance(wanted, _Load):
+            args = {"vault": self.vault(), "offer": terms.offer}
+            loads = [self._sessions.command(its, "load", args, deadline_s) for its in wanted.sessions]
+            found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
+        else:
+            found = [await self._sandbox(terms)]
+            await self._call(line, "scrub", (), type(None), deadline_s)
+        found[0].notes.extend(await self._call(line, "flaws", (), list[str], deadline_s))
+        return found
+
+    async def _sandbox(self, terms: Terms) -> Vitals:
+        words = ["-m", "gridagent.train.checkpoint.sandbox", self.vault(), terms.offer, terms.tenant]
+        with tempfile.TemporaryFile() as said:
+            child = await asyncio.create_subprocess_exec(
+                sys.executable,
+                *words,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=said,
+                process_group=0,
+            )
+            assert child.stdout is not None
+            try:
+                verdict = await child.stdout.readline()
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(child.pid, signal.SIGKILL)
+                await child.wait()
+            if not verdict:
+                said.seek(max(0, said.seek(0, os.SEEK_END) - _TAIL_BYTES))
+                raise OpFailed(
+                    f"the sandbox has ended: {redacted_text(said.read().decode(errors='replace')).strip()}"
+                )
+        found: Vitals | str = msgspec.json.decode(verdict, type=Vitals | str)
+        if isinstance(found, str):
+            raise OpFailed(found)
+        return found
+
+    @contextlib.asynccontextmanager
+    async def _line(self) -> AsyncIterator[Line]:
+        try:
+            with contextlib.closing(Line(self.vault())) as line:
+                yield line
+        except CheckpointError as error:
+            raise OpFailed(str(error)) from None
+
+    async def _call(self, line: Line, verb: str, args: Any, answer: type[T], timeout_s: float) -> T:
+        loop = asyncio.get_running_loop()
+        return await loop.run_in_executor(self._calls, lambda: line.call(verb, args, answer, timeout_s))

@@ -1,0 +1,115 @@
+"""One rank's state out of a checkpoint of any world size: in host memory, and from there into its objects."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.train import parcel
+from gridagent.train.checkpoint.pieces import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
+from gridagent.train.checkpoint.reader import VaultReader, key_of
+from gridagent.train.fingerprint import checksum
+from gridagent.train.packing import memory_of
+from gridagent.train.state import Entry, RankState, entry_bytes
+from gridagent.wire import Item, Vitals
+
+_AT_ONCE = 1 << 20
+
+
+class Loaded:
+    """Raises `CheckpointError`, and `TransferError` where it is of another model."""
+
+    def __init__(self, reader: VaultReader, state: RankState, rank: int, world_size: int) -> None:
+        source = rank % len(reader.manifests)
+        self.shard, self._state = reader.manifests[source].shard, state
+        placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
+        pieces = {}
+        for item in saved:
+            ours = item if item.whole is None else placement.here(item)
+            pieces[key_of(item, source)] = Piece(ours, torch.empty(ours.shape, dtype=dtype_of(item)))
+        reader.load(pieces)
+        self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
+        self._digests = {name: _digest(entry) for name, entry in self.entries.items()}
+        for item, piece in zip(saved, pieces.values(), strict=True):
+            if box_of(item) == box_of(piece.item) and not self._is_what_it_was(item, piece.tensor):
+                raise CheckpointError(f"{item.name} is not what rank {source} had")
+        self._check_model()
+        if world_size != len(reader.manifests):
+            self._check_world(reader, saved)
+        if rank != source:  # with another's it would train on the same batches
+            own = {e.name: _copy(e) for e in parcel.undisturbed(state) if self._is_a_stream(e)}
+            self.entries = {n: e for n, e in self.entries.items() if not self._is_a_stream(e)} | own
+
+    def install(self, before_rng: Callable[[], None]) -> None:
+        """As often as need be. Afterwards the live tensors are hashed, and compared."""
+        settled = parcel.settle(self.entries, parcel.residents(self._state))
+        adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
+        parcel.install(self._state, settled | adopted, before_rng)
+        for name, entry in parcel.residents(self._state).items():
+            if _digest(entry) != self._digests.get(name):
+                raise CheckpointError(f"{name} reads back differently after it was set")
+
+    def _is_what_it_was(self, item: Item, tensor: Tensor) -> bool:
+        return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
+
+    def _is_a_stream(self, entry: Entry) -> bool:
+        return entry.category == "rng" or entry.name.partition("#")[0] in self._state.loaders
+
+    def _check_model(self) -> None:
+        live = parcel.residents(self._state)
+        parcel.check_fit(self.entries, live)
+        for name, entry in self.entries.items():
+            if entry.category == "parameters" and name not in live:
+                raise CheckpointError(f"it has {name}, and this script has no such parameter")
+
+    def _check_world(self, reader: VaultReader, saved: list[Item]) -> None:
+        """What each rank has of its own goes to another world only where all had the same."""
+        shapes = {entry.name: entry.shape for entry in self._state.inventory(loaders=False)}
+        own = {i.name: i for i in saved if i.whole is None and parcel.is_trained(self.entries[i.name])}
+        differing = [
+            *(i.name for m in reader.manifests for i in m.items if own.get(i.name, i).digest != i.digest),
+            *(
+                name
+                for name, entry in self.entries.items()
+                if isinstance(entry.data, Tensor) and shapes.get(name, entry.shape) != entry.shape
+            ),
+        ]
+        if differing:
+            raise CheckpointError(
+                f"{differing[0]} differs from rank to rank, and is no DTensor of a module or an optimizer:"
+                f" resume on {len(reader.manifests)} ranks"
+            )
+
+
+def entry_of(item: Item, tensor: Tensor) -> Entry:
+    """What was read for an item."""
+    return Entry(item.name, item.category, bytes(memory_of(tensor)) if item.dtype == "packed" else tensor)
+
+
+def vitals(entries: Iterable[Entry]) -> Vitals:
+    """Digests prove the bytes, not the sense. Minus infinity, which masks are made of, is passed over."""
+    diverged, total, count, faint = "", 0.0, 0, []
+    for entry in filter(parcel.is_resident, entries):
+        if not isinstance(entry.data, Tensor) or not entry.data.is_floating_point() or not entry.nbytes:
+            continue
+        its = 0.0
+        for stretch in entry.data.reshape(-1).split(_AT_ONCE):
+            infinity = 0.0 if entry.category == "buffers" else torch.inf  # an observer's minimum begins so
+            its += float(stretch.double().nan_to_num(torch.inf, infinity, 0.0).abs_().sum())
+        if its == torch.inf:
+            diverged = diverged or entry.name
+        elif entry.category == "parameters":
+            total, count = total + its, count + entry.data.numel()
+            faint += [(its / entry.data.numel(), entry.name)] if its else []
+    least, faintest = min(faint, default=(0.0, ""))
+    return Vitals(diverged, total / max(count, 1), count, faintest, least)
+
+
+def _digest(entry: Entry) -> str:
+    return digest_of(hashes_of(entry_bytes(entry)))
+
+
+def _copy(entry: Entry) -> Entry:
+    return entry if isinstance(entry.data, bytes) else replace(entry, data=entry.data.clone())

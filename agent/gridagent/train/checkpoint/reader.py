@@ -1,0 +1,132 @@
+"""DCP's StorageReader over the manifests of all ranks: its planner says which stored pieces make ours."""
+
+import bisect
+import hashlib
+import math
+from collections import Counter, defaultdict
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import Tensor
+from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
+
+from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, whole_of
+from gridagent.train.packing import memory_of
+from gridagent.wire import Item, Manifest
+
+#: A chunk may be sought at every place in turn.
+_CHUNK_S = 900.0
+
+
+def key_of(item: Item, rank: int) -> str:
+    """Its name among those of all ranks."""
+    return item.name if item.whole is not None else f"{rank}:{item.name}"
+
+
+class _Planner(dcp.DefaultLoadPlanner):
+    def set_up_planner(self, state_dict: Any, metadata: Any = None, is_coordinator: bool = False) -> None:
+        super().set_up_planner({}, metadata, is_coordinator)  # which would drop what is no tensor
+        self.state_dict = state_dict
+
+    def lookup_tensor(self, index: MetadataIndex) -> Tensor:
+        piece: Piece = self.state_dict[index.fqn]
+        return piece.tensor
+
+
+class VaultReader(dcp.StorageReader):
+    """Of a checkpoint whose keys the vault has under `offer`. Raises `CheckpointError`."""
+
+    def __init__(self, line: Line, offer: str, tenant: str) -> None:
+        self._line, self._offer = line, offer
+        self.manifests = line.call("manifests", [offer, tenant], list[Manifest])
+        self.stored: dict[str, list[tuple[int, Item]]] = defaultdict(list)  #: by `key_of`: rank and item
+        for rank, manifest in enumerate(self.manifests):
+            for item in manifest.items:
+                if item.at >= 0 and item.bytes:
+                    self.stored[key_of(item, rank)].append((rank, item))
+        self._last: tuple[tuple[int, int], bytes] = ((-1, -1), b"")
+
+    def load(self, pieces: dict[str, Piece]) -> None:
+        """Fills their tensors, every element of each."""
+        self._wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
+        planner = _Planner(flatten_state_dict=False, flatten_sharded_tensors=False)
+        try:
+            dcp.load(dict(self._wanted), storage_reader=self, planner=planner, no_dist=True)
+        except dcp.CheckpointException as error:
+            raise CheckpointError(str(error.failures[0][0])) from None
+
+    def tensor(self, rank: int, item: Item) -> Tensor:
+        """As that rank has stored it; each chunk has the hash that the rank has taken of it."""
+        found = torch.empty(item.shape, dtype=dtype_of(item))
+        rest, at, chunks = memory_of(found), item.at, self.manifests[rank].chunks
+        while rest:
+            index = bisect.bisect_right(chunks, at, key=lambda chunk: chunk.at) - 1
+            stretch = memoryview(self._chunk(rank, index))[at - chunks[index].at :][: len(rest)]
+            if not stretch:
+                raise CheckpointError(f"no chunk of rank {rank} has the end of {item.name}")
+            rest[: len(stretch)] = stretch
+            rest, at = rest[len(stretch) :], at + len(stretch)
+        return found
+
+    def _chunk(self, rank: int, index: int) -> bytes:
+        if self._last[0] != (rank, index):
+            chunk = self.manifests[rank].chunks[index]
+            content = self._line.call("chunk", [self._offer, rank, index], bytes, _CHUNK_S)
+            if hashlib.sha256(content).hexdigest() != chunk.sha256:
+                raise CheckpointError(
+                    f"rank {rank}'s chunk {chunk.name[:16]} is not what that rank has hashed"
+                )
+            self._last = ((rank, index), content)
+        return self._last[1]
+
+    def read_metadata(self, *args: Any, **kwargs: Any) -> dcp.Metadata:
+        return dcp.Metadata(
+            {
+                key: dcp.TensorStorageMetadata(
+                    TensorProperties(dtype=dtype_of(found[0][1])),
+                    whole_of(found[0][1]),
+                    [box_of(item) for _, item in found],
+                )
+                for key, found in self.stored.items()
+            }
+        )
+
+    def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
+        """DCP leaves as it is what no stored piece covers."""
+        covered: Counter[str] = Counter()
+        for read in plan.items:
+            covered[read.dest_index.fqn] += math.prod(read.lengths)
+        for key, piece in self._wanted.items():
+            if covered[key] != piece.tensor.numel():
+                raise CheckpointError(
+                    f"{covered[key]} of {piece.tensor.numel()} elements of {key} are stored"
+                )
+        return plan
+
+    def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future[None]:
+        reads = [(*self.stored[r.storage_index.fqn][r.storage_index.index or 0], r) for r in plan.items]
+        for rank, item, read in sorted(reads, key=lambda its: (its[0], its[1].at)):
+            box = tuple(slice(at, at + n) for at, n in zip(read.storage_offsets, read.lengths, strict=True))
+            planner.resolve_tensor(read).copy_(self.tensor(rank, item)[box])
+        done: torch.futures.Future[None] = torch.futures.Future()
+        done.set_result(None)
+        return done
+
+    # What DCP asks of every reader, and this one has no use for.
+
+    def reset(self, checkpoint_id: Any = None) -> None:
+        pass
+
+    def set_up_storage_reader(
+        self, metadata: dcp.Metadata, is_coordinator: bool, *args: Any, **kwargs: Any
+    ) -> None:
+        pass
+
+    def prepare_global_plan(self, plans: list[dcp.LoadPlan]) -> list[dcp.LoadPlan]:
+        return plans
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
+        return False

@@ -1,0 +1,150 @@
+"""A process that was started to go on from a checkpoint: it warms up, loads, tries one step, and loads again.
+
+Until the commit it is no owner, as a spare is none, and whatever it computes is thrown away. Warming up gives
+DDP the buckets that the job had, which a fresh one has not, and so the same sums to the bit.
+"""
+
+import contextlib
+import queue
+import sys
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.train.context import CONTEXT
+from gridagent.train.ending import hold_s, requeue
+
+if TYPE_CHECKING:
+    from gridagent.train.checkpoint.loading import Loaded
+    from gridagent.train.session import Session
+
+#: A static graph is known after three.
+WARMUP_STEPS = 4
+#: Whoever asks has a deadline of its own.
+_COMMAND_S = 3600.0
+
+
+class Resuming:
+    """`load`, `probe` and `resume` are commands; they raise `CheckpointError`."""
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self._left = WARMUP_STEPS
+        self._loaded: Loaded | None = None
+        self._probed: queue.SimpleQueue[str] = queue.SimpleQueue()
+        self._one = threading.Lock()
+        self._over = False  #: the script has left its loop
+
+    def ended(self, loss: float | None) -> None:
+        """A step has ended. In the training thread."""
+        self._left -= 1
+        if self._left == 0:
+            self._session.feeds.rehearse_now()
+            if self._session.rank == 0 and CONTEXT.link:
+                print(
+                    f"gridagent: waits for `gridctl checkpoint restore {self._session.job}`", file=sys.stderr
+                )
+        if self._left <= 0:
+            self._wait("" if loss is None else repr(loss))
+
+    def closing(self) -> None:
+        """The script has no step left to try: the checkpoint is of its last one."""
+        if self._left > 0:
+            requeue(
+                self._session, f"to resume, a script must do {WARMUP_STEPS} steps from its own start first"
+            )
+        self._over = True
+        self._wait("")
+
+    def load(self, args: dict[str, Any]) -> Any:
+        """-> `Vitals`. It may be given another checkpoint afterwards."""
+        from gridagent.train.checkpoint.loading import Loaded, vitals
+        from gridagent.train.checkpoint.reader import VaultReader
+
+        session = self._session
+
+        def work() -> wire.Vitals:
+            before, self._loaded = self._loaded and self._loaded.shard.step, None
+            with contextlib.closing(Line(args["vault"])) as line:
+                reader = VaultReader(line, args["offer"], session.tenant)
+                loaded = Loaded(reader, session.state, session.rank, session.world_size)
+            if self._over and loaded.shard.step != before:
+                raise CheckpointError(
+                    "the script has left its loop for a later checkpoint: start the job anew"
+                )
+            self._install(loaded)
+            self._loaded = loaded
+            return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
+
+        return wire.plain(self._do(work))
+
+    def probe(self, _args: dict[str, Any]) -> Any:
+        """-> the loss of one step, with the batch that comes next. All ranks are asked at once."""
+        with self._one:
+            if self._loaded is None:
+                raise CheckpointError("this process has loaded no checkpoint")
+            if self._over:
+                return ""
+            self._probed = queue.SimpleQueue()
+            self._session.jobs.put(None)
+            return self._probed.get(timeout=_COMMAND_S)
+
+    def resume(self, args: dict[str, Any]) -> Any:
+        """The commit: it trains from here on."""
+        session, told = self._session, msgspec.convert(args, wire.Resume)
+
+        def work() -> None:
+            loaded, self._loaded = self._loaded, None
+            if loaded is None or loaded.shard.checkpoint != told.checkpoint:
+                raise CheckpointError(f"this process has not loaded {told.checkpoint}")
+            self._install(loaded)
+            session.resuming, session.first_epoch = None, told.epoch
+            session.saver.taken = [(loaded.shard.step, told.checkpoint)]
+            session.saver.status = wire.Saving(told.order)
+            session.own(told.epoch)
+            session.jobs.put(None)
+
+        self._do(work)
+        return {}
+
+    def _do(self, work: Any) -> Any:
+        with self._one:
+            if self._session.resuming is None:
+                raise CheckpointError("this process trains already")
+            return self._session.at_boundary(work, _COMMAND_S)
+
+    def _install(self, loaded: "Loaded") -> None:
+        self._session.state.poison()
+        loaded.install(self._session.feeds.reopen)
+        self._session.take_over(loaded.shard.step)
+
+    def _wait(self, loss: str) -> None:
+        self._probed.put(loss)
+        CONTEXT.warm.set()
+        until_s = time.monotonic() + hold_s()
+        try:
+            while (job := self._session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
+                job()
+                until_s = time.monotonic() + hold_s()
+        except queue.Empty:
+            requeue(self._session, f"nobody has restored a checkpoint within {hold_s():g} s")
+
+    def _notes(self, shard: wire.Shard) -> list[str]:
+        """Why later losses may not be those of the run that it is of."""
+        facts, size = CONTEXT.facts(), self._session.world_size
+        notes = [text for _, text, _ in self._session.feeds.blockers()]
+        if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
+            notes.append(f"not as when it was taken: {', '.join(other)}")
+        if size != shard.world_size:
+            rest = (
+                "new ranks keep their own" if size > shard.world_size else "those of the others are dropped"
+            )
+            notes.append(
+                f"{shard.world_size} ranks have become {size}: each has its loader and RNG back, {rest}"
+            )
+        return notes

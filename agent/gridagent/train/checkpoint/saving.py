@@ -1,0 +1,201 @@
+"""A session's checkpoints: one at a time, beside training. One that is late or fails is told."""
+
+import importlib
+import logging
+import select
+import threading
+import time
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.train import parcel
+from gridagent.train.checkpoint.clock import Clock
+from gridagent.train.context import CONTEXT
+from gridagent.train.sockets import TELLTALES
+
+if TYPE_CHECKING:
+    from gridagent.train.checkpoint.staging import Room, Stager
+    from gridagent.train.checkpoint.writer import VaultWriter
+    from gridagent.train.session import Session
+
+_log = logging.getLogger("gridagent.train")
+#: Training waits so long for the checkpoint before, and once for each: peers wait in a collective meanwhile.
+PATIENCE_S = 20.0
+_LAST_S = 600.0
+_PARENTS_MAX = 64
+
+
+class Saver:
+    """`status` is None until there is an order."""
+
+    def __init__(self, session: "Session") -> None:
+        self.status: wire.Saving | None = None
+        self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints that the state has come by
+        self._session, self._clock, self._lock = session, Clock(session.rank), threading.Lock()
+        self._line: Line | None = None
+        self._room: Room | None = None
+        self._staged, self._free = threading.Event(), threading.Event()
+        self._staged.set()
+        self._free.set()
+        self._prepared = self._waited = False
+        self._overlap = True
+        self._stall_s = 0.0
+
+    def order(self, args: dict[str, Any]) -> Any:
+        """The command `checkpoint`."""
+        order = msgspec.convert(args, wire.Checkpointing)
+        importlib.import_module("gridagent.train.checkpoint.writer")
+        with self._lock:
+            if order.schedule.every_steps:
+                self.status = replace(self.status, order=order) if self.status else wire.Saving(order)
+            else:
+                self.status = None
+        if self.status is None and self._free.wait(PATIENCE_S):
+            self._let_go()
+        self._session.greet()
+        return {}
+
+    def ended(self, loss: float | None, step_s: float) -> None:
+        """A step has ended. In the training thread."""
+        status, session = self.status, self._session
+        if status is None:
+            return
+        try:
+            if not self._prepared:
+                self._prepare()
+            if (number := self._clock.due(status.order.schedule, session.step)) is not None:
+                self._take(self._shard(status.order, loss, step_s), number)
+        except Exception as error:  # also of a registered object's own code
+            self._missed(session.step, error)
+
+    def settle(self, *_: Any) -> None:
+        """Returns once the optimizers' state may be written."""
+        if not self._staged.is_set():
+            began_s = time.perf_counter()
+            self._staged.wait()
+            self._stall_s += time.perf_counter() - began_s
+
+    def close(self) -> None:
+        """Waits until the last one is on the disk."""
+        self._free.wait(_LAST_S)
+        self._let_go()
+
+    def _let_go(self) -> None:
+        self._room = None
+        if self._line:
+            self._line.close()
+
+    def _prepare(self) -> None:
+        """Fresh memory is several times slower to write than used one: it is had before the first is due."""
+        self._prepared = True
+        for optimizer in self._session.state.optimizers.values():
+            optimizer.register_step_pre_hook(self.settle)
+
+        def reserve(size_bytes: int) -> None:
+            try:
+                self._room_for(size_bytes)
+            finally:
+                self._free.set()
+
+        thread = threading.Thread(target=reserve, args=(self._stager().size_bytes,), daemon=True)
+        self._free.clear()
+        thread.start()
+
+    def _stager(self) -> "Stager":
+        from gridagent.train.checkpoint.pieces import Placement
+        from gridagent.train.checkpoint.staging import Stager
+
+        session = self._session
+        placement = Placement(session.state, session.rank, session.world_size)
+        return Stager(parcel.undisturbed(session.state), placement, overlap=self._overlap)
+
+    def _room_for(self, size_bytes: int) -> "Room":
+        from gridagent.train.checkpoint.staging import Room
+
+        room, self._room = self._room, None
+        self._room = room = room if room and len(room.view) >= size_bytes else Room(size_bytes)
+        return room
+
+    def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
+        session = self._session
+        if session.sharing.absent:
+            raise CheckpointError("a job that has shrunk takes no checkpoints")
+        self._wait()
+        self.taken = [its for its in self.taken if its[0] < session.step][-_PARENTS_MAX:]
+        return wire.Shard(
+            *(session.job, order, session.epoch, session.step, session.rank, session.world_size, time.time()),
+            parent=self.taken[-1][1] if self.taken else "",
+            facts=CONTEXT.facts(),
+            loss="" if loss is None else repr(loss),
+            step_s=step_s,
+        )
+
+    def _wait(self) -> None:
+        """Back-pressure. Raises `CheckpointError` where the one before takes too long."""
+        if not (self._free.is_set() or self._waited):
+            self._waited, began_s = True, time.monotonic()
+            self._free.wait(PATIENCE_S)
+            self._tell(waited_s=time.monotonic() - began_s)
+        if not self._free.is_set():
+            raise CheckpointError("the one before is still being written")
+        self._waited = False
+
+    def _take(self, shard: wire.Shard, number: int) -> None:
+        from gridagent.train.checkpoint.writer import VaultWriter
+
+        began_s, stager = time.perf_counter(), self._stager()
+        stager.room = self._room_for(stager.size_bytes)
+        each = {tier: getattr(shard.order.schedule, f"{tier}_each") for tier in wire.CHECKPOINT_TIERS[1:]}
+        writer = VaultWriter(
+            self._connect, stager, shard, [t for t, n in each.items() if n and not number % n]
+        )
+        written = writer.start()
+        self._staged, self._stall_s = stager.done, time.perf_counter() - began_s
+        self._free.clear()
+        written.add_done_callback(lambda done: self._written(done, shard, writer, began_s))
+
+    def _written(self, done: Future[Any], shard: wire.Shard, writer: "VaultWriter", began_s: float) -> None:
+        from gridagent.train.checkpoint.staging import Torn
+
+        if error := done.exception():
+            cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
+            self._overlap &= not isinstance(cause, Torn)
+            if self._line and self._line.broken:  # a vault that was given up may read that memory yet
+                self._room = None
+            self._missed(shard.step, cause)
+        else:
+            self.taken.append((shard.step, shard.checkpoint))
+            write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.troubles)
+            self._tell(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
+        self._free.set()
+
+    def _connect(self) -> Line:
+        if self._line and not self._line.broken:
+            ended = select.poll()
+            ended.register(self._line.socket, select.POLLIN)
+            if not ended.poll(0):
+                return self._line
+            self._line.close()
+        assert CONTEXT.link is not None
+        self._line = Line(CONTEXT.link.ask("vault", {}, PATIENCE_S))
+        TELLTALES.add(self._line.socket)
+        return self._line
+
+    def _missed(self, step: int, error: BaseException) -> None:
+        self._tell(missed=1, trouble=f"step {step} has no checkpoint: {error}")
+
+    def _tell(self, missed: int = 0, waited_s: float = 0.0, **news: Any) -> None:
+        with self._lock:
+            if (old := self.status) is None:
+                return
+            new = self.status = replace(
+                old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **news
+            )
+        if bool(new.trouble) != bool(old.trouble):
+            _log.warning("checkpoints of rank %d: %s", self._session.rank, new.trouble or "all is well again")
+        self._session.greet()

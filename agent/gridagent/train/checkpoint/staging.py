@@ -1,0 +1,124 @@
+"""DCP's stager: the state is copied into shared memory that is used again and again, and has no name.
+
+What an optimizer keeps of its parameters is copied beside the next forward and backward pass: only its step
+writes that, and the step waits. All else, which a script may write at any time, is copied at the boundary.
+"""
+
+import mmap
+import os
+import threading
+import weakref
+from concurrent.futures import Future
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+from torch.distributed.checkpoint.staging import AsyncStager
+
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.train import parcel
+from gridagent.train.checkpoint.pieces import CHUNK_BYTES, Piece, Placement, dtype_of
+from gridagent.train.fingerprint import checksum
+from gridagent.train.packing import memory_of
+from gridagent.train.state import Entry
+from gridagent.wire import PARTS, Item
+
+_ALIGN_BYTES = 64
+#: Smaller items share chunks.
+SMALL_BYTES = 256 << 10
+
+
+class Torn(CheckpointError):
+    """Something was written to while it was copied."""
+
+
+class Room:
+    """Shared memory, all of it there from the start: a page that cannot be had is no signal in a copy."""
+
+    def __init__(self, size_bytes: int) -> None:
+        size_bytes += CHUNK_BYTES // 8  # packed values grow
+        self.file = os.memfd_create("gridagent-checkpoint")
+        weakref.finalize(self, os.close, self.file)
+        os.posix_fallocate(self.file, 0, size_bytes)
+        mapped = mmap.mmap(self.file, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        self.view, self._bytes = memoryview(mapped), torch.frombuffer(mapped, dtype=torch.uint8)
+        self._bytes[:: mmap.PAGESIZE] = 0
+
+    def tensor(self, item: Item) -> Tensor:
+        """Where it lies. What pads it is cleared: equal items make equal chunks."""
+        end = item.at + item.bytes
+        self.view[end : _aligned(end)] = bytes(_aligned(end) - end)
+        return self._bytes[item.at : end].view(dtype_of(item)).view(item.shape)
+
+
+def part_of(item: Item) -> str:
+    """A learning rate changes in every step, and is no reason to write moments again."""
+    return item.category if item.category in PARTS and "#" not in item.name else "transient"
+
+
+class Stager(AsyncStager):
+    """Of one checkpoint. Made at the boundary; `room` is to be set before `stage`."""
+
+    room: Room
+
+    def __init__(self, entries: list[Entry], placement: Placement, *, overlap: bool) -> None:
+        self.items: dict[str, Item] = {}  #: all of the rank, stored here or not
+        self.size_bytes = 0
+        self.done = threading.Event()  #: no live tensor is read any more
+        self._placement, self._entries, self._overlap = placement, entries, overlap
+        self._replicated: set[str] = set()
+        self._pieces: dict[str, Any] = {}
+        placed = [placement.of(entry) for entry in entries]
+        placed.sort(key=lambda its: (PARTS.index(part_of(its[0])), its[0].bytes < SMALL_BYTES))
+        for item, replicated, stored in placed:
+            self.items[item.name] = replace(item, at=self.size_bytes) if stored else item
+            self.size_bytes += _aligned(item.bytes) * stored
+            if replicated:
+                self._replicated.add(item.name)
+
+    def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
+        """The pieces that this rank stores, once all are copied; else `Torn`."""
+        entries, self._entries, later = self._entries, [], []
+        for entry in entries:
+            if self._overlap and entry.category == "optimizer" and parcel.is_trained(entry):
+                later.append((entry, self._placement.version(entry)))
+            else:
+                self._copy(entry)
+        staged: Future[dict[str, Any]] = Future()
+        threading.Thread(target=self._rest, args=(later, staged), name="gridagent-staging").start()
+        return staged
+
+    def synchronize_staging(self) -> None:
+        self.done.wait()
+
+    def close(self) -> None:
+        """The room outlives it."""
+
+    def _rest(self, later: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]) -> None:
+        try:
+            for entry, _ in later:
+                self._copy(entry)
+            for entry, version in later:
+                if self._placement.version(entry) != version:
+                    raise Torn(f"{entry.name} was written outside the optimizer's step while it was copied")
+            staged.set_result(self._pieces)
+        except Exception as error:
+            staged.set_exception(error)
+        finally:
+            self.done.set()
+
+    def _copy(self, entry: Entry) -> None:
+        item = self.items[entry.name]
+        if entry.name in self._replicated and isinstance(entry.data, Tensor):
+            item = self.items[entry.name] = replace(item, checksum=checksum(entry.data))
+        if item.at >= 0:
+            piece = self._pieces[entry.name] = Piece(item, self.room.tensor(item))
+            if isinstance(entry.data, bytes):
+                memory_of(piece.tensor)[:] = entry.data
+            else:
+                piece.tensor.copy_(entry.data)
+
+
+def _aligned(count: int) -> int:
+    return -(-count // _ALIGN_BYTES) * _ALIGN_BYTES

@@ -1,0 +1,102 @@
+"""DCP's StorageWriter: hashes what is staged, and tells the vault of each chunk while it hashes the next."""
+
+import hashlib
+import itertools
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from msgspec.structs import replace
+from torch.distributed.checkpoint.storage import WriteResult
+
+from gridagent.checkpoint.line import Line
+from gridagent.train.checkpoint.pieces import CHUNK_BYTES, digest_of, hashes_of
+from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
+from gridagent.wire import Chunk, Item, Shard
+
+#: A vault has so long for a checkpoint, and a second for each so many bytes.
+_PATIENCE_S, _PATIENCE_BYTES = 120.0, 5e6
+
+
+class VaultWriter(dcp.StorageWriter):
+    """Of one shard. `connect` gives the line to the vault; `tiers`: where it goes beside the disk."""
+
+    def __init__(self, connect: Callable[[], Line], stager: Stager, shard: Shard, tiers: list[str]) -> None:
+        self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
+        self.troubles: list[str] = []  #: of other tiers, as the vault knows them
+
+    def start(self) -> Future[Any]:
+        """Returns once training may go on as far as an optimizer's step."""
+        planner = dcp.DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
+        begun: Any = dcp.async_save(
+            {}, storage_writer=self, planner=planner, async_stager=self._stager, no_dist=True
+        )
+        written: Future[Any] = begun.upload_completion
+        return written
+
+    def write_data(
+        self, plan: dcp.SavePlan, planner: dcp.SavePlanner
+    ) -> torch.futures.Future[list[WriteResult]]:
+        items, self._line = self._stager.items, self._connect()
+        shared = [its for _, its in sorted(items.items()) if its.checksum]
+        replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
+        shard = replace(self._shard, replicas=replicas)
+        self._line.call("begin", [shard], type(None), files=[self._stager.room.file])
+        planned = {its.index.fqn: its.index for its in plan.items}
+        for chunk in self._chunks([item for item in items.values() if item.name in planned]):
+            self._line.call("put", [[chunk]], type(None))
+        done: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
+        done.set_result([WriteResult(index, items[name].bytes, None) for name, index in planned.items()])
+        return done
+
+    def finish(self, metadata: dcp.Metadata, results: list[list[WriteResult]]) -> None:
+        items, timeout_s = (
+            list(self._stager.items.values()),
+            _PATIENCE_S + self._stager.size_bytes / _PATIENCE_BYTES,
+        )
+        self.troubles = self._line.call("commit", [items, self._tiers], list[str], timeout_s)
+
+    def _chunks(self, items: list[Item]) -> Iterator[Chunk]:
+        """A large item has chunks of its own, so that one which has not changed is not written again."""
+        view = self._stager.room.view
+
+        def company(item: Item) -> tuple[str, int | str]:
+            return part_of(item), item.at // CHUNK_BYTES if item.bytes < SMALL_BYTES else item.name
+
+        for (part, _), group in itertools.groupby(items, company):
+            together = list(group)
+            at, end = together[0].at, together[-1].at + together[-1].bytes
+            if together[0].bytes < SMALL_BYTES:
+                for item in together:
+                    self._hashed(item, list(hashes_of(view[item.at : item.at + item.bytes])))
+                if end > at:
+                    yield Chunk(part, at, end - at, hashlib.sha256(view[at:end]).hexdigest())
+            else:
+                hashes = []
+                for start, sha256 in zip(range(at, end, CHUNK_BYTES), hashes_of(view[at:end]), strict=True):
+                    hashes.append(sha256)
+                    yield Chunk(part, start, min(CHUNK_BYTES, end - start), sha256)
+                self._hashed(together[0], hashes)
+
+    def _hashed(self, item: Item, hashes: list[str]) -> None:
+        self._stager.items[item.name] = replace(item, digest=digest_of(hashes))
+
+    # What DCP asks of every writer, and this one has no use for.
+
+    def reset(self, checkpoint_id: Any = None) -> None:
+        pass
+
+    def set_up_storage_writer(self, is_coordinator: bool, *args: Any, **kwargs: Any) -> None:
+        pass
+
+    def prepare_local_plan(self, plan: dcp.SavePlan) -> dcp.SavePlan:
+        return plan
+
+    def prepare_global_plan(self, plans: list[dcp.SavePlan]) -> list[dcp.SavePlan]:
+        return plans
+
+    @classmethod
+    def validate_checkpoint_id(cls, checkpoint_id: Any) -> bool:
+        return False

@@ -1,0 +1,77 @@
+"""What a checkpoint costs beside torch.save, DCP and the disk itself: a real agent, its vault, one rank.
+
+Blocked: the call. Lost: by how much steps took longer until it was durable, of a minute. Throughput:
+from the call until it is durable, while nothing trains. gridctl alone hashes and seals. Medians and ranges.
+
+usage: python benchmarks/checkpoints.py [--megabytes 500 5000] [--rounds 3] [--rows 128]
+"""
+
+import argparse
+import json
+import os
+import statistics
+import sys
+from contextlib import closing
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
+
+from crash_fleet import CrashFleet
+from fleet import Job
+from swap_fleet import controller_of, ended
+
+from gridagent.wire import Schedule
+from gridctl.model.checkpoints import Checkpoint, Wish
+from gridctl.model.plans import Gate, Request
+
+SCRIPT = Path(__file__).parent / "peers" / "checkpointed.py"
+
+
+def span(values: list[float]) -> str:
+    return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+
+
+def measure(megabytes: int, rows: int, rounds: int) -> None:
+    with closing(CrashFleet(1)) as fleet, controller_of(fleet.home()) as client:
+        try:
+            run = fleet.start(
+                Job(str(megabytes), (str(rows), str(rounds)), 1, script=str(SCRIPT)), execute=True
+            )
+            run.wait_sessions()
+            plan = client.plan(
+                Request(runbook="checkpoint", job=run.name, schedule=Schedule(10**9, keep=100))
+            )
+            ended(client, client.apply(plan.id, Gate(who="me", digest=plan.digest, reason="-", yes=True)).id)
+            assert run.ranks[0].process.wait() == 0, run.logs()
+            last = client.checkpoint("show", Wish(name=run.name), Checkpoint)
+        finally:
+            client.stop()
+        results = json.loads((run.folder / "results.json").read_text())
+    size_gb = sum(last.bytes.values()) / 1e9
+    disk_s = statistics.median(its["total"] for its in results["write and fsync"])
+    usual_s = statistics.median(its["usual"] for found in results.values() for its in found)
+    head = "blocked, s | lost at one a minute, % | longest step over the median | GB/s | of the disk's own"
+    print(f"\n| {size_gb:.2f} GB, a step of {usual_s:.2f} s | {head} |\n|---|---|---|---|---|---|")
+    for name, found in results.items():
+        columns = [
+            [its[key] * by for its in found] for key, by in (("blocked", 1), ("lost", 100 / 60), ("worst", 1))
+        ]
+        totals_s = [its["total"] for its in found]
+        cells = " | ".join(map(span, [*columns, [size_gb / its for its in totals_s]]))
+        print(f"| {name} | {cells} | {disk_s / statistics.median(totals_s):.2f} |")
+    print(f"\nbytes written for a state that has not changed: {last.written_bytes}", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--megabytes", type=int, nargs="+", default=[500, 5000])
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rows", type=int, default=128, help="of a batch: they decide how long a step takes")
+    options = parser.parse_args()
+    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
+    for megabytes in options.megabytes:
+        measure(megabytes, options.rows, options.rounds)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,261 @@
+"""What copies of shards add up to, which checkpoints may go, and whether one makes sense."""
+
+import hashlib
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from gridagent.wire import CHECKPOINT_TIERS, PARTS, Copy, Item, Vitals
+from gridctl.errors import Refused
+from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
+from gridctl.model.fleet import several
+
+#: Findings that say that a job's state may have gone bad. Each begins "the loss of JOB".
+_SUSPICIOUS = ("progress.no-number", "progress.loss-spike")
+#: The watchdog speaks no later than so many steps after the first odd loss.
+_LAG_STEPS = 32
+#: Beside the first suspicion of a series so many of the last keep a checkpoint.
+_SUSPICIONS = 3
+
+
+class Marks:
+    """What the journal says of checkpoints, by id."""
+
+    def __init__(self) -> None:
+        self.seen: dict[str, str] = {}  #: its digest when it was whole, and all its signers were trusted
+        self.tried: dict[str, tuple[str, str]] = {}  #: the last outcome, and why
+        self.verified: dict[str, float] = {}  #: ever: the magnitude of its parameters
+        self.pinned: set[str] = set()
+        self.suspicions: dict[str, list[float]] = defaultdict(list)  #: by job: when
+        self.rewinds: dict[str, list[list[int]]] = {}  #: by series that this journal has ordered
+        self.asked: set[str] = set()  #: sessions that a restore was begun for
+
+    def take(self, kind: str, data: Mapping[str, Any]) -> None:
+        """Folds one record in."""
+        if kind == "checkpoint":
+            self._state(data["path"], data.get("state", ""), data)
+        elif kind == "finding" and data.get("rule") in _SUSPICIOUS and data.get("why"):
+            job = data["why"][0].removeprefix("the loss of ").partition(" ")[0]
+            self.suspicions[job].append(data["t_unix_s"])
+        elif kind == "audit" and data.get("what") in ("checkpoint-pin", "checkpoint-unpin"):
+            (self.pinned.add if data["what"] == "checkpoint-pin" else self.pinned.discard)(data["id"])
+        elif kind == "audit" and data.get("what") == "checkpoint-restore":
+            self.asked.add(data["session"])
+            self.rewinds.update(data.get("rewinds", {}))
+        elif kind == "plan" and data["plan"]["runbook"] == "checkpoint":
+            self.rewinds.setdefault(data["plan"]["steps"][-1]["calls"][0]["args"]["series"], [])
+
+    def _state(self, name: str, state: str, data: Mapping[str, Any]) -> None:
+        if state == "written":
+            self.seen[name] = data["sha256"]
+        elif state in ("verified", "rejected", "failed"):
+            self.tried[name] = (state, data["why"])
+        if state == "verified":
+            self.verified[name] = data["magnitude"]
+        elif state == "rejected":
+            self.suspicions[data["job"]].append(data["taken_unix_s"])
+        elif state == "removed":
+            self.seen.pop(name, None)
+
+
+def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
+    """Series by series, the oldest first. Clocks order series alone."""
+    named = defaultdict(list)
+    for copy in copies:
+        named[copy.shard.checkpoint].append(copy)
+    found = []
+    for series in by_series(_checkpoint(name, its, marks) for name, its in named.items()):
+        trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
+        rewinds = [*marks.rewinds.get(series[0].series, []), *(r for its in trusted for r in its.rewinds)]
+        told = [replace(c, abandoned=any(c.epoch <= e and c.step > s for e, s in rewinds)) for c in series]
+        kept = dict(_spared(told, marks))
+        found += [replace(its, kept=kept.get(its.id, "")) for its in told]
+    return found
+
+
+def by_series(checkpoints: Iterable[Checkpoint]) -> list[list[Checkpoint]]:
+    """The one that was written to last comes last."""
+    found = defaultdict(list)
+    for its in sorted(checkpoints, key=lambda its: (its.epoch, its.step)):
+        found[its.job, its.series].append(its)
+    return sorted(found.values(), key=lambda its: (its[-1].job, its[-1].t_unix_s))
+
+
+def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
+    trusted = {copy.shard.rank for copy in copies if not copy.revoked}
+    digests = {copy.sha256 for copy in copies if not copy.revoked or copy.shard.rank not in trusted}
+    copies = sorted(
+        (copy for copy in copies if copy.sha256 in digests),
+        key=lambda copy: (copy.shard.rank, CHECKPOINT_TIERS.index(copy.tier), copy.holder),
+    )
+    ranks = defaultdict(list)
+    for copy in copies:
+        ranks[copy.shard.rank].append(copy)
+    shards, first = [its[0].shard for its in ranks.values()], copies[0].shard
+    sha256 = hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()
+    state, why = _state(ranks, marks.tried.get(name, ("written", "")), seen=marks.seen.get(name) == sha256)
+    whole = len(ranks) == first.world_size
+    needs = {c.holder for its in ranks.values() for c in its if _tiers(its) and not _tiers(its, c.holder)}
+    return Checkpoint(
+        id=name,
+        job=first.job,
+        series=first.order.series,
+        tenant=first.order.tenant,
+        epoch=first.epoch,
+        step=first.step,
+        world_size=first.world_size,
+        t_unix_s=first.t_unix_s,
+        parent=next((shard.parent for shard in shards if shard.parent), ""),
+        sha256=sha256,
+        bytes={part: sum(shard.bytes.get(part, 0) for shard in shards) for part in PARTS},
+        written_bytes={part: sum(shard.written_bytes.get(part, 0) for shard in shards) for part in PARTS},
+        state=state,
+        why=why,
+        tiers=[t for t in CHECKPOINT_TIERS if whole and all(t in _tiers(its) for its in ranks.values())],
+        needs=sorted(needs),
+        pinned=name in marks.pinned,
+        copies=copies,
+    )
+
+
+def _tiers(copies: Sequence[Copy], without: str = "") -> set[str]:
+    """Those that have all of one rank's shard."""
+    sound = [c.tier for c in copies if not c.flaw and (c.holder != without or c.tier == "object")]
+    return {t for t in sound if t != "erasure" or sound.count(t) >= copies[0].shard.order.schedule.data}
+
+
+def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: bool) -> tuple[str, str]:
+    copies = [copy for its in ranks.values() for copy in its]
+    size = copies[0].shard.world_size
+    if len(ranks) < size or max(ranks) >= size:
+        missing = next((rank for rank in range(size) if rank not in ranks), size)
+        return "incomplete", f"{len(ranks)} of {size} ranks' manifests were found; not rank {missing}'s"
+    if len({copy.sha256 for copy in copies}) > size:
+        return "incomplete", "two processes have written one rank's part of it"
+    if not seen and (revoked := {copy.shard.node for copy in copies if copy.revoked}):
+        return "untrusted", f"{several(revoked)} has signed it and is revoked; it was not seen before that"
+    if len(replicas := {copy.shard.replicas for copy in copies}) > len(dict(replicas)):
+        return "rejected", "ranks that should have the same parameters and optimizer had different ones"
+    for rank, its in ranks.items():
+        if not _tiers(its) and tried[0] != "rejected":
+            flaws = [f"{copy.tier} of {copy.holder}: {copy.flaw}" for copy in its if copy.flaw]
+            return "damaged", f"rank {rank}: {'; '.join(flaws) or 'too few fragments were found'}"
+    return tried
+
+
+# ----------------------------------------------------------------------------------------- retention
+
+
+def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, str]]:
+    """Id and why. One that was whole once counts beside one that is so now: its node may be back soon."""
+    suspicions = sorted(t for t in marks.suspicions.get(series[0].job, []) if t > series[0].t_unix_s)
+    suspect = next((c for c in series if not c.abandoned and (c.state == "rejected" or _diverges(c))), None)
+    sane = [c for c in series if c.state != "rejected" and not _diverges(c)]
+    good = [c for c in sane if c.state in GOOD and not c.abandoned]
+    for among in (good, [c for c in sane if c.id in marks.seen]):
+        before = [c for c in among if suspect and (c.epoch, c.step) < (suspect.epoch, suspect.step)][-1:]
+        for t_unix_s in (*suspicions[:1], *suspicions[-_SUSPICIONS:]):
+            earlier = [c for c in among if c.t_unix_s < t_unix_s]
+            sure = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
+            before += (sure[-1:] or earlier[:1]) + earlier[-1:]
+        yield from ((its.id, "the last before a suspect step") for its in before)
+    for among in (good, list(series)):
+        yield from [(its.id, "the newest verified") for its in among if its.id in marks.verified][-1:]
+    yield from ((its.id, "pinned") for its in series if its.pinned)
+
+
+def _diverges(checkpoint: Checkpoint) -> bool:
+    return any(copy.shard.loss in ("nan", "inf", "-inf") for copy in checkpoint.copies)
+
+
+def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
+    """In each series and tier the newest `keep` good ones stay, and all that are `kept`. Memory thins itself.
+
+    Of the others that are newer than those as many stay; all of them while somebody has not told what it has.
+    """
+    found = []
+    for series in by_series(catalog.checkpoints):
+        trusted = [its for its in series if its.state != "untrusted"]
+        count = keep or (trusted or series)[-1].copies[0].shard.order.schedule.keep
+        for tier in ("disk", "erasure", "object"):
+            there = [its for its in trusted if any(copy.tier == tier for copy in its.copies)]
+            good = [c for c in there if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
+            oldest = there.index(good[0]) if len(good) == count else 0
+            parts = [c for c in there[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")]
+            found += [
+                Removal(its.id, tier, sorted({copy.holder for copy in its.copies if copy.tier == tier}))
+                for its in (*there[:oldest], *parts[:-count])
+                if not its.kept
+            ]
+    return found
+
+
+# ----------------------------------------------------------------------------------------- choosing, judging
+
+
+def named(catalog: Catalog, name: str) -> list[Checkpoint]:
+    """The one that an id or JOB@STEP means; for JOB its last series, the newest first. Raises `Refused`."""
+    found = [its for its in catalog.checkpoints if name == its.job or f"{its.id}.".startswith(f"{name}.")]
+    if not found:
+        blind = f" ({catalog.blind[0]})" if catalog.blind else ""
+        raise Refused(
+            "unknown-checkpoint", f"no checkpoint {name} was found{blind}: see `gridctl checkpoint ls`"
+        )
+    if "@" not in name:
+        return [its for its in reversed(found) if its.series == found[-1].series]
+    if len(found) > 1:
+        raise Refused("bad-request", f"{name} is each of {several(its.id for its in found)}: name one")
+    return found
+
+
+def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
+    """Why it is not even tried; "": it is. Tiers that are damaged in different chunks may add up to all."""
+    if checkpoint.state == "incomplete" or (checkpoint.state in ("rejected", "untrusted") and not force):
+        return f"{checkpoint.state}: {checkpoint.why}"
+    return "the job has gone back to before it" if checkpoint.abandoned and "@" not in name else ""
+
+
+def magnitude(vitals: Sequence[Vitals]) -> float:
+    """Of all ranks' parameters."""
+    return sum(its.magnitude * its.count for its in vitals) / max(1, sum(its.count for its in vitals))
+
+
+def nonsense(
+    vitals: Sequence[Vitals], before: float | None, least: float, ratios: tuple[float, float]
+) -> str:
+    """Why one whose digests hold is of no use, or "". `before`: the last verified one's magnitude."""
+    for its in vitals:
+        if its.diverged:
+            return f"{its.diverged} holds NaN or infinity"
+        if its.faintest and its.faintest_magnitude < least:
+            return f"{its.faintest} has collapsed: its mean magnitude is {its.faintest_magnitude:.1e}"
+    now = magnitude(vitals)
+    if any(its.count for its in vitals) and not now:
+        return "all parameters are zero"
+    if before and not ratios[0] <= now / before <= ratios[1]:
+        return f"the parameters' mean magnitude is {now:.1e}, and was {before:.1e} in the last verified one"
+    odd = [its.probe_loss for its in vitals if not math.isfinite(float(its.probe_loss or 0))]
+    return f"the loss of a step from there is {odd[0]}" if odd else ""
+
+
+def differences(old: Sequence[Sequence[Item]], new: Sequence[Sequence[Item]]) -> Iterator[Difference]:
+    """By digests; each side is all ranks' items."""
+    sides: list[dict[str, list[Item]]] = [defaultdict(list), defaultdict(list)]
+    for side, ranks in zip(sides, (old, new), strict=True):
+        for item in (item for items in ranks for item in items if item.at >= 0):
+            side[item.name].append(item)
+    for name in sorted({*sides[0], *sides[1]}):
+        was, now = (sorted(side[name], key=lambda item: item.offset) for side in sides)
+        if not (was and now):
+            change = "added" if now else "removed"
+        elif (
+            was[0].whole and was[0].whole == now[0].whole and [i.shape for i in was] != [i.shape for i in now]
+        ):
+            change = "resharded"
+        else:
+            one, other = ([(item.dtype, item.shape, item.digest) for item in its] for its in (was, now))
+            change = "same" if one == other else "changed"
+        yield Difference(name, (now or was)[0].category, change, sum(item.bytes for item in now or was))

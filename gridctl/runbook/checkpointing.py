@@ -1,0 +1,127 @@
+"""The runbook `checkpoint`: ranks take checkpoints, and are told who keeps copies and fragments. Pure."""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionReport, plain
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Node, several
+from gridctl.model.plans import Call, Step
+from gridctl.runbook.calls import GONE, to_node, to_session
+from gridctl.runbook.errand import Errand
+from gridctl.runbook.replication import buddies
+from gridctl.runbook.selection import members_of, status_of
+
+#: By seconds, the clock is looked at about so often in one interval, and after so many steps at most.
+_LOOKS, _LOOK_STEPS_MAX = 16, 20
+#: What liberasurecode takes.
+_FRAGMENTS_MAX = 32
+
+
+def orders(
+    names: Iterable[str], nodes: Mapping[str, Node], wanted: Checkpointing
+) -> dict[str, Checkpointing]:
+    """Of each node's ranks. A stripe goes round the racks, and comes to the node itself last."""
+    buddy, racks = buddies(names, nodes), defaultdict(list)
+    for name in sorted(buddy):
+        racks[nodes[name].rack].append(Holder(name, nodes[name].url))
+    ring = [its for row in itertools.zip_longest(*racks.values()) for its in row if its]
+    schedule = wanted.schedule
+    width = schedule.data + schedule.parity
+    if not schedule.erasure_each or width > len(ring):
+        width = 0
+    return {
+        its.node: replace(
+            wanted,
+            buddy=[Holder(other, nodes[other].url)] if (other := buddy[its.node]) else [],
+            stripe=[ring[(at + 1 + further) % len(ring)] for further in range(width)],
+        )
+        for at, its in enumerate(ring)
+    }
+
+
+def expectations(
+    job: str, told: Mapping[str, Checkpointing], nodes: Mapping[str, Node], tried: Schedule
+) -> list[Call]:
+    """Each node learns whose files come, and shows that it can use the tiers of `tried`."""
+    senders = defaultdict(set)
+    for name, order in told.items():
+        for holder in (*order.buddy, *order.stripe):
+            senders[holder.node].add(name)
+    about = {"job": job, "schedule": plain(tried)}
+    return [
+        to_node(
+            nodes[n], "checkpoint.expect", job, {**about, "series": its.series, "senders": sorted(senders[n])}
+        )
+        for n, its in sorted(told.items())
+    ]
+
+
+def steps(
+    job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Checkpointing, *, strict: bool
+) -> list[Step]:
+    """Doing it again does no harm. Not `strict`: a full disk fails checkpoints, and not this run."""
+    told = orders((member.node for member in members), nodes, wanted)
+    expect = expectations(job, told, nodes, wanted.schedule if strict else Schedule())
+    calls = [to_session(m, "job.checkpoint", job, plain(told[m.node]), tolerate=GONE) for m in members]
+    return [
+        Step(
+            name="vaults",
+            text="each node makes room for checkpoints, its own and others'",
+            calls=expect if strict else [replace(call, tolerate=["op-failed"]) for call in expect],
+        ),
+        Step(name="checkpoint", text=f"checkpoints: {in_words(wanted.schedule)}", calls=calls),
+    ]
+
+
+def in_words(schedule: Schedule) -> str:
+    """For a plan, and for `gridctl jobs JOB`."""
+    if not schedule.every_steps:
+        return "none any more"
+    tiers = {
+        "a buddy's memory": schedule.memory_each,
+        f"{schedule.data}+{schedule.parity} fragments": schedule.erasure_each,
+        "the object store": schedule.object_each,
+    }
+    every = f"{schedule.every_s:g} s" if schedule.every_s else f"{schedule.every_steps} steps"
+    further = "".join(f", {'each' if n == 1 else f'1 in {n}'} to {tier}" for tier, n in tiers.items() if n)
+    return f"every {every} to disk{further}; {schedule.keep} are kept"
+
+
+def build(
+    job: Job, new: Checkpointing, nodes: Mapping[str, Node], report: SessionReport, escrow: str
+) -> Errand:
+    """`report`: of any rank. `escrow`: where its key is. Raises `Refused`."""
+    members, schedule = members_of(job, nodes), new.schedule
+    names = {member.node for member in members}
+    if schedule.every_s:
+        stride = int(schedule.every_s / _LOOKS / (report.step_s_median or schedule.every_s))
+        schedule = replace(schedule, every_steps=min(max(1, stride), _LOOK_STEPS_MAX))
+    if len(names) == 1:
+        schedule = replace(schedule, memory_each=0)
+    wanted = replace(new, schedule=schedule)
+    if not schedule.every_steps:
+        if job.checkpointing is None:
+            raise Refused("not-now", f"{job.name} takes no checkpoints")
+        stop = steps(job.name, members, nodes, wanted, strict=False)[1:]
+        return Errand(members=members, steps=stop, notes=["those that it has taken stay"])
+    if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
+        text = (
+            f"{width} fragments take as many nodes, {_FRAGMENTS_MAX} at most, and {job.name} has {len(names)}"
+        )
+        raise Refused("bad-request", f"{text}: choose another --code")
+    if schedule.object_each and (bare := [name for name in names if not status_of(nodes[name]).object_store]):
+        raise Refused("bad-request", f"agent.toml of {several(bare)} names no checkpoint_object")
+    notes = [
+        f"each rank keeps up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
+        " share the writing out",
+        f"sealed for tenant {new.tenant}: BACK UP {escrow}, without which none opens",
+        "a controller of this home that runs removes old ones; nobody else does",
+    ]
+    if not (schedule.erasure_each or schedule.object_each):
+        lost = "a lost disk and its buddy's reboot" if schedule.memory_each else "one lost disk"
+        notes.append(f"with {lost} all are lost: see --erasure-each and --object-each")
+    return Errand(members=members, steps=steps(job.name, members, nodes, wanted, strict=True), notes=notes)

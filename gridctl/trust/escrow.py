@@ -1,0 +1,87 @@
+"""Each tenant's escrow: the keys to which nodes wrap the data keys of its checkpoints.
+
+`trust/escrow/TENANT.json`, beside the issuer's key and as secret: a controller releases keys unattended.
+Without that file no checkpoint of the tenant opens.
+"""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from gridagent.checkpoint import keys
+from gridagent.checkpoint.line import CheckpointError
+from gridagent.folder import make_folder
+from gridagent.identity import NAME, write_file
+from gridagent.wire import Shard, Terms
+from gridctl.errors import Refused
+
+
+class Escrow:
+    """Raises `Refused`. `generations`: public key -> private key, the oldest first; "": it was destroyed."""
+
+    def __init__(self, trust: Path, tenant: str) -> None:
+        if not NAME.fullmatch(tenant):
+            raise Refused("bad-request", f"{tenant[:80]!a} is no name of a tenant")
+        self.path, self._tenant = trust / "escrow" / f"{tenant}.json", tenant
+        try:
+            self.generations = msgspec.json.decode(self.path.read_bytes(), type=dict[str, str])
+            if any(its and keys.public_of(_key(its)) != public for public, its in self.generations.items()):
+                raise ValueError("a key is not that of its name")
+        except FileNotFoundError:
+            self.generations = {}
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            raise Refused(
+                "no-key", f"{self.path} cannot be read ({error}): restore it from a backup"
+            ) from None
+
+    def public(self) -> str:
+        """The newest; the first is made now."""
+        return list(self.generations)[-1] if self.generations else self.rotate()
+
+    def rotate(self) -> str:
+        """A new one. Those before go on to open what was wrapped to them."""
+        key = X25519PrivateKey.generate()
+        self._save(self.generations | {keys.public_of(key): key.private_bytes_raw().hex()})
+        return keys.public_of(key)
+
+    def retire(self) -> None:
+        """Destroys all but the newest."""
+        self._save(self.generations | dict.fromkeys(list(self.generations)[:-1], ""))
+
+    def release(self, shards: Sequence[Shard], terms: Terms) -> str:
+        """`Release.wrapped_keys`"""
+        return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.purpose_of(terms))
+
+    def _data_key(self, shard: Shard) -> bytes:
+        order, name = shard.order, shard.checkpoint
+        if order.tenant != self._tenant:
+            raise Refused("no-key", f"foreign key: {name} is tenant {order.tenant}'s, not {self._tenant}'s")
+        if order.escrow not in self.generations:
+            text = f"{name} is under escrow key {order.escrow[:16]}, which {self.path} has not"
+            raise Refused(
+                "no-key", f"foreign key: {text}; ask from the home that has started its checkpoints"
+            )
+        if not self.generations[order.escrow]:
+            raise Refused(
+                "no-key", f"stale key: {name} is under escrow key {order.escrow[:16]}, which was retired"
+            )
+        try:
+            return keys.unwrap(
+                _key(self.generations[order.escrow]), shard.wrapped_key, keys.purpose_of(shard)
+            )
+        except CheckpointError as error:
+            raise Refused("no-key", f"{name}, rank {shard.rank}: {error}") from None
+
+    def _save(self, generations: dict[str, str]) -> None:
+        try:
+            make_folder(self.path.parent)
+            write_file(self.path, msgspec.json.encode(generations), 0o600)
+        except OSError as error:
+            raise Refused("no-key", f"{self.path} cannot be written: {error.strerror}") from None
+        self.generations = generations
+
+
+def _key(private: str) -> X25519PrivateKey:
+    return X25519PrivateKey.from_private_bytes(bytes.fromhex(private))
