@@ -6,7 +6,9 @@ manifest has been put beside it.
 
 import contextlib
 import errno
+import fcntl
 import http.client
+import mmap
 import os
 import re
 import secrets
@@ -119,8 +121,17 @@ def _unless_gone(error: OSError) -> None:
 
 
 def _write(path: Path, content: memoryview) -> None:
+    """Past the page cache, where memory and file system allow: filling that costs more CPU than sealing."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
+        if isinstance(content.obj, mmap.mmap) and (pages := len(content) // mmap.PAGESIZE):
+            try:
+                fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DIRECT)
+                content = content[os.write(descriptor, content[: pages * mmap.PAGESIZE]) :]
+            except OSError as error:
+                if error.errno != errno.EINVAL:
+                    raise
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)
         while content:
             content = content[os.write(descriptor, content) :]
         os.fsync(descriptor)

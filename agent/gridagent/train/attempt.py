@@ -262,6 +262,8 @@ class Attempts:
         self._window = Window(session.state)
         for optimizer in session.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
+        for replica in session.state.replicas:
+            replica.register_forward_hook(_after_forward)
         for tree in session.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
                 # It passes over the optimizer, and so over the vote, where it finds an infinity.
@@ -451,6 +453,12 @@ class Attempts:
                 session.stand(True)
         self.void = False
         session.stand(False)
+
+
+def _after_forward(*_: Any) -> None:
+    """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
+    if not torch.compiler.is_compiling() and (tolerance := CONTEXT.registry.tolerance):
+        tolerance.cut_short()
 
 
 def _passes(error: BaseException | None) -> bool:

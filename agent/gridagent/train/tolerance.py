@@ -18,6 +18,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import islice
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any
@@ -34,6 +35,8 @@ from gridagent.train.waits import Ended, Waits
 _LOOK_S = 0.05
 #: gloo never reads to its end a connection whose next message is for a work that has failed.
 _UNREAD_S = 1.0
+#: In every step. Whoever notices a death ends all of its own connections, so the word gets round.
+_PEERS_LOOKED_AT = 16
 #: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
 #: Collectives whose first argument is nothing but output: what they did not receive is zeros.
@@ -129,6 +132,16 @@ class Tolerance:
             since_s = {key: since_s.get(key, now_s) for key in lasting if cut}
             if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
                 self.fail("the connection to a peer ended in the middle of a collective")
+
+    def cut_short(self) -> None:
+        """Between a forward and a backward pass. Raises `StepAborted` if that would be computed in vain."""
+        if not self.armed or self.patience_s or threading.get_ident() != self._trainer:
+            return
+        peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
+        if peers != sockets.still_open(peers):
+            self.fail("the connection to a peer has ended")
+        if self.failure and called_by_script(sys._getframe(1)):
+            raise StepAborted(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wraps work that was just started."""
