@@ -59,6 +59,8 @@ def measure(megabytes: int, rows: int, rounds: int) -> None:
         totals_s = [its["total"] for its in found]
         cells = " | ".join(map(span, [*columns, [size_gb / its for its in totals_s]]))
         print(f"| {name} | {cells} | {disk_s / statistics.median(totals_s):.2f} |")
+    noise = [its["noise"] for found in results.values() for its in found]
+    print(f"| no save | | | {span(noise)} | | |")
     print(f"\nbytes written for a state that has not changed: {last.written_bytes}", flush=True)
 
 

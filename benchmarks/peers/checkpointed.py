@@ -93,19 +93,22 @@ def alone_s(save: Save) -> float:
 def measure(save: Save) -> dict[str, float]:
     """Beside training; and, if it works in the background, once more with the machine to itself."""
     clear()
-    usual_s, began_s = statistics.median(step() for _ in range(3)), time.perf_counter()
+    quiet_s, began_s = [step(), step()], time.perf_counter()
     done = save()
     total_s = blocked_s = time.perf_counter() - began_s
     background = not done()
     steps_s = [blocked_s + step()]
     while not done():
         steps_s.append(step())
+    quiet_s += [step(), step()]
+    usual_s = statistics.median(quiet_s)
     if background:
         clear()
         total_s = alone_s(save)
     lost_s = max(blocked_s, sum(steps_s) - usual_s * len(steps_s))
     return {
         "usual": usual_s,
+        "noise": max(quiet_s) / usual_s,
         "blocked": blocked_s,
         "lost": lost_s,
         "worst": max(steps_s) / usual_s,

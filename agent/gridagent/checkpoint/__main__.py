@@ -5,11 +5,13 @@ import socket
 import sys
 import threading
 
+from gridagent.checkpoint import line
 from gridagent.checkpoint.vault import Vault
 from gridagent.home import Home
 
 if __name__ == "__main__":
     os.nice(10)  # training comes first
+    line.give_way()
     listener = socket.socket(fileno=int(sys.argv[2]))
     threading.Thread(target=Vault(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
     sys.stdin.read()

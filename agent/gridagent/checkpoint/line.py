@@ -1,5 +1,6 @@
 """Calls to a node's vault over its Unix socket: a verb, arguments, perhaps a descriptor; then one answer."""
 
+import contextlib
 import os
 import socket
 from collections.abc import Sequence
@@ -45,6 +46,12 @@ class Line:
 
     def close(self) -> None:
         self.socket.close()
+
+
+def give_way() -> None:
+    """For both ends: this thread, and those that it starts, take no core from a training as they wake."""
+    with contextlib.suppress(OSError):
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def send(connection: socket.socket, word: str, value: Any, files: Sequence[int] = ()) -> None:

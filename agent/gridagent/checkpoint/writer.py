@@ -32,7 +32,7 @@ class Writer:
 
     def __init__(self, places: Places) -> None:
         self._places, self._disk = places, places.own["disk"]
-        self._pool = ThreadPoolExecutor(THREADS)
+        self._pool, self._room = ThreadPoolExecutor(THREADS), threading.Semaphore(THREADS + 1)
         self._shard: Shard | None = None
         self._key, self._key_until_s = b"", 0.0
         self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
@@ -56,7 +56,7 @@ class Writer:
         self._there = self._disk.listed(shard.folder)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
-        """Returns at once."""
+        """Returns once there is room for the next: a rank hashes at the disk's pace, not in one burst."""
         shard = self._shard
         assert shard is not None
         for told in chunks:
@@ -64,7 +64,9 @@ class Writer:
             self._chunks.append(chunk)
             path = path_of(shard, chunk, "disk", shard.node)
             if path not in self._puts and flaw_of(shard, chunk, "disk", shard.node, self._there):
-                self._puts[path] = (chunk, self._pool.submit(self._put, path, chunk))
+                self._room.acquire()
+                self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
+                put.add_done_callback(lambda _: self._room.release())
 
     def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
         """Returns once it is on the disk: what went wrong when other tiers had their turn last."""

@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch.distributed.checkpoint.storage import WriteResult
 
-from gridagent.checkpoint.line import Line
+from gridagent.checkpoint.line import Line, give_way
 from gridagent.train.checkpoint.pieces import CHUNK_BYTES, digest_of, hashes_of
 from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
 from gridagent.wire import Chunk, Item, Shard
@@ -39,6 +39,7 @@ class VaultWriter(dcp.StorageWriter):
     def write_data(
         self, plan: dcp.SavePlan, planner: dcp.SavePlanner
     ) -> torch.futures.Future[list[WriteResult]]:
+        give_way()
         items, self._line = self._stager.items, self._connect()
         shared = [its for _, its in sorted(items.items()) if its.checksum]
         replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
