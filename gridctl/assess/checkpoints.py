@@ -1,14 +1,13 @@
 """What copies of shards add up to, which checkpoints may go, and whether one makes sense."""
 
 import hashlib
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from gridagent.wire import CHECKPOINT_TIERS, PARTS, Copy, Item, Vitals
+from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.fleet import several
@@ -30,7 +29,9 @@ class Marks:
         self.verified: dict[str, float] = {}  #: ever: the magnitude of its parameters
         self.pinned: set[str] = set()
         self.suspicions: dict[str, list[float]] = defaultdict(list)  #: by job: when
-        self.rewinds: dict[str, list[list[int]]] = {}  #: by series that this journal has ordered
+        self.rewinds: dict[str, list[tuple[int, int, int]]] = {}  #: by series that this journal has ordered
+        self.retired: set[str] = set()  #: escrow keys
+        self.reading: dict[str, str] = {}  #: by job: the one that is verified just now
         self.asked: set[str] = set()  #: sessions that a restore was begun for
 
     def take(self, kind: str, data: Mapping[str, Any]) -> None:
@@ -45,6 +46,8 @@ class Marks:
         elif kind == "audit" and data.get("what") == "checkpoint-restore":
             self.asked.add(data["session"])
             self.rewinds.update(data.get("rewinds", {}))
+        elif kind == "audit" and data.get("what") == "key-retire":
+            self.retired.update(data["keys"])
         elif kind == "plan" and data["plan"]["runbook"] == "checkpoint":
             self.rewinds.setdefault(data["plan"]["steps"][-1]["calls"][0]["args"]["series"], [])
 
@@ -69,8 +72,14 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
     found = []
     for series in by_series(_checkpoint(name, its, marks) for name, its in named.items()):
         trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
-        rewinds = [*marks.rewinds.get(series[0].series, []), *(r for its in trusted for r in its.rewinds)]
-        told = [replace(c, abandoned=any(c.epoch <= e and c.step > s for e, s in rewinds)) for c in series]
+        pasts = [marks.rewinds.get(series[0].series, []), *(its.rewinds for its in trusted)]
+        rewinds = max(pasts, key=lambda its: its[-1][1] if its else -1)  # the last choice holds
+        told = [
+            replace(
+                c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)
+            )
+            for c in series
+        ]
         kept = dict(_spared(told, marks))
         found += [replace(its, kept=kept.get(its.id, "")) for its in told]
     return found
@@ -97,6 +106,8 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
     shards, first = [its[0].shard for its in ranks.values()], copies[0].shard
     sha256 = hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()
     state, why = _state(ranks, marks.tried.get(name, ("written", "")), seen=marks.seen.get(name) == sha256)
+    if any(shard.order.escrow in marks.retired for shard in shards):
+        state, why = "retired", "stale key: its escrow key was destroyed"
     whole = len(ranks) == first.world_size
     needs = {c.holder for its in ranks.values() for c in its if _tiers(its) and not _tiers(its, c.holder)}
     return Checkpoint(
@@ -162,8 +173,9 @@ def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, s
             sure = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
             before += (sure[-1:] or earlier[:1]) + earlier[-1:]
         yield from ((its.id, "the last before a suspect step") for its in before)
-    for among in (good, list(series)):
+    for among in (good, [its for its in series if its.state != "retired"]):
         yield from [(its.id, "the newest verified") for its in among if its.id in marks.verified][-1:]
+    yield from ((name, "being verified") for name in marks.reading.values())
     yield from ((its.id, "pinned") for its in series if its.pinned)
 
 
@@ -171,16 +183,22 @@ def _diverges(checkpoint: Checkpoint) -> bool:
     return any(copy.shard.loss in ("nan", "inf", "-inf") for copy in checkpoint.copies)
 
 
+def schedule_of(series: Sequence[Checkpoint]) -> Schedule:
+    """The last that it was given, as far as its checkpoints tell."""
+    newest = max(series, key=lambda its: (its.state != "untrusted", its.epoch, its.step))
+    return newest.copies[0].shard.order.schedule
+
+
 def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
-    """In each series and tier the newest `keep` good ones stay, and all that are `kept`. Memory thins itself.
+    """In each series and tier the newest `keep` good ones stay, and all that are `kept`.
 
     Of the others that are newer than those as many stay; all of them while somebody has not told what it has.
     """
     found = []
     for series in by_series(catalog.checkpoints):
         trusted = [its for its in series if its.state != "untrusted"]
-        count = keep or (trusted or series)[-1].copies[0].shard.order.schedule.keep
-        for tier in ("disk", "erasure", "object"):
+        for tier in CHECKPOINT_TIERS:
+            count = MEMORY_KEPT if tier == "memory" else keep or schedule_of(series).keep
             there = [its for its in trusted if any(copy.tier == tier for copy in its.copies)]
             good = [c for c in there if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
             oldest = there.index(good[0]) if len(good) == count else 0
@@ -198,7 +216,7 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
 
 def named(catalog: Catalog, name: str) -> list[Checkpoint]:
     """The one that an id or JOB@STEP means; for JOB its last series, the newest first. Raises `Refused`."""
-    found = [its for its in catalog.checkpoints if name == its.job or f"{its.id}.".startswith(f"{name}.")]
+    found = [its for its in catalog.checkpoints if its.is_called(name)]
     if not found:
         blind = f" ({catalog.blind[0]})" if catalog.blind else ""
         raise Refused(
@@ -213,7 +231,9 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
 
 def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
     """Why it is not even tried; "": it is. Tiers that are damaged in different chunks may add up to all."""
-    if checkpoint.state == "incomplete" or (checkpoint.state in ("rejected", "untrusted") and not force):
+    if checkpoint.state in ("incomplete", "retired") or (
+        checkpoint.state in ("rejected", "untrusted") and not force
+    ):
         return f"{checkpoint.state}: {checkpoint.why}"
     return "the job has gone back to before it" if checkpoint.abandoned and "@" not in name else ""
 
@@ -237,8 +257,7 @@ def nonsense(
         return "all parameters are zero"
     if before and not ratios[0] <= now / before <= ratios[1]:
         return f"the parameters' mean magnitude is {now:.1e}, and was {before:.1e} in the last verified one"
-    odd = [its.probe_loss for its in vitals if not math.isfinite(float(its.probe_loss or 0))]
-    return f"the loss of a step from there is {odd[0]}" if odd else ""
+    return ""
 
 
 def differences(old: Sequence[Sequence[Item]], new: Sequence[Sequence[Item]]) -> Iterator[Difference]:

@@ -124,7 +124,7 @@ def advise(
         if its is not None
     }
     if "stall_s" not in known | given:
-        raise Refused("not-now", f"{job} has taken no checkpoint that tells what one costs: give --stall")
+        raise Refused("not-now", f"no process of {job} has timed a checkpoint yet: give --stall")
     try:
         its = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
     except ValueError as error:

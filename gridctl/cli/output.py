@@ -34,6 +34,7 @@ _SGR = {
         "damaged",
         "rejected",
         "untrusted",
+        "retired",
     },
     "33": {
         "unknown",

@@ -93,7 +93,7 @@ NODES = (
 RANKS = (
     Column("rank", lambda r: r.rank),
     Column("node", lambda r: r.node),
-    Column("state", lambda r: r.state),
+    Column("state", lambda r: "resuming" if r.protection.resuming and r.state == "training" else r.state),
     Column("epoch", lambda r: r.epoch),
     Column("step", lambda r: r.step),
     Column("step_s_median", lambda r: r.step_s_median, lambda s: f"{s * 1000:.0f} ms" if s else "-"),

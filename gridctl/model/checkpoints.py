@@ -27,7 +27,7 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     bytes: dict[str, int]  #: by part
     written_bytes: dict[str, int]
     #: written, verified, failed (when it was tried last), damaged (by a listing), rejected (its content),
-    #: untrusted (its signer), incomplete
+    #: untrusted (its signer), retired (its key), incomplete
     state: str
     why: str = ""
     tiers: list[str] = []  #: that have all of it
@@ -41,6 +41,10 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     def shards(self) -> list[Shard]:
         """By rank."""
         return [shard for _, shard in sorted({copy.shard.rank: copy.shard for copy in self.copies}.items())]
+
+    def is_called(self, name: str) -> bool:
+        """By its job, or by its id as far as a dot."""
+        return f"{self.id}.".startswith(f"{name}.") if "@" in name else name == self.job
 
     def sought(self, urls: Mapping[str, str]) -> list[Sought]:
         """Where a node is to look for each rank's shard."""

@@ -104,8 +104,9 @@ def build(
         schedule = replace(schedule, memory_each=0)
     wanted = replace(new, schedule=schedule)
     if not schedule.every_steps:
-        if job.checkpointing is None:
+        if job.checkpointing is None or not job.checkpointing.schedule.every_steps:
             raise Refused("not-now", f"{job.name} takes no checkpoints")
+        wanted = replace(wanted, schedule=replace(job.checkpointing.schedule, every_steps=0, every_s=0.0))
         stop = steps(job.name, members, nodes, wanted, strict=False)[1:]
         return Errand(members=members, steps=stop, notes=["those that it has taken stay"])
     if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
@@ -116,6 +117,7 @@ def build(
     if schedule.object_each and (bare := [name for name in names if not status_of(nodes[name]).object_store]):
         raise Refused("bad-request", f"agent.toml of {several(bare)} names no checkpoint_object")
     notes = [
+        *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         f"each rank keeps up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
         " share the writing out",
         f"sealed for tenant {new.tenant}: BACK UP {escrow}, without which none opens",

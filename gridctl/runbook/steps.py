@@ -246,7 +246,7 @@ class Steps:
         if not (its := job.checkpointing) or not (self.selection.moves or back):
             return []
         if back:
-            its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
+            its = replace(its, rewinds=[*its.rewinds, (0, job.epoch, back[0].snapshot.step)])
         return checkpointing.steps(job.name, self._afterwards(), self.nodes, its, strict=False)
 
     def _afterwards(self) -> list[Member]:

@@ -67,7 +67,7 @@ class Drill:
         begun = self.client.apply(
             plan.id, Gate(digest=plan.digest, who="ann", reason="drill", typed=plan.name)
         )
-        return self._ended(begun.id)
+        return self.ended(begun.id)
 
     def do(self, **wish: Any) -> Plan:
         """Plans and applies; the run must be done."""
@@ -83,7 +83,7 @@ class Drill:
             runs = [its for its in self.client.view("runs", OperatorRun) if its.who == "policy"]
             return next((r for r in runs if self.client.one("plan", r.plan, Plan).epoch_to == epoch), None)
 
-        found = self._ended(wait_for("gridctl acts by itself", look).id)
+        found = self.ended(wait_for("gridctl acts by itself", look).id)
         assert found.state == "done", found.text
         return self.client.one("plan", found.plan, Plan)
 
@@ -92,7 +92,7 @@ class Drill:
         (found,) = [its for its in self.client.view("runs", OperatorRun) if its.plan == plan.id]
         return next(step.values[0] for step in ended(self.client, found.id).steps if step.name == "cut")
 
-    def _ended(self, run: str) -> OperatorRun:
+    def ended(self, run: str) -> OperatorRun:
         found = ended(self.client, run)
         if found.code == "out-of-band":  # a job that overflows on purpose
             self.client.resume(run, Gate(who="ann", reason="drill", yes=True))

@@ -314,3 +314,14 @@ def test_a_stale_foreign_or_expired_key_opens_nothing_and_says_which(rank: Rank)
         rank.load(its)
     assert (new := rank.spread()).shards[0].key_id != its.shards[0].key_id
     assert rank.load(new) == ""
+
+
+def test_a_bad_bit_in_a_frozen_layer_is_mended_by_the_next_and_junk_hides_nothing(rank: Rank) -> None:
+    rank.save()
+    for file, content in stored(rank, "disk").items():
+        if file.suffix != ".manifest":
+            store(rank, file, HARMS["damaged"](content, b""))
+    for name in ("junk", "99.manifest"):
+        file.with_name(name).symlink_to(name)
+    rank.save(train=False)
+    assert [rank.load(its) for its in rank.catalog()] == ["", ""]

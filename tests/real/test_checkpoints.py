@@ -18,8 +18,10 @@ from test_attempt import in_full
 from test_standby import YES
 
 from gridagent.journal import read
+from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
 from gridctl.model.checkpoints import Catalog, Checkpoint, Wish
+from gridctl.model.plans import ROLLBACK
 
 
 @pytest.fixture(scope="module")
@@ -180,6 +182,8 @@ def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: Ch
         do(it, "pin", "--remove", "-r", "rejected", name=pinned)
         do(it, "gc", "--keep", "1", *YES)
         assert sum("disk" in its.tiers for its in listed(it)) == 1
+        do(it, "start", "--every", "10", *YES)
+        assert taken(it).series == first.series
         assert it.finish() == 0
 
 
@@ -215,8 +219,57 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
         assert "not_attested" in refused(it, "verify")
         it.home.policy_file.write_text("")
         assert its.id in refused(it, "retire", *YES, name="acme", code=Exit.OK)
-        assert "stale key" in refused(it, "verify")
+        assert "stale key" in refused(it, "verify", code=Exit.NOT_VERIFIED)
         assert {r.data["state"] for r in read(it.home.journal) if r.data.get("what") == "key-release"} == {
             "refused"
         }
         assert it.told().state == "resuming"
+
+
+def test_the_last_choice_of_a_past_holds_under_the_last_schedule(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        assert "NOT bit-identical" in do(it, "start", "--dry-run")["notes"][0]
+        early = taken(it)
+        it.release()
+        do(it, "start", "--keep", "100", *YES)
+        late = taken(it, more=30)
+        requeue(it)
+        assert "NOT bit-identical" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
+        goes_on(it, early.step)
+        assert (taken(it).step < late.step, it.told().checkpointing.schedule.keep) == (True, 100)
+        requeue(it)
+        do(it, "restore", *YES, name=late.id)
+        assert [its.abandoned for its in listed(it)] == [its.epoch == 1 for its in listed(it)]
+        assert do(it, "show")["id"] == late.id
+
+
+@pytest.mark.matrix
+def test_no_steps_are_given_up_unasked_for_a_node_that_is_only_away(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job(world=2), spares=0) as it:
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        taken(it, "memory")
+        it.release()
+        do(it, "start", "--memory-each", "0", *YES)
+        newest = taken(it, more=22)
+        requeue(it, first=3)
+        fleet.node(2).end(signal.SIGKILL)
+        assert "n2 does not answer" in refused(it, "verify", code=Exit.NOT_VERIFIED)
+        assert "n2 does not answer" in refused(it, "restore", *YES, code=Exit.UNKNOWN)
+        fleet.node(2).start()
+        assert do(it, "restore", *YES)[-1]["checkpoint"] == newest.id
+
+
+@pytest.mark.matrix
+def test_a_rollback_to_a_snapshot_abandons_later_checkpoints(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job("fsdp"), spares=0) as it:
+        it.do(runbook="replicate", cadence=Cadence(5, 5, keep=1000))
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        step = taken(it, more=22).step - 5
+        it.release()
+        it.do(runbook=ROLLBACK, step=step)
+        its = taken(it)
+        assert [c.abandoned for c in listed(it)] == [not c.epoch and c.step > step for c in listed(it)]
+        requeue(it)
+        do(it, "restore", *YES)
+        is_identical(it, its.step)

@@ -9,13 +9,15 @@ from command_line import data, gridctl
 from crash_fleet import CrashFleet
 from drill import Drill, drill
 from fleet import Job
-from swap_fleet import wait_for
+from swap_fleet import controller_of, kill_controller, wait_for
 from test_attempt import in_full
+from test_controller_crash import records, until
 from test_standby import MOMENTS, YES, named
 
+from gridagent.journal import Tail
 from gridagent.wire import Cadence
 from gridctl.errors import Refused
-from gridctl.model.plans import ROLLBACK, Plan
+from gridctl.model.plans import ROLLBACK, Gate, Plan
 
 EVERY = 5
 EVERYWHERE = Cadence(EVERY, EVERY, EVERY, keep=1000)
@@ -179,3 +181,24 @@ def test_an_agent_keeps_only_whole_snapshots_of_nodes_that_it_was_told_of() -> N
         assert not list(fleet.root.glob("**/*.snapshot"))
         put("n2")
         assert [path.read_bytes() for path in fleet.root.glob("**/*.snapshot")] == [b"four"]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("runbook", ["recover-rank", "recover-node", ROLLBACK])
+def test_a_recovery_outlives_its_controller_twice(crashing: CrashFleet, runbook: str) -> None:
+    with drill(crashing, Job("fsdp"), "backward:1") as it:
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        stored(it)
+        if runbook != ROLLBACK:
+            it.strike(1)
+            it.stands()
+        plan = it.plan(runbook=runbook, node="n2" * (runbook == "recover-node"))
+        health, gate = it.client.health(), Gate(digest=plan.digest, who="ann", reason="drill", yes=True)
+        journal, run = records(Tail(it.home.journal, health["journal_seq"])), it.client.apply(plan.id, gate)
+        for step in ("join", "cut"):
+            until(journal, step)
+            kill_controller(it.home)
+            it.client = controller_of(it.home)
+            it.client.resume(run.id, gate)
+        assert it.ended(run.id).state == "done"
+        assert it.finish() <= plan.cost.steps_lost or runbook == ROLLBACK

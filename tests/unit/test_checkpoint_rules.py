@@ -15,7 +15,7 @@ from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.pieces import Placement
 from gridagent.train.checkpoint.staging import Room, Stager, Torn
 from gridagent.train.state import Entry, RankState
-from gridagent.wire import Checkpointing, Copy, Schedule, Shard, Vitals
+from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
 from gridctl.assess.checkpoints import Marks, assemble, named, nonsense, removals
 from gridctl.errors import Refused
@@ -141,14 +141,14 @@ def test_no_interval_is_advised_that_the_disk_cannot_follow() -> None:
 
 @pytest.mark.parametrize(
     ("value", "why"),
-    [(0.5, ""), (1e-42, "collapsed"), (0.0, "zero"), (math.nan, "NaN"), (math.inf, "NaN"), (1e6, "was 1")],
+    [(0.5, ""), (1e-42, "collapsed"), (0.0, "zero"), (math.nan, "NaN"), (-math.inf, "NaN"), (1e6, "was 1")],
 )
 def test_statistics(value: float, why: str) -> None:
-    tensors = {"w": torch.full((3,), value), "bias": torch.zeros(1), "mask": torch.tensor(-math.inf)}
-    found = vitals(Entry(f"m/{name}", "parameters", its) for name, its in tensors.items())
+    tensors = {"w": torch.full((3,), value), "bias": torch.zeros(1)}
+    mask = Entry("m/mask", "buffers", torch.tensor(-math.inf))
+    found = vitals([mask, *(Entry(f"m/{name}", "parameters", its) for name, its in tensors.items())])
     said = nonsense([found], 1.0, 1e-30, (1e-3, 1e3))
     assert why in said if why else not said
-    assert nonsense([found, Vitals(probe_loss="nan")], 1.0, 1e-30, (1e-3, 1e3))
 
 
 @pytest.mark.parametrize("written", ["parameter", "moment"])

@@ -10,6 +10,7 @@ from gridagent.checkpoint.tiers import Places, coder, path_of
 from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 
 T = TypeVar("T")
+_MISSING = "it is missing"
 
 
 class Reader:
@@ -88,11 +89,12 @@ class Reader:
             try:
                 return [opened(self._store(tier, holder).get(path), path)]
             except FileNotFoundError:
-                why = "it is missing"
+                why = _MISSING
             except ConnectionError as error:
                 why = self._silent[place] = str(error)
             except (OSError, CheckpointError) as error:
                 why = str(error)
         tried.append(f"{place}: {why}")
-        self.flaws.setdefault(place, f"{place}: {path}: {why}")
+        if (tier, why) != ("memory", _MISSING):  # where newer ones push it out
+            self.flaws.setdefault(place, f"{place}: {path}: {why}")
         return []

@@ -16,10 +16,8 @@ from gridagent.checkpoint.manifest import Signed
 from gridagent.checkpoint.stores import FILE
 from gridagent.checkpoint.tiers import Places, flaw_of, path_of
 from gridagent.checkpoint.writer import COPYING
-from gridagent.wire import Copy
+from gridagent.wire import MEMORY_KEPT, Copy
 
-#: Of each rank: the newest may not have all others' beside it yet.
-MEMORY_KEPT = 2
 #: What has waited so long for its manifest was left by a writer that died.
 ORPHAN_S = 86_400.0
 
@@ -37,7 +35,9 @@ class Stock:
                 self._signed[path] = manifest.read(self._store.get(path), path, places.trust)
             except FileNotFoundError:
                 del self._files[path]
-            except CheckpointError as error:
+            except ConnectionError:
+                raise
+            except (CheckpointError, OSError) as error:
                 self.flaws[path] = f"{self._store}/{path}: {error}"
 
     def copies(self) -> list[Copy]:

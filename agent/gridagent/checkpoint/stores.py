@@ -97,7 +97,9 @@ class Folder:
         with open(
             self.root / path, "rb", opener=lambda name, how: os.open(name, how | os.O_NONBLOCK)
         ) as file:
-            return file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
+            content = file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # next time, too, the disk answers
+            return content
 
     def listed(self, folder: str) -> dict[str, Listed]:
         found = {}
@@ -105,7 +107,7 @@ class Folder:
             below = os.path.relpath(where, self.root)
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
-                    its = os.stat(f"{where}/{name}")
+                    its = os.lstat(f"{where}/{name}")
                     found[f"{below}/{name}"] = Listed(its.st_size, its.st_mtime)
         return found
 

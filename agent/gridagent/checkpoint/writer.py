@@ -19,7 +19,7 @@ from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
 #: So many chunks are in memory at a time, for the disk and for each other tier.
 THREADS = 4
-#: Under a new key all is written anew: no chunk lies for ever unread while every checkpoint rests on it.
+#: Under a new key all is written anew: in no tier a chunk lies unread for ever.
 KEY_S = 86_400.0
 #: How long a rank is held up for a tier that has not taken the one before.
 PATIENCE_S = 5.0
@@ -37,7 +37,7 @@ class Writer:
         self._key, self._key_until_s = b"", 0.0
         self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
         self._chunks: list[Chunk] = []
-        self._puts: dict[str, tuple[Chunk, Future[None]]] = {}
+        self._puts: dict[str, tuple[Chunk, Future[bool]]] = {}
         self._copies: dict[str, threading.Thread] = {}
         self._troubles: dict[str, str] = {}  #: by tier
         self._scratch = threading.local()
@@ -53,7 +53,6 @@ class Writer:
             shard, self._born, self._troubles = replace(shard, key_id=secrets.token_hex(8)), {}, {}
         wrapped = keys.wrap(shard.order.escrow, self._key, keys.purpose_of(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
-        self._there = self._disk.listed(shard.folder)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
         """Returns once there is room for the next: a rank hashes at the disk's pace, not in one burst."""
@@ -63,7 +62,7 @@ class Writer:
             chunk = replace(told, born=self._born.get(told.sha256, shard.number))
             self._chunks.append(chunk)
             path = path_of(shard, chunk, "disk", shard.node)
-            if path not in self._puts and flaw_of(shard, chunk, "disk", shard.node, self._there):
+            if path not in self._puts:
                 self._room.acquire()
                 self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
                 put.add_done_callback(lambda _: self._room.release())
@@ -71,12 +70,10 @@ class Writer:
     def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
         """Returns once it is on the disk: what went wrong when other tiers had their turn last."""
         assert self._shard is not None
-        new = _by_part(chunk for chunk, _ in self._puts.values())
-        shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
-        whole = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
         try:
-            for _, put in self._puts.values():
-                put.result()
+            new = _by_part(chunk for chunk, put in self._puts.values() if put.result())
+            shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
+            whole = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
             signed = manifest.sign(whole, self._places.trust)
             self._disk.put(shard.path, signed)
         except OSError:
@@ -104,11 +101,16 @@ class Writer:
         for copy in self._copies.values():
             copy.join()
 
-    def _put(self, path: str, chunk: Chunk) -> None:
+    def _put(self, path: str, chunk: Chunk) -> bool:
+        """False: it was there. It is read: one bad bit in a frozen layer would spoil all checkpoints."""
+        with contextlib.suppress(OSError, CheckpointError):
+            if chunk.sha256 in self._born and keys.unseal(self._key, self._disk.get(path), path):
+                return False
         if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.SEAL_BYTES:
             self._scratch.room = memoryview(mmap.mmap(-1, chunk.bytes + keys.SEAL_BYTES, mmap.MAP_PRIVATE))
         plain = self._memory[chunk.at : chunk.at + chunk.bytes]
         self._disk.put(path, keys.seal(self._key, plain, path, self._scratch.room))
+        return True
 
     def _pass_on(self, tier: str, whole: Manifest, signed: bytes) -> bool:
         if before := self._copies.get(tier):

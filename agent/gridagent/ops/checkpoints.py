@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 #: A series that nothing has come to for so long leaves the memory.
 _FORGOTTEN_S, _SWEEP_S = 86_400.0, 600.0
-_LIST_S = 90.0
+_LIST_S, _BUCKET_S = 20.0, 90.0
 _TAIL_BYTES = 600
 
 
@@ -131,7 +131,9 @@ class Checkpoints:
         if not tiers:
             return Holdings()
         async with self._line() as line:
-            return await self._call(line, "holdings", (job, tiers), Holdings, _LIST_S)
+            return await self._call(
+                line, "holdings", (job, tiers), Holdings, _BUCKET_S if bucket else _LIST_S
+            )
 
     async def items(self, tier: str, path: str) -> list[Item]:
         """Of a manifest. Raises `OpFailed`, `Refused`."""

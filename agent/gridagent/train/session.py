@@ -72,7 +72,7 @@ class Session:
         self.job = os.environ.get("GRIDAGENT_JOB", "job")
         self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         spare = CONTEXT.spare
-        self.resuming = Resuming(self) if os.environ.get("GRIDAGENT_RESUME") and not spare else None
+        self.resuming = Resuming(self) if os.environ.get("GRIDAGENT_RESUME") == "1" and not spare else None
         self.first_epoch = 0  #: in which all processes of the job have begun together
         self.epoch = spare.epoch if spare else 0
         self.step = spare.step if spare else 0  #: steps done; the index of the step that runs now

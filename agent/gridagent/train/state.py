@@ -11,7 +11,7 @@ import gc
 import hashlib
 import random
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -181,7 +181,11 @@ class RankState:
                     text = f"{where}: call optimizer.zero_grad() before session.end_step()"
                     found.append(("gradient-at-boundary", text, True))
                     break
-        found += self._unregistered()
+        return found + self._unregistered() + self.caveats(loose)
+
+    def caveats(self, loose: Collection[str] = ()) -> list[tuple[str, str, bool]]:
+        """Those of the `blockers` that are about what no copy of the state has. Reads no tensor."""
+        found: list[tuple[str, str, bool]] = []
         for name, its in self.attributes.items():
             told = {f"{name}/{where}": why for where, why in its.strayed().items()}
             found += [("changed-attribute", f"{p} {why}", False) for p, why in told.items() if p not in loose]

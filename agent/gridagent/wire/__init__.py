@@ -10,6 +10,7 @@ A reader ignores fields that it does not know. A change that an older one would 
 from gridagent.wire.checkpoint import (
     CHECKPOINT_TIERS,
     DEFAULT_TENANT,
+    MEMORY_KEPT,
     PARTS,
     Checkpointing,
     Chunk,
@@ -77,6 +78,7 @@ from gridagent.wire.session import (
 __all__ = [
     "CHECKPOINT_TIERS",
     "DEFAULT_TENANT",
+    "MEMORY_KEPT",
     "PARTS",
     "TIERS",
     "WIRE_VERSION",

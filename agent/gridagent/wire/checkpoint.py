@@ -10,6 +10,8 @@ from gridagent.wire.message import Count, Message, Series
 CHECKPOINT_TIERS = ("disk", "memory", "erasure", "object")
 #: No chunk has bytes of two.
 PARTS = ("parameters", "optimizer", "transient")
+#: Of each rank, in a buddy's memory: the newest may not have all others' beside it yet.
+MEMORY_KEPT = 2
 DEFAULT_TENANT = "default"
 #: Of a job, a node or a tenant: safe as a part of a path.
 Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
@@ -46,7 +48,8 @@ class Checkpointing(Message):
     schedule: Schedule
     buddy: list[Holder] = []  #: one, or none
     stripe: list[Holder] = []  #: fragment i goes to the i-th
-    rewinds: list[list[int]] = []  #: as in `Replication`
+    #: First epoch, last epoch, step: later steps of those epochs are not this job's past.
+    rewinds: list[tuple[int, int, int]] = []
 
 
 class Saving(Message):
@@ -102,6 +105,7 @@ class Shard(Message):
     t_unix_s: float
     parent: str = ""  #: the checkpoint that this process has taken, or was restored from, before
     facts: dict[str, str] = {}  #: code, and what decides numerics
+    caveats: list[str] = []  #: what the rank had, and no checkpoint holds
     loss: str = ""  #: of the last step, as Python writes it: JSON has no NaN
     step_s: float = 0.0
     replicas: tuple[str, str] = ("", "")  #: digests of which tensors have replicas, and of their checksums

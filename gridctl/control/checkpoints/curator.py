@@ -34,7 +34,7 @@ class Curator:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        #: By job: none is removed while one is tried or pinned, and nobody restores beside another.
+        #: By job: none is removed while one is restored or pinned, and nobody restores beside another.
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tending: dict[str, asyncio.Task[None]] = {}
         self._tended: dict[str, set[tuple[str, int]]] = {}
@@ -45,11 +45,14 @@ class Curator:
             case "ls":
                 await self._world.survey(set())
                 found = await catalog_of(self._world, wish.name)
-                return replace(found, checkpoints=[replace(its, copies=[]) for its in found.checkpoints])
+                meant = [its for its in found.checkpoints if its.is_called(wish.name or its.job)]
+                return replace(found, checkpoints=[replace(its, copies=[]) for its in meant])
             case "show":
                 return await self._one(wish.name)
             case "diff":
                 return await self._diff(await self._one(wish.name), await self._one(wish.other))
+            case "verify":
+                return await trials.verify(self._world, wish)
             case "rotate" | "retire":
                 return await self._keys(verb, wish)
         async with self._locks[wish.name.partition("@")[0]]:
@@ -57,7 +60,7 @@ class Curator:
                 return await self._gc(wish)
             if verb in ("pin", "unpin"):
                 return await self._pin(verb, wish)
-            return await (trials.verify if verb == "verify" else trials.restore)(self._world, wish)
+            return await trials.restore(self._world, wish)
 
     async def turn(self) -> None:
         """Looks after each job that has written a checkpoint since, or has begun to wait for one."""
@@ -125,13 +128,12 @@ class Curator:
             await agents.items(nodes[c.holder].url, c.tier, c.shard.path) for _, c in sorted(nearest.items())
         ]
 
-    def _audit(self, what: str, name: str, gate: Gate | None, text: str) -> Gate:
+    def _audit(self, what: str, name: str, gate: Gate | None, text: str, **more: Any) -> None:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
         gates.check_meant(name, gate)
         said = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._world.ledger.append("audit", {**said, "text": f"{text}: {gate.reason}"})
-        return gate
+        self._world.ledger.append("audit", {**said, **more, "text": f"{text}: {gate.reason}"})
 
     async def _pin(self, verb: str, wish: Wish) -> Checkpoint:
         self._world.may_act()
@@ -205,7 +207,7 @@ class Curator:
             )
         if wish.gate is not None:
             world.may_begin("fleet")
-            self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}")
+            self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
         under = [its for its in catalog.checkpoints if any(shard.order.escrow in old for shard in its.shards)]
         closed = [f"{its.id} ({its.kept or its.state})" for its in under]

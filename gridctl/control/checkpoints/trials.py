@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -11,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
-from gridctl.assess.checkpoints import magnitude, named, nonsense, objection
+from gridctl.assess.checkpoints import magnitude, named, nonsense, objection, schedule_of
 from gridctl.control.checkpoints.survey import World, catalog_of, note, operate, operate_all
 from gridctl.detect.diagnose.ruling import limits
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Checkpoint, Trial, Wish
-from gridctl.model.fleet import Job, Node, at_work, jobs, ranks_of, state_of
+from gridctl.model.fleet import Job, Node, at_work, jobs, ranks_of, several, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.runbook import checkpointing, gates, preflight
 from gridctl.runbook.calls import to_node, to_session
@@ -30,22 +31,33 @@ _TRIES_MAX = 8
 
 
 async def verify(world: World, wish: Wish) -> list[Trial]:
-    """The one that is named, or a job's newest that is whole."""
+    """The one that is named, or a job's newest that is whole or has been."""
     nodes = await world.survey({wish.other})
-    found = named(await catalog_of(world, wish.name), wish.name)
-    its = next((c for c in found if c.state != "incomplete" and not c.abandoned), found[0])
-    if why := objection(its, wish.name, force=its.id in world.ledger.marks.tried):
-        return [Trial(its.id, "failed", why)]
+    catalog, marks = await catalog_of(world, wish.name), world.ledger.marks
+    found = named(catalog, wish.name)
+    its = next(
+        (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
+    )
+    if why := objection(its, wish.name, force=its.id in marks.tried):
+        return [Trial(its.id, "failed", why, notes=catalog.blind)]
     if wish.gate is None:
         raise Refused("not-confirmed", "keys are released in somebody's name")
     node = _sandbox(its, wish.other, nodes)
     _check(world, [node], its.job)
-    call = await _released(world, its, node, its.tenant, wish.gate, "verify")
+    if its.job in marks.reading:
+        raise Refused("busy", f"{marks.reading[its.job]} is being verified: wait for that")
+    marks.reading[its.job] = its.id
     try:
+        call = await _released(world, its, node, its.tenant, wish.gate, "verify")
         vitals = msgspec.convert(await operate(world, call, wish.gate.who), list[Vitals])
     except Refused as error:
-        return [_failed(world, its, error)]
-    return [_judged(world, its, vitals, [node.name])]
+        trial, vitals = _failed(its, error), []
+    else:
+        trial = _judged(world, its, vitals)
+    finally:
+        del marks.reading[its.job]
+    _note(world, its, trial, vitals, [node.name])
+    return [trial]
 
 
 def _sandbox(its: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
@@ -74,6 +86,7 @@ async def restore(world: World, wish: Wish) -> list[Trial]:
     job = _waiting(wish.other or found[0].job, nodes)
     objections = {its.id: objection(its, wish.name, force=wish.force) for its in found}
     turns = [its for its in found if not objections[its.id]][:_TRIES_MAX]
+    _check_nothing_is_hidden(world, found, turns, catalog.blind)
     if wish.gate is None:
         roles = {its.id: "fallback" if at else "first" for at, its in enumerate(turns)}
         return [
@@ -84,8 +97,9 @@ async def restore(world: World, wish: Wish) -> list[Trial]:
     _check(world, [nodes[name] for name in {rank.node for rank in job.ranks}], job.name)
     epochs = [rank.epoch for node in nodes.values() for rank in ranks_of(node) if rank.job == job.name]
     epochs += [its.epoch for its in catalog.checkpoints]
-    epochs += [epoch + 1 for epoch, _ in world.ledger.marks.rewinds.get(found[0].series, [])]
-    run, trials = _Restore(world, job, nodes, wish.gate, max(epochs) + 1), []
+    epochs += [epoch + 1 for _, epoch, _ in world.ledger.marks.rewinds.get(found[0].series, [])]
+    schedule = schedule_of([its for its in catalog.checkpoints if its.series == found[0].series])
+    run, trials = _Restore(world, job, nodes, wish.gate, max(epochs) + 1, schedule), []
     await world.take_lease(run.name)
     try:
         run.audit("begun", wish.name)
@@ -102,13 +116,27 @@ async def restore(world: World, wish: Wish) -> list[Trial]:
     return trials
 
 
+def _check_nothing_is_hidden(
+    world: World, found: list[Checkpoint], turns: list[Checkpoint], blind: list[str]
+) -> None:
+    """Unreachable is not lost. The very last one may just have been cut off by the job's end."""
+    newer = found[: found.index(turns[0])] if turns and blind else []
+    hidden = [its for its in newer if its.state == "incomplete" and not its.abandoned]
+    if len(hidden) > 1 or (hidden and hidden[0].id in world.ledger.marks.seen):
+        raise Refused(
+            "node-unreachable",
+            f"{hidden[0].id} may be whole, but {several(blind)}. Bring that back, or give up"
+            f" {hidden[0].step - turns[0].step} steps by naming {turns[0].id}",
+        )
+
+
 def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
     job = next((its for its in jobs(nodes.values()) if its.name == name), None)
     ranks = [(rank, node) for node in nodes.values() for rank in at_work(node) if rank.job == name]
     for rank, node in ranks:
         if not rank.protection.resuming:
             text = f"rank {rank.rank} of {name} is {rank.state} on {node.name}"
-            raise Refused("not-now", f"{text}: end the job, and start it with `gridagent exec --resume`")
+            raise Refused("not-now", f"{text}: only a job that waits is restored (`gridagent exec --resume`)")
     if job is None or job.state != "resuming" or len(ranks) != job.world_size:
         text = f"{len(ranks)} ranks of {name} wait for a checkpoint"
         raise Refused(
@@ -120,7 +148,10 @@ def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
 class _Restore:
     """Nothing is lost before the commit: the ranks wait on, and can be given another one."""
 
-    def __init__(self, world: World, job: Job, nodes: Mapping[str, Node], gate: Gate, epoch: int) -> None:
+    def __init__(
+        self, world: World, job: Job, nodes: Mapping[str, Node], gate: Gate, epoch: int, schedule: Schedule
+    ) -> None:
+        self._schedule = schedule
         self.name = f"c-{secrets.token_hex(4)}"
         self._world, self._job, self._nodes, self._gate, self._epoch = world, job, nodes, gate, epoch
         self._members = members_of(job, nodes)
@@ -133,22 +164,27 @@ class _Restore:
         self._world.ledger.append("audit", {**said, **about, **more})
 
     async def attempt(self, its: Checkpoint, *, force: bool) -> Trial:
+        trial, vitals = await self._try(its, force=force)
+        if its.job == self._job.name:  # what another job's script makes of it says nothing of it
+            _note(self._world, its, trial, vitals, self._names)
+        if trial.outcome != "verified" and not (force and vitals):
+            return trial
+        await self._commit(its)
+        return replace(trial, outcome="restored")
+
+    async def _try(self, its: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
         try:
             loads = await asyncio.gather(*(self._load(its, name) for name in self._names))
             loaded = msgspec.convert(await self._all(loads), list[list[Vitals]])
         except Refused as error:
-            return _failed(self._world, its, error)
+            return _failed(its, error), []
         vitals = [one for node in loaded for one in node]
         if force or not _nonsense(self._world, its, vitals):
             probes = [
                 to_session(member, "job.probe", self._job.name, {}, _PROBE_S) for member in self._members
             ]
             vitals += [Vitals(probe_loss=loss) for loss in await self._all(probes)]
-        trial = _judged(self._world, its, vitals, self._names)
-        if trial.outcome != "verified" and not force:
-            return trial
-        await self._commit(its)
-        return replace(trial, outcome="restored")
+        return _judged(self._world, its, vitals), vitals
 
     async def _load(self, its: Checkpoint, name: str) -> Call:
         call = await _released(self._world, its, self._nodes[name], self._job.tenant, self._gate, "load")
@@ -160,7 +196,8 @@ class _Restore:
         wanted = replace(
             order,
             series=order.series if job == its.job else secrets.token_hex(8),
-            rewinds=[*order.rewinds, [self._epoch - 1, its.step]],
+            rewinds=[*order.rewinds, (0, its.epoch, its.step), (its.epoch + 1, self._epoch - 1, -1)],
+            schedule=self._schedule,
             escrow=Escrow(self._world.home.trust, its.tenant).public(),
         )
         told = checkpointing.orders(self._names, self._nodes, wanted)
@@ -208,10 +245,9 @@ async def _released(world: World, its: Checkpoint, node: Node, tenant: str, gate
     return to_node(node, f"checkpoint.{use}", its.job, {"release": plain(release)}, _read_s(its))
 
 
-def _failed(world: World, its: Checkpoint, error: Refused) -> Trial:
+def _failed(its: Checkpoint, error: Refused) -> Trial:
     if error.code != "step-failed":
         raise error
-    note(world, its, "failed", why=error.text)
     return Trial(its.id, "failed", error.text)
 
 
@@ -226,14 +262,19 @@ def _nonsense(world: World, its: Checkpoint, vitals: list[Vitals]) -> str:
     )
 
 
-def _judged(world: World, its: Checkpoint, vitals: list[Vitals], nodes: list[str]) -> Trial:
+def _judged(world: World, its: Checkpoint, vitals: list[Vitals]) -> Trial:
     why, notes = _nonsense(world, its, vitals), sorted({text for one in vitals for text in one.notes})
     loss, last = next((one.probe_loss for one in vitals if one.probe_loss), ""), its.shards[0].loss
     if not (loss or why):
         notes.append("no loss was probed: the script tells none, or has no step left")
     elif loss and last and float(loss) > limits().resume["loss_ratio_max"] * float(last) > 0:
         notes.append(f"the probe's loss is {float(loss):.4g}; the step before had {float(last):.4g}")
-    trial = Trial(its.id, "rejected" if why else "verified", why, loss, notes)
-    found = {"why": why, "magnitude": magnitude(vitals), "probe_loss": loss, "notes": notes}
-    note(world, its, trial.outcome, nodes=nodes, taken_unix_s=its.t_unix_s, **found)
-    return trial
+    if not why and not all(math.isfinite(float(one.probe_loss or 0)) for one in vitals):
+        # It may be the script's doing: the checkpoint is not condemned.
+        return Trial(its.id, "failed", "the loss of a step from there is no finite number", loss, notes)
+    return Trial(its.id, "rejected" if why else "verified", why, loss, notes)
+
+
+def _note(world: World, its: Checkpoint, trial: Trial, vitals: list[Vitals], nodes: list[str]) -> None:
+    found = {"why": trial.why, "probe_loss": trial.probe_loss, "notes": trial.notes, "nodes": nodes}
+    note(world, its, trial.outcome, magnitude=magnitude(vitals), taken_unix_s=its.t_unix_s, **found)

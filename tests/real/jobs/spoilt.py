@@ -25,6 +25,15 @@ def spoilt(how: str) -> zoo.Training:
 
 
 @zoo.kind
+def forgetful() -> zoo.Training:
+    """A module has a list that training changes, and that no checkpoint holds."""
+    training = zoo.ddp()
+    seen = training.model.module.seen = []
+    training.before_step = lambda session: seen.append(session.step)
+    return training
+
+
+@zoo.kind
 def gathered() -> zoo.Training:
     """FSDP2; before each step it writes down the whole of all parameters and moments."""
     training = zoo.fsdp()

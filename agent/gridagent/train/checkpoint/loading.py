@@ -89,15 +89,14 @@ def entry_of(item: Item, tensor: Tensor) -> Entry:
 
 
 def vitals(entries: Iterable[Entry]) -> Vitals:
-    """Digests prove the bytes, not the sense. Minus infinity, which masks are made of, is passed over."""
+    """Digests prove the bytes, not the sense. A buffer may hold infinities: masks are made of them."""
     diverged, total, count, faint = "", 0.0, 0, []
     for entry in filter(parcel.is_resident, entries):
         if not isinstance(entry.data, Tensor) or not entry.data.is_floating_point() or not entry.nbytes:
             continue
-        its = 0.0
+        its, infinity = 0.0, 0.0 if entry.category == "buffers" else torch.inf
         for stretch in entry.data.reshape(-1).split(_AT_ONCE):
-            infinity = 0.0 if entry.category == "buffers" else torch.inf  # an observer's minimum begins so
-            its += float(stretch.double().nan_to_num(torch.inf, infinity, 0.0).abs_().sum())
+            its += float(stretch.double().abs().nan_to_num_(torch.inf, infinity).sum())
         if its == torch.inf:
             diverged = diverged or entry.name
         elif entry.category == "parameters":

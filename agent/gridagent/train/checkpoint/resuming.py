@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.train.checkpoint.saving import provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.ending import hold_s, requeue
 
@@ -136,8 +137,9 @@ class Resuming:
 
     def _notes(self, shard: wire.Shard) -> list[str]:
         """Why later losses may not be those of the run that it is of."""
-        facts, size = CONTEXT.facts(), self._session.world_size
-        notes = [text for _, text, _ in self._session.feeds.blockers()]
+        facts, size = provenance(), self._session.world_size
+        lacking = [*shard.caveats, *(text for _, text, _ in self._session.feeds.blockers())]
+        notes = [f"NOT bit-identical: {text}" for text in lacking]
         if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
             notes.append(f"not as when it was taken: {', '.join(other)}")
         if size != shard.world_size:

@@ -1,8 +1,10 @@
 """A session's checkpoints: one at a time, beside training. One that is late or fails is told."""
 
+import hashlib
 import importlib
 import logging
 import select
+import sys
 import threading
 import time
 from concurrent.futures import Future
@@ -13,6 +15,7 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.redact import redacted_argv
 from gridagent.train import parcel
 from gridagent.train.checkpoint.clock import Clock
 from gridagent.train.context import CONTEXT
@@ -27,7 +30,13 @@ _log = logging.getLogger("gridagent.train")
 #: Training waits so long for the checkpoint before, and once for each: peers wait in a collective meanwhile.
 PATIENCE_S = 20.0
 _LAST_S = 600.0
-_PARENTS_MAX = 64
+_PARENTS_MAX, _CAVEATS_MAX = 64, 8
+
+
+def provenance() -> dict[str, str]:
+    """`Shard.facts` of this process."""
+    arguments = hashlib.sha256(ascii(redacted_argv(sys.argv[1:])).encode()).hexdigest()[:16]
+    return CONTEXT.facts() | {"arguments": arguments}
 
 
 class Saver:
@@ -51,11 +60,8 @@ class Saver:
         order = msgspec.convert(args, wire.Checkpointing)
         importlib.import_module("gridagent.train.checkpoint.writer")
         with self._lock:
-            if order.schedule.every_steps:
-                self.status = replace(self.status, order=order) if self.status else wire.Saving(order)
-            else:
-                self.status = None
-        if self.status is None and self._free.wait(PATIENCE_S):
+            self.status = replace(self.status, order=order) if self.status else wire.Saving(order)
+        if not order.schedule.every_steps and self._free.wait(PATIENCE_S):
             self._let_go()
         self._session.greet()
         return {}
@@ -63,7 +69,7 @@ class Saver:
     def ended(self, loss: float | None, step_s: float) -> None:
         """A step has ended. In the training thread."""
         status, session = self.status, self._session
-        if status is None:
+        if status is None or not status.order.schedule.every_steps:
             return
         try:
             if not self._prepared:
@@ -82,7 +88,9 @@ class Saver:
 
     def close(self) -> None:
         """Waits until the last one is on the disk."""
-        self._free.wait(_LAST_S)
+        if not self._free.wait(PATIENCE_S):
+            _log.warning("rank %d waits for its last checkpoint to be written", self._session.rank)
+            self._free.wait(_LAST_S)
         self._let_go()
 
     def _let_go(self) -> None:
@@ -130,7 +138,8 @@ class Saver:
         return wire.Shard(
             *(session.job, order, session.epoch, session.step, session.rank, session.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",
-            facts=CONTEXT.facts(),
+            facts=provenance(),
+            caveats=[text for _, text, _ in session.state.caveats()[:_CAVEATS_MAX]],
             loss="" if loss is None else repr(loss),
             step_s=step_s,
         )
