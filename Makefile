@@ -9,8 +9,9 @@ BIN := .venv/bin
 WORKERS ?= 2
 # A real Secret Service on a private bus, for the tests of the CA's key; a compiler, for the stubs of NVML and AMD SMI;
 # Prometheus, which judges the agent's page of metrics; Alertmanager, which gets notices; tmux and Chromium, for the console;
-# iproute2, for a partition.
-TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2
+# iproute2, for a partition; Slurm.
+TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
+	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge
 
 demo: .venv/ready
 	@$(BIN)/gridctl demo $(ARGS)
@@ -64,5 +65,5 @@ clean:
 	@if command -v dpkg >/dev/null && dpkg -s $(TEST_PACKAGES) >/dev/null 2>&1; then :; \
 	elif command -v apt-get >/dev/null && [ "$$(id -u)" = 0 ] \
 		&& { apt-get -qq update; DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends $(TEST_PACKAGES) >/dev/null; }; then :; \
-	else echo "left out: the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
+	else echo "left out: the tests with a real Secret Service, stubs of NVML and AMD SMI, Prometheus, Alertmanager, Slurm, tmux or a browser. To run them: apt-get install $(TEST_PACKAGES), as root" >&2; fi
 	@touch $@

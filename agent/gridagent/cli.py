@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
+from typing import Any
 
 from gridagent import __version__
 from gridagent.errors import AgentError
@@ -62,6 +63,10 @@ def _parser() -> argparse.ArgumentParser:
     join.add_argument(
         "token", metavar="TOKEN", help="what `gridctl enroll NODE` printed; - reads it from stdin"
     )
+    hook = add(
+        "hook", _hook, "For Slurm's Prolog, Epilog and HealthCheckProgram; asks the local agent alone."
+    )
+    hook.add_argument("moment", choices=("prolog", "epilog", "health"))
     add("status", _status, "What the agent that serves this home says of itself.")
     add("version", _version, "Print the version.")
     return parser
@@ -130,23 +135,40 @@ def _join(arguments: argparse.Namespace) -> int:
     return join_command(arguments)
 
 
+def _hook(arguments: argparse.Namespace) -> int:
+    """Only a clear word fails it: Slurm drains a node for that, and agents that restart are no reason."""
+    job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
+    told = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
+    try:
+        status = _ask(Home(arguments.home), *told)
+    except AgentError as error:
+        print(f"gridagent: {error}", file=sys.stderr)
+        return 0
+    if status.get("cordoned") and moment != "epilog":
+        raise AgentError(f"{status['node']} is cordoned: {status.get('cordon_reason', '')!a}")
+    return 0
+
+
 def _status(arguments: argparse.Namespace) -> int:
+    print(json.dumps(_ask(Home(arguments.home)), indent=2))
+    return 0
+
+
+def _ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
     import http.client
 
     from gridagent import identity
 
-    home = Home(arguments.home)
     try:
         host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
         connection = http.client.HTTPSConnection(
             host.strip("[]"), int(port), timeout=STATUS_S, context=identity.client_context(home.trust)
         )
-        connection.request("GET", "/v1/status")
-        answer = json.loads(connection.getresponse().read())
+        connection.request(method, path)
+        answer: dict[str, Any] = json.loads(connection.getresponse().read())
     except (OSError, ValueError, http.client.HTTPException, identity.IdentityError) as error:
         raise AgentError(f"the agent of {home.root} gives no answer ({error}); is it running?") from None
-    print(json.dumps(answer, indent=2))
-    return 0
+    return answer
 
 
 def _version(_: argparse.Namespace) -> int:

@@ -15,6 +15,7 @@ from gridagent.names import job_flaw
 from gridagent.redact import is_secret
 from gridagent.wire import LaunchSpec
 
+_OF_SRUN = {"RANK": "SLURM_PROCID", "WORLD_SIZE": "SLURM_STEP_NUM_TASKS", "LOCAL_RANK": "SLURM_LOCALID"}
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
 
@@ -93,6 +94,8 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     be written.
     """
     check_job(job)
+    if "RANK" not in os.environ and all(name in os.environ for name in _OF_SRUN.values()):
+        os.environ.update({ours: os.environ[its] for ours, its in _OF_SRUN.items()})
     if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):
         raise LaunchError(f"{tenant!a} is no name of a tenant: letters and digits, between them also . _ -")
     try:
@@ -101,7 +104,7 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     except (KeyError, ValueError) as error:
         raise LaunchError(
             f"RANK, WORLD_SIZE and LOCAL_RANK must be whole numbers ({error}): start one"
-            " `gridagent exec` for each rank, e.g. by torchrun --no-python"
+            " `gridagent exec` for each rank, e.g. by srun or torchrun --no-python"
         ) from None
     for option in argv:
         name = option.lstrip("-").partition("=")[0]

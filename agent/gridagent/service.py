@@ -105,6 +105,7 @@ class Service:
                 ),
                 web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for(NODE, self._give)),
                 web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for(NODE, self._take)),
+                web.post("/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for(NODE, self._hook)),
                 web.post("/v1/probe", self._for(OPERATOR, self._probe)),
                 web.put("/v1/crl", self._for(OPERATOR, self._crl)),
                 web.get("/metrics", self._for(ANY, self._metrics)),
@@ -225,6 +226,17 @@ class Service:
         content = await request.clone(client_max_size=FILE_BYTES_MAX).read()
         await self._node.checkpoints.take(**request.match_info, content=content)
         return _json({})
+
+    async def _hook(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        status = self._node.status()
+        if peer.name != status.node:
+            raise Refused(
+                "forbidden", f"Slurm's hooks tell their own node's agent, and this is not {peer.name}"
+            )
+        self._node.spool.append(
+            "note", {"text": "{moment} of Slurm's job {job}".format_map(request.match_info)}
+        )
+        return _json(status)
 
     async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         target, host = request.query.get("node", ""), request.query.get("host", "")

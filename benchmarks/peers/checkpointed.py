@@ -28,6 +28,9 @@ Save = Callable[[], Callable[[], bool]]
 dist.init_process_group("grid")
 model = sized(MEGABYTES)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5, fused=True)
+model(torch.randint(256, (ROWS,))).sum().backward()
+optimizer.step()
+optimizer.zero_grad()
 session = Session(model=model, optimizer=optimizer)
 
 
@@ -117,7 +120,9 @@ def measure(save: Save) -> dict[str, float]:
 
 
 while session.saver.status is None:
-    step()
+    step(learn=False)
+    time.sleep(0.1)
+step()
 step()
 results: dict[str, list[dict[str, float]]] = {name: [] for name in SAVES}
 for _ in range(ROUNDS):

@@ -49,6 +49,7 @@ _COMMANDS = {
     "recover": "recover:app",
     "standby": "standby:app",
     "checkpoint": "checkpoint:app",
+    "slurm": "slurm:app",
     "reset": "reset:app",
     "run": "run:app",
     "incident": "incident:app",

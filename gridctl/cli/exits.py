@@ -33,7 +33,7 @@ MEANINGS: dict[Exit, str] = {
     Exit.BROKEN_PIPE: "the reader of stdout went away",
 }
 
-_UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown"}
+_UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown", "slurm-away"}
 
 
 def code_for(error: GridctlError) -> Exit:

@@ -20,6 +20,7 @@ from gridctl.model.live import Live
 from gridctl.model.notices import NotifyStatus, Silence, SilenceWanted
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import Act, Incident, Run
+from gridctl.model.slurm import SlurmWish
 from gridctl.ports.lines import Lines
 
 T = TypeVar("T")
@@ -156,6 +157,10 @@ class Client:
         """A verb of `gridctl checkpoint`. One that tries or removes waits for another of the same job."""
         read_s = 2 * PLAN_S if verb in ("ls", "show", "diff") else RESTORE_S
         return self._ask("POST", f"/v1/checkpoint/{verb}", answer, wish, read_s)
+
+    def slurm(self, verb: str, wish: SlurmWish, answer: type[T]) -> tuple[T, str]:
+        """A verb of `gridctl slurm`; and why slurmrestd was passed over, if it was."""
+        return self._ask("POST", f"/v1/slurm/{verb}", tuple[answer, str], wish, 2 * PLAN_S)  # type: ignore[valid-type]
 
     def act(self, incident: str, verb: str, act: Act) -> Incident:
         """note, link, ack, assign, close, reopen or merge: the incident as it is then."""

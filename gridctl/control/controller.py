@@ -29,6 +29,7 @@ from gridctl.control.ledger import Ledger
 from gridctl.control.notary import Notary
 from gridctl.control.planner import make_plan
 from gridctl.control.poll import POLL_S, Poll
+from gridctl.control.scheduler import Scheduler
 from gridctl.control.sentinel import Sentinel, close_incident
 from gridctl.control.settings import detect_policy, load_fleet, load_policy
 from gridctl.control.steplog import StepLog
@@ -74,6 +75,7 @@ class Controller:
         self.herald = Herald(self)
         self.notary = Notary(self)
         self.curator = Curator(self)
+        self.scheduler = Scheduler(self)
         self.poll = Poll(self.agents)
         self.alarm = Alarm(self.poll, lambda: self.sentinel.nodes_changed(self.nodes.values()))
         self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
@@ -123,6 +125,7 @@ class Controller:
             ("telling people", self.herald.turn),
             ("signing the journal", self.notary.turn),
             ("looking after checkpoints", self.curator.turn),
+            ("telling Slurm of cordons", self.scheduler.turn),
             ("keeping the history", self.keeper.turn),
         )
         self._turning = asyncio.create_task(turn_for_ever(parts, POLL_S))
@@ -144,6 +147,7 @@ class Controller:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.herald.close()
         await self.curator.close()
+        await self.scheduler.close()
         await self.poll.close()
         await self.witnesses.close()
         await self.followers.close()

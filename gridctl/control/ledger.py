@@ -43,6 +43,7 @@ class Ledger:
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that this has not reached yet
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
+        self.drains: dict[str, dict[str, Any]] = {}  #: node -> how Slurm was told of its cordon
         self.marks = Marks()
         self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
@@ -213,6 +214,10 @@ class Ledger:
     def _take_audit(self, audit: dict[str, Any]) -> None:
         if audit.get("what") in ("freeze", "thaw"):
             self.freezes[audit["scope"]] = audit
+        elif "drain" in audit and audit["state"] in ("done", "left"):
+            self.drains[audit["node"]] = audit
+            if not audit["drain"]:
+                del self.drains[audit["node"]]
         elif audit.get("what") == "relayed":
             self.missed[audit["scope"]] = set(audit["missed"])
         elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:

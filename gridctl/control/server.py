@@ -18,6 +18,7 @@ from gridctl.control.checkpoints.curator import VERBS
 from gridctl.control.controller import Controller
 from gridctl.control.evidence import collect
 from gridctl.control.live import LIVE_S, Pictures
+from gridctl.control.scheduler import CHANGES, LISTS
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.checkpoints import Wish
 from gridctl.model.evidence import Wanted
@@ -27,6 +28,7 @@ from gridctl.model.notices import SilenceWanted
 from gridctl.model.picture import line_between
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Act
+from gridctl.model.slurm import SlurmWish
 
 T = TypeVar("T")
 
@@ -73,6 +75,7 @@ class Service:
                 web.post("/v1/evidence", self._evidence),
                 web.get("/v1/job/" + _any("id"), self._job),
                 web.post("/v1/checkpoint/{verb:" + "|".join(VERBS) + "}", self._checkpoint),
+                web.post("/v1/slurm/{verb:" + "|".join(LISTS + CHANGES) + "}", self._slurm),
                 web.post("/v1/plan", self._plan),
                 web.post("/v1/apply", self._apply),
                 web.post("/v1/run/" + _any("id") + "/{verb:abort|rollback|resume}", self._steer),
@@ -200,6 +203,11 @@ class Service:
         self._controller.refresh()
         wish = await _body(request, Wish)
         return _json(await _to_the_end(self._controller.curator.answer(request.match_info["verb"], wish)))
+
+    async def _slurm(self, request: web.Request) -> web.StreamResponse:
+        self._controller.refresh()
+        wish = await _body(request, SlurmWish)
+        return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], wish)))
 
     async def _plan(self, request: web.Request) -> web.StreamResponse:
         return _json(await self._controller.plan(await _body(request, Request)))

@@ -12,6 +12,7 @@ from gridctl.detect.policy.site import OverrideError, with_caps, with_overrides
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.policy import Policy, XidOverride
+from gridctl.model.slurm import SlurmAccess
 
 T = TypeVar("T")
 
@@ -34,6 +35,7 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
 
     fleet: _Fleet
     node: list[FleetNode] = []
+    slurm: SlurmAccess | None = None
 
 
 def load_fleet(home: Home) -> Fleet:

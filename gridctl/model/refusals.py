@@ -19,6 +19,8 @@ MEANINGS: dict[str, str] = {
     "unknown-checkpoint": "no node and no object store that answers has such a checkpoint",
     "unknown-tenant": "this home has no escrow of that tenant",
     "no-key": "this home cannot open the checkpoint: its key is foreign, stale or unreadable",
+    "slurm-away": "Slurm does not answer: its state is unknown, also whether a change was made",
+    "slurm-refused": "Slurm says no",
     "stale-plan": "what the plan relied on has changed since it was made",
     "expired-plan": "the plan is older than the policy allows",
     "used-plan": "the plan was already applied",

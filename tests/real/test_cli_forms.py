@@ -55,6 +55,7 @@ ELSEWHERE = {
     "notify test",
     *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
     *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
+    *(f"slurm {what}" for what in ("nodes", "jobs", "reservations")),
     "standby add",
     "standby drop",
     "standby list",

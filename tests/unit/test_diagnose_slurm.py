@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from gridctl.detect.diagnose.slurm import slurm
 from gridctl.detect.diagnose.slurm_events import slurm_events
-from gridctl.detect.diagnose.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
 from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
 
 STATES = ("slurm_states", "none")
 REBOOT = ("reboot_failed", "manual_review")

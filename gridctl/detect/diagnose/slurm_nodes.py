@@ -14,9 +14,9 @@ from gridctl.detect.diagnose.reading import (
     ranks_in,
     rows_of,
 )
-from gridctl.detect.diagnose.slurm_states import State, parse_state
 from gridctl.detect.diagnose.texts import all_lines, holds, lines_with, sought
 from gridctl.model.diagnosis import Material
+from gridctl.model.slurm_states import State, parse_state
 
 NODES_MAX = 100_000
 _SINFO_CHARS_MAX = 4_000_000

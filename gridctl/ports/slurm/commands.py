@@ -1,0 +1,137 @@
+"""Slurm through its commands. Each has a time limit, for they hang while slurmctld is down."""
+
+import asyncio
+import contextlib
+import os
+import pwd
+import re
+import time
+from collections import defaultdict
+from subprocess import DEVNULL, PIPE
+
+import msgspec
+
+from gridctl.errors import ConfigError, Refused
+from gridctl.model.hostlist import compress, expand
+from gridctl.model.slurm import Reservation, SlurmAccess
+from gridctl.ports.slurm.shapes import SlurmAway
+
+#: Somebody's defaults would hide jobs, or narrow whom a signal reaches.
+_PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_")
+_AWAY = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
+_FIELD = re.compile(r"(\w+)=(.*?)(?= \w+=|\s*$)")
+_OF_A_RESERVATION = {
+    "ReservationName": "name",
+    "Nodes": "node_list",
+    "StartTime": "start_time",
+    "EndTime": "end_time",
+    "Flags": "flags",
+}
+
+
+class Commands:
+    """Raises `SlurmAway`, `Refused` where Slurm says no, `ConfigError` where it is not installed."""
+
+    def __init__(self, access: SlurmAccess) -> None:
+        self._timeout_s = access.timeout_s
+        self._environment = {name: its for name, its in os.environ.items() if not name.startswith(_PERSONAL)}
+        self._environment |= {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
+        if access.conf:
+            self._environment["SLURM_CONF"] = access.conf
+
+    async def read(self, what: str) -> bytes:
+        """nodes, jobs or reservations, as JSON. scontrol has none before 23.02, sinfo another since."""
+        if what == "jobs":
+            return await self._run("squeue", "--all", "--json")
+        if what == "reservations":
+            rows = await self._rows("reservation", "ReservationName")
+            found = [{ours: row.get(its) for its, ours in _OF_A_RESERVATION.items()} for row in rows]
+            return msgspec.json.encode({what: found})
+        if b" 22." in await self._run("sinfo", "--version"):
+            return await self._run("sinfo", "--all", "--json")
+        return await self._run("scontrol", "--all", "--json", "show", "nodes")
+
+    async def signal(self, job: int, name: str) -> None:
+        """To the tasks of all its steps."""
+        await self._run("scancel", f"--signal={name}", str(job))
+
+    async def switches(self) -> dict[str, list[str]]:
+        """By node, from its own upwards."""
+        found = defaultdict(list)
+        for row in sorted(await self._rows("topology", "SwitchName"), key=lambda row: int(row["Level"])):
+            for name in expand(row.get("Nodes", "")):
+                found[name].append(row["SwitchName"])
+        return found
+
+    async def steps(self) -> dict[int, dict[str, list[str]]]:
+        """By job: see `SlurmJob.steps`."""
+        found: dict[int, dict[str, list[str]]] = defaultdict(dict)
+        for line in (await self._run("squeue", "--all", "--steps", "-ho", "%A|%i|%N")).decode().split():
+            job, step, nodes = line.split("|")
+            found[int(job)][step.rpartition(".")[2]] = expand(nodes)
+        return found
+
+    async def token(self) -> str:
+        """A JWT of our own account, for two minutes."""
+        return (await self._run("scontrol", "token", "lifespan=120")).decode()
+
+    async def drain(self, names: list[str], reason: str) -> None:
+        """Their jobs go on."""
+        await self._run(
+            "scontrol", "update", f"NodeName={compress(names)}", "State=DRAIN", f"Reason={reason}"
+        )
+
+    async def resume(self, names: list[str]) -> None:
+        """Whoever has taken them out."""
+        await self._run("scontrol", "update", f"NodeName={compress(names)}", "State=RESUME")
+
+    async def reboot(self, names: list[str], reason: str) -> None:
+        """Once their jobs have ended. They stay out: by itself Slurm would resume even a drained one."""
+        await self._run("scontrol", "reboot", "ASAP", "nextstate=DOWN", f"reason={reason}", compress(names))
+
+    async def reserve(self, its: Reservation) -> None:
+        """For our own account."""
+        times = (
+            time.strftime("%FT%T", time.gmtime(t_unix_s)) for t_unix_s in (its.start_unix_s, its.end_unix_s)
+        )
+        await self._run(
+            *("scontrol", "create", f"ReservationName={its.name}", f"Nodes={compress(its.nodes)}"),
+            *(f"StartTime={next(times)}", f"EndTime={next(times)}"),
+            *(f"Users={pwd.getpwuid(os.getuid()).pw_name}", f"Flags={','.join(its.flags)}"),
+        )
+
+    async def unreserve(self, name: str) -> None:
+        """Whoever has made it."""
+        await self._run("scontrol", "delete", f"ReservationName={name}")
+
+    async def _rows(self, what: str, first: str) -> list[dict[str, str]]:
+        lines = (await self._run("scontrol", "-o", "show", what)).decode(errors="replace").split("\n")
+        rows = (_FIELD.findall(line) for line in lines if line.startswith(f"{first}="))
+        return [{name: value for name, value in row if value != "(null)"} for row in rows]
+
+    async def _run(self, *words: str) -> bytes:
+        try:
+            child = await asyncio.create_subprocess_exec(
+                *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self._environment
+            )
+        except OSError as error:
+            raise ConfigError(
+                f"fleet.toml has [slurm], and {words[0]} cannot be run: {error.strerror}"
+            ) from None
+        try:
+            out, said = await asyncio.wait_for(child.communicate(), self._timeout_s)
+        except TimeoutError:
+            raise SlurmAway(
+                f"{words[0]} gave no answer within {self._timeout_s:g} s: is slurmctld up?"
+            ) from None
+        finally:
+            if child.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    child.kill()
+                await child.communicate()
+        why = f"{words[0]}: {(said or out[:400]).decode(errors='replace').strip()[-400:]}"
+        if said and _AWAY.search(why):
+            raise SlurmAway(why)
+        if child.returncode:
+            raise Refused("slurm-refused", why)
+        return out

@@ -1,0 +1,85 @@
+"""Slurm's JSON, from 22.05 (v0.0.38) on. Later releases have lists for commas and objects for numbers."""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+
+from gridctl.errors import Unanswered
+from gridctl.model.hostlist import expand
+from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
+from gridctl.model.slurm_states import State, parse_state
+
+T = TypeVar("T")
+
+
+class SlurmAway(Unanswered):
+    """Slurm has said nothing that can be relied on. A change may have been made all the same."""
+
+
+def errors_in(content: bytes) -> str:
+    """What an answer complains of, or what it is if it is none of Slurm's; "": all is well."""
+    try:
+        errors = msgspec.json.decode(content).get("errors") or []
+        return "; ".join(str(its.get("description") or its.get("error")) for its in errors)[:300]
+    except (msgspec.MsgspecError, ValueError, AttributeError, TypeError):
+        return ascii(content[:100].decode(errors="replace"))
+
+
+def parsed(content: bytes, what: str, one: Callable[[dict[str, Any]], T]) -> list[T]:
+    """Raises `SlurmAway`. Without its controller sinfo ends with 0 and an empty list: only `errors` tells."""
+    content = content.decode(errors="replace").encode()  # a job's name is any bytes
+    if errors := errors_in(content):
+        raise SlurmAway(f"Slurm does not tell its {what} ({errors}): is slurmctld up? `scontrol ping`")
+    try:
+        return [one(its) for its in msgspec.json.decode(content)[what]]
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise SlurmAway(f"Slurm's {what} have a shape that gridctl does not know: {error!r}") from None
+
+
+def node(told: dict[str, Any]) -> SlurmNode:
+    """A state that is not understood is unknown, and so never available."""
+    return SlurmNode(
+        name=told["name"],
+        state=parse_state(told["state"], told.get("state_flags")) or State("UNKNOWN"),
+        reason=told["reason"] or "",
+        reason_by=told.get("reason_set_by_user") or "",
+        comment=told["comment"] or "",
+        features=_words(told.get("active_features")),
+        gres=told.get("gres") or "",
+        partitions=_words(told.get("partitions")),
+    )
+
+
+def job(told: dict[str, Any]) -> SlurmJob:
+    """Without its steps."""
+    return SlurmJob(
+        id=told["job_id"],
+        name=told.get("name") or "",
+        user=told.get("user_name") or str(told.get("user_id", "")),
+        state="+".join(_words(told["job_state"])),
+        nodes=expand(told.get("nodes") or ""),
+        priority=_number(told.get("priority")),
+        end_unix_s=_number(told.get("end_time")) or None,
+    )
+
+
+def reservation(told: dict[str, Any]) -> Reservation:
+    """One of licences alone has no nodes."""
+    return Reservation(
+        name=told["name"],
+        nodes=expand(told.get("node_list") or ""),
+        start_unix_s=_number(told["start_time"]) or 0,
+        end_unix_s=_number(told["end_time"]) or 0,
+        flags=_words(told.get("flags")),
+    )
+
+
+def _words(value: str | list[str] | None) -> list[str]:
+    return list(filter(None, value.split(",") if isinstance(value, str) else value or []))
+
+
+def _number(value: Any) -> int | None:
+    if isinstance(value, dict):
+        value = value["number"] if value.get("set") and not value.get("infinite") else None
+    return None if value is None else int(value)

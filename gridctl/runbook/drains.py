@@ -1,0 +1,55 @@
+"""Whose a drain in Slurm is, and what gridctl may do to a node there. Pure.
+
+A node has one reason. Who writes over somebody's makes that drain his own, and lifts it later
+(github.com/mej/nhc issue 134). So a reason is replaced, or a node resumed, only if all of it is ours.
+"""
+
+import re
+import zlib
+
+from gridctl.model.slurm import SlurmNode
+
+#: What our reservations' names begin with.
+RESERVED = "gridctl-"
+_OURS = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
+#: Slurm's own, which it takes back by itself.
+_NOBODYS = ("", "Not responding")
+
+
+def reason_of(who: str, why: str, incident: str) -> str:
+    """For sinfo -R. It ends in a check, so that words which somebody adds make it theirs."""
+    text = f"gridctl: {why[:160]} [{who[:64]} {incident or '-'}"
+    text = "".join(letter if letter.isprintable() and letter != '"' else " " for letter in text)
+    return f"{text} {_check(text)}]"
+
+
+def is_ours(node: SlurmNode) -> bool:
+    """Slurm itself appends how far a reboot has come."""
+    found = _OURS.fullmatch(node.reason)
+    return found is not None and _check(found[1]) == found[2]
+
+
+def is_out(node: SlurmNode) -> bool:
+    """Does it take no new job until somebody says so?"""
+    return node.state.base == "DOWN" or bool({"DRAIN", "FAIL"} & set(node.state.flags))
+
+
+def objection(verb: str, node: SlurmNode) -> str:
+    """Why gridctl does not drain, resume or reboot it; "": it does."""
+    if not is_ours(node) and node.reason not in (("",) if verb == "resume" else _NOBODYS):
+        return (
+            f"{node.name} has a reason of {node.reason_by or 'somebody'}, who alone lifts it: {node.reason}"
+        )
+    if verb != "drain" and node.comment:
+        return f"{node.name} has somebody's comment: {node.comment}"
+    if any(flag.startswith("REBOOT") for flag in node.state.flags):
+        return f"{node.name} is being rebooted: wait for that, or `scontrol cancel_reboot`"
+    if verb == "resume" and not is_out(node):
+        return f"{node.name} is neither drained nor down"
+    if is_out(node) and not node.reason:
+        return f"somebody has taken {node.name} out without a reason"
+    return ""
+
+
+def _check(text: str) -> str:
+    return f"{zlib.crc32(text.encode()) & 0xFFFF:04x}"

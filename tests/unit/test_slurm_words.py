@@ -1,0 +1,60 @@
+"""Lists of nodes both ways, the shapes of Slurm's releases, and whose a reason is."""
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gridctl.model.hostlist import compress, expand
+from gridctl.model.slurm import SlurmNode
+from gridctl.model.slurm_states import State
+from gridctl.ports.slurm import shapes
+from gridctl.runbook.drains import objection, reason_of
+
+
+@given(st.sets(st.from_regex(r"(n|r1-n|a\.b)(0{0,2}(8|9|10|11|99|100)|[0-9]{12}|)", fullmatch=True)))
+def test_any_names_come_back(names: set[str]) -> None:
+    assert sorted(expand(compress(names))) == sorted(names)
+
+
+def test_lists_as_slurm_writes_them() -> None:
+    assert expand("g[09-10,7],r[1-2]n[1-2]-ib,g7") == "g09 g10 g7 r1n1-ib r1n2-ib r2n1-ib r2n2-ib".split()
+    assert compress(expand("n[9-11],gpu[001-032,040],login1")) == "gpu[001-032,040],login1,n[9-11]"
+
+
+@pytest.mark.parametrize(
+    "text", ["n[", "n[]", "n[3-1]", "a,,b", "a b", "n[a]", "n[1-999999999]", "[0-999][0-999]"]
+)
+def test_what_is_no_list(text: str) -> None:
+    with pytest.raises(ValueError, match=r"list|backwards"):
+        expand(text)
+
+
+def test_old_and_new_releases_say_the_same() -> None:
+    node = {"name": "n", "reason": "r", "comment": ""}
+    old = shapes.node({**node, "state": "mixed", "state_flags": ["DRAIN"], "active_features": "a,b"})
+    assert old == shapes.node({**node, "state": ["MIXED", "DRAIN"], "active_features": ["a", "b"]})
+    job, seven = {"job_id": 1, "nodes": "n[1-2]"}, {"set": True, "infinite": False, "number": 7}
+    new = shapes.job(
+        {**job, "job_state": ["RUNNING"], "priority": seven, "end_time": {**seven, "infinite": True}}
+    )
+    assert new == shapes.job({**job, "job_state": "RUNNING", "priority": 7, "end_time": 0})
+
+
+@pytest.mark.parametrize(
+    "told", [{"errors": [{"error": "x"}], "nodes": []}, {"sinfo": []}, {"nodes": [{}]}, 3]
+)
+def test_an_answer_that_is_none_is_no_empty_cluster(told: object) -> None:
+    with pytest.raises(shapes.SlurmAway):
+        shapes.parsed(json.dumps(told).encode(), "nodes", shapes.node)
+
+
+@given(st.text(), st.text())
+def test_only_a_reason_that_is_all_ours_is_lifted(who: str, why: str) -> None:
+    def lifted(reason: str) -> bool:
+        return not objection("resume", SlurmNode(name="n", state=State("DOWN"), reason=reason))
+
+    ours = reason_of(who, why, "i-1")
+    assert all(map(lifted, (ours, f"{ours} : reboot issued : reboot timed out")))
+    assert not any(map(lifted, ("", "Not responding", "gridctl: mine", f"{ours} keep!", f"NHC: {ours}")))
