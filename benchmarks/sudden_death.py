@@ -161,12 +161,13 @@ def main() -> None:
     parser.add_argument("what", nargs="?", choices=("deaths", "shadows"))
     parser.add_argument("--repetitions", type=int, default=3)
     parser.add_argument("--install-torchft", action="store_true")
+    parser.add_argument("--no-peers", action="store_true")
     parser.add_argument("--megabytes", type=int, nargs="+", default=[25, 250, 1000])
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
     with closing(CrashFleet(WORLD + 1)) as fleet, tempfile.TemporaryDirectory(prefix="g") as folder:
         if options.what != "shadows":
-            peers: list[Torchrun | Torchft] = [Torchrun()]
+            peers: list[Torchrun | Torchft] = [] if options.no_peers else [Torchrun()]
             if options.install_torchft:
                 python = swap_pause.torchft_environment(Path(folder) / "torchft")
                 peers += [Torchft(python, 5_000, 60_000, kill=True), Torchft(python, 1_000, 1_000, kill=True)]

@@ -66,6 +66,10 @@ class RevocationLists:
     revoked: frozenset[str]
     revoked_issuers: frozenset[str]
 
+    def name(self, peer: Peer) -> bool:
+        """Do they name it, or its issuer?"""
+        return peer.serial in self.revoked or peer.issuer_serial in self.revoked_issuers
+
     @property
     def age(self) -> tuple[int, int]:
         """Sorts bundles: the root's word counts more than that of any issuer."""
@@ -137,14 +141,14 @@ def peer_of(
     if not der:
         raise IdentityError("the peer showed no certificate; only mutual TLS is spoken here")
     try:
-        peer = read_peer(x509.load_der_x509_certificate(der))
+        peer = _peer_in(der)
     except ValueError as error:
         raise IdentityError(f"the peer's certificate cannot be read: {error}") from None
-    own = own_identity(trust_dir)
+    own, lists = _state(trust_dir)
     now = time.time() if now_unix_s is None else now_unix_s
     if peer.fleet != own.fleet:
         raise IdentityError(f"{peer} is of another fleet than this party ({own.fleet})")
-    if is_revoked(peer, trust_dir):
+    if lists.name(peer):
         raise IdentityError(f"the certificate of {peer} is revoked; enrol it anew if it is to come back")
     if now > peer.not_after_unix_s:
         raise IdentityError(f"the certificate of {peer} has expired; enrol it anew")
@@ -155,8 +159,12 @@ def peer_of(
 
 def is_revoked(peer: Peer, trust_dir: Path) -> bool:
     """Its certificate, or its issuer's. Raises `IdentityError`."""
-    lists = _state(trust_dir)[1]
-    return peer.serial in lists.revoked or peer.issuer_serial in lists.revoked_issuers
+    return _state(trust_dir)[1].name(peer)
+
+
+@lru_cache(maxsize=1024)
+def _peer_in(der: bytes) -> Peer:
+    return read_peer(x509.load_der_x509_certificate(der))
 
 
 def read_peer(certificate: x509.Certificate) -> Peer:

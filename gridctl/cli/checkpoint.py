@@ -166,14 +166,15 @@ def restore(
 def pin(
     context: typer.Context,
     name: Name,
-    reason: Reason,
+    yes: Yes = False,
+    reason: Reason = "",
     remove: Annotated[bool, typer.Option("--remove", help="Take the pin out again.")] = False,
     output: Output = Format.table,
 ) -> None:
     """Keep one from being removed, in every tier but memory."""
     console = Console.of(context)
-    console.may_act("pin a checkpoint")
-    wish = Wish(name=name, gate=Gate(who=who(), reason=reason, yes=True))
+    its = console.controller.checkpoint("show", Wish(name=name), Checkpoint)
+    wish = Wish(name=its.id, gate=_agreed(console, listing([its], CHECKPOINTS, ""), its.job, reason, yes=yes))
     found = console.controller.checkpoint("unpin" if remove else "pin", wish, Checkpoint)
     present(listing([found], CHECKPOINTS, ""), output)
 
@@ -200,11 +201,11 @@ def gc(
 
 
 @app.command()
-def rotate(context: typer.Context, tenant: Tenant, reason: Reason) -> None:
+def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "") -> None:
     """Give a tenant a new escrow key. Those before go on to open their checkpoints until `retire`."""
     console = Console.of(context)
     console.may_act("rotate a key")
-    wish = Wish(name=tenant, gate=Gate(who=who(), reason=reason, yes=True))
+    wish = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
     for job in console.controller.checkpoint("rotate", wish, list[str]):
         say(f"{job} takes the new key with `gridctl checkpoint start {job}`")
     say(f"back up {console.home.trust / 'escrow' / tenant}.json anew")

@@ -63,6 +63,7 @@ The program of the nodes; `gridagent COMMAND --help` tells its options.
 | `gridagent serve` | serve this node until SIGTERM |
 | `gridagent exec --job J -- PROGRAM ARGS` | register a rank with the agent, then become it |
 | `gridagent park` | wait as a warm spare until a rank is given to this process |
+| `gridagent hook MOMENT` | Slurm's `prolog`, `epilog` or `health` check: see [slurm.md](slurm.md) |
 | `gridagent status` | what the agent says of itself |
 | `gridagent version` | its version |
 

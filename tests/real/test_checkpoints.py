@@ -164,7 +164,7 @@ def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: Ch
         do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
         first = wait_for("there is one", lambda: [its for its in listed(it) if its.tiers])[-1]
         it.hold()
-        pinned = do(it, "pin", "-r", "a paper")[0]["id"]
+        pinned = do(it, "pin", *YES)[0]["id"]
         it.release()
         it.do(node="n2")
         os.kill(vault_pid(fleet.node(1)), signal.SIGKILL)
@@ -179,7 +179,7 @@ def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: Ch
         do(it, "advise", "--mtti", "1h", "--stall", "6s", "--restart", "0s", "--apply", *YES)
         wait_for("it is applied", lambda: 170 < it.told().checkpointing.schedule.every_s < 240)
         do(it, "stop", *YES)
-        do(it, "pin", "--remove", "-r", "rejected", name=pinned)
+        do(it, "pin", "--remove", *YES, name=pinned)
         do(it, "gc", "--keep", "1", *YES)
         assert sum("disk" in its.tiers for its in listed(it)) == 1
         do(it, "start", "--every", "10", *YES)
@@ -211,7 +211,7 @@ def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_e
     with drill(fleet, Job(world=2, options=("--tenant", "acme")), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
         its = taken(it)
-        assert it.run.name in refused(it, "rotate", "-r", "yearly", name="acme", code=Exit.OK)
+        assert it.run.name in refused(it, "rotate", *YES, name="acme", code=Exit.OK)
         assert "still writes" in refused(it, "retire", *YES, name="acme")
         requeue(it)
         assert "foreign key" in refused(it, "restore", *YES)

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import time
@@ -37,6 +38,8 @@ def started() -> Iterator[Cluster]:
 def cluster(started: Cluster) -> Iterator[Cluster]:
     yield started
     started("scancel", "--user=root")
+    for name in re.findall(r"ReservationName=(\S+)", started("scontrol", "show", "reservation")):
+        started("scontrol", "delete", f"ReservationName={name}")
     for name in started.names:
         started("scontrol", "update", f"NodeName={name}", "Comment=")
         with suppress(OSError):  # it is not out

@@ -131,7 +131,7 @@ class Curator:
     def _audit(self, what: str, name: str, gate: Gate | None, text: str, **more: Any) -> None:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
-        gates.check_meant(name, gate)
+        gates.check_meant(name.partition("@")[0], gate)
         said = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
         self._world.ledger.append("audit", {**said, **more, "text": f"{text}: {gate.reason}"})
 

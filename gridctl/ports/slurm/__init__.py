@@ -35,11 +35,6 @@ class Slurm(Commands):
     async def reservations(self) -> list[Reservation]:
         return await self._listed("reservations", shapes.reservation)
 
-    async def signal(self, job: int, name: str) -> None:
-        """By one way alone: a signal whose answer was lost is not sent again."""
-        await self.reservations()  # shows whether slurmrestd is of use
-        await (self._rest.signal if self._rest else super().signal)(job, name)
-
     async def _listed(self, what: str, one: Callable[[dict[str, Any]], T]) -> list[T]:
         if self._rest:
             try:

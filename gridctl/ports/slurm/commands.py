@@ -66,7 +66,9 @@ class Commands:
     async def steps(self) -> dict[int, dict[str, list[str]]]:
         """By job: see `SlurmJob.steps`."""
         found: dict[int, dict[str, list[str]]] = defaultdict(dict)
-        for line in (await self._run("squeue", "--all", "--steps", "-ho", "%A|%i|%N")).decode().split():
+        for line in (
+            (await self._run("squeue", "--all", "--steps", "-hO", "jobid:|,stepid:|,nodes:")).decode().split()
+        ):
             job, step, nodes = line.split("|")
             found[int(job)][step.rpartition(".")[2]] = expand(nodes)
         return found

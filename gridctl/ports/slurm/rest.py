@@ -1,4 +1,7 @@
-"""Slurm through slurmrestd, as far as every release can: it reads, and signals."""
+"""Slurm through slurmrestd, as far as every release can: it reads.
+
+A signal that way has ended a job whose tasks handled it (22.05), which scancel's does not.
+"""
 
 import os
 import pwd
@@ -27,20 +30,14 @@ class Rest:
         """nodes, jobs or reservations, as JSON."""
         for version in dict.fromkeys((self._version, *_VERSIONS)):
             self._version = version
-            status, content = await self._ask("GET", what)
+            status, content = await self._ask(what)
             if status != 404:
                 break
         if status != 200:  # 22.05 says no more of a bad token than of a dead slurmctld
             raise SlurmAway(f"slurmrestd answers {status} ({errors_in(content)}): has the token expired?")
         return content
 
-    async def signal(self, job: int, name: str) -> None:
-        """After a `read`, which finds the version. Raises `Refused` too."""
-        status, content = await self._ask("DELETE", f"job/{job}?signal={name}")
-        if (errors := errors_in(content)) or status != 200:
-            raise Refused("slurm-refused", f"slurmrestd answers {status}: {errors}")
-
-    async def _ask(self, method: str, path: str) -> tuple[int, bytes]:
+    async def _ask(self, path: str) -> tuple[int, bytes]:
         import httpx
 
         access = self._access
@@ -56,7 +53,7 @@ class Rest:
                 timeout=access.timeout_s, trust_env=False, verify=self._tls
             ) as client:
                 url = f"{access.rest.rstrip('/')}/slurm/{self._version}/{path}"
-                answer = await client.request(method, url, headers=headers)
+                answer = await client.get(url, headers=headers)
         except (OSError, Refused, httpx.HTTPError, httpx.InvalidURL) as error:
             raise SlurmAway(f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}") from None
         return answer.status_code, answer.content
