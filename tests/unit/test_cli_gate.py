@@ -91,11 +91,14 @@ def test_every_refusal_has_an_exit_code_that_fits() -> None:
         "unknown-device",
         "unknown-party",
         "unknown-kind",
+        "unknown-checkpoint",
+        "unknown-tenant",
     }
     assert {code for code, end in codes.items() if end is Exit.UNKNOWN} == {
         "node-unreachable",
         "rank-silent",
         "outcome-unknown",
+        "slurm-away",
     }
     assert set(codes.values()) == {Exit.NOT_FOUND, Exit.UNKNOWN, Exit.REFUSED}
 
