@@ -46,7 +46,7 @@ class Marks:
         elif kind == "audit" and data.get("what") == "checkpoint-restore":
             self.asked.add(data["session"])
             self.rewinds.update(data.get("rewinds", {}))
-        elif kind == "audit" and data.get("what") == "key-retire":
+        elif kind == "audit" and data.get("what") == "key-retired":
             self.retired.update(data["keys"])
         elif kind == "plan" and data["plan"]["runbook"] == "checkpoint":
             self.rewinds.setdefault(data["plan"]["steps"][-1]["calls"][0]["args"]["series"], [])
@@ -236,6 +236,11 @@ def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
     ):
         return f"{checkpoint.state}: {checkpoint.why}"
     return "the job has gone back to before it" if checkpoint.abandoned and "@" not in name else ""
+
+
+def may_retry(checkpoint: Checkpoint, marks: Marks) -> bool:
+    """A trial's verdict may be tried again. Never an untrusted one: its manifest names a script to run."""
+    return checkpoint.state == "rejected" and checkpoint.id in marks.tried
 
 
 def magnitude(vitals: Sequence[Vitals]) -> float:

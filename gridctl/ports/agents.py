@@ -2,6 +2,7 @@
 
 import ssl
 from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -72,19 +73,15 @@ class Agents:
         check_peer: CheckPeer = lambda url, tls: None,
         flaw: Callable[[], str] = lambda: "",
     ) -> None:
-        import httpx
-
+        self._context = context
         self._check_peer = check_peer
         self._flaw = flaw
-        self._client = httpx.AsyncClient(
-            verify=context,
-            trust_env=False,
-            limits=httpx.Limits(keepalive_expiry=30.0),  # one to every node that answers
-            timeout=_timeout(READ_S),
-        )
+        #: One for each agent: with every request a pool of httpx compares all its connections with all.
+        self._pools: dict[str, httpx.AsyncHTTPTransport] = {}
 
     async def close(self) -> None:
-        await self._client.aclose()
+        while self._pools:
+            await self._pools.popitem()[1].aclose()
 
     async def status(self, url: str) -> NodeStatus:
         return await self._call("GET", f"{url}/v1/status", NodeStatus)
@@ -140,13 +137,7 @@ class Agents:
         decode = msgspec.json.Decoder(StreamRecord).decode
         target = f"{url}/v1/stream"
         try:
-            async with self._client.stream(
-                "GET", target, params={"after": after}, timeout=_timeout(STREAM_SILENCE_S)
-            ) as response:
-                self._check_peer(url, _tls(response))
-                if response.status_code >= 400:
-                    await response.aread()
-                    raise _refusal(response)
+            async with self._answer("GET", target, STREAM_SILENCE_S, params={"after": after}) as response:
                 lines = Lines()
                 async for chunk in response.aiter_bytes():
                     for line in lines.feed(chunk):
@@ -183,15 +174,34 @@ class Agents:
         content = content if body is None else msgspec.json.encode(body)
         headers = {} if body is None else {"content-type": "application/json"}
         try:
-            response = await self._client.request(
-                method, url, params=params, content=content, headers=headers, timeout=_timeout(read_s)
-            )
+            async with self._answer(
+                method, url, read_s, params=params, content=content, headers=headers
+            ) as response:
+                await response.aread()
         except httpx.HTTPError as error:
             raise self._unreachable(url, error) from error
-        self._check_peer(url.partition("/v1/")[0], _tls(response))
-        if response.status_code >= 400:
-            raise _refusal(response)
         return response
+
+    @asynccontextmanager
+    async def _answer(
+        self, method: str, url: str, read_s: float, **asked: Any
+    ) -> "AsyncIterator[httpx.Response]":
+        """Of the right peer, and no refusal; its body is not read yet."""
+        import httpx
+
+        agent = url.partition("/v1/")[0]
+        if agent not in self._pools:
+            limits = httpx.Limits(keepalive_expiry=30.0)
+            self._pools[agent] = httpx.AsyncHTTPTransport(self._context, trust_env=False, limits=limits)
+        timeout = {"connect": CONNECT_S, "read": read_s, "write": READ_S, "pool": READ_S}
+        request = httpx.Request(method, url, extensions={"timeout": timeout}, **asked)
+        async with aclosing(await self._pools[agent].handle_async_request(request)) as response:
+            response.request = request
+            self._check_peer(agent, response.extensions["network_stream"].get_extra_info("ssl_object"))
+            if response.status_code >= 400:
+                await response.aread()
+                raise _refusal(response)
+            yield response
 
     def _unreachable(self, url: str, error: Exception) -> AgentUnreachable:
         what = str(error) or type(error).__name__
@@ -200,16 +210,6 @@ class Agents:
         elif "CERTIFICATE_VERIFY_FAILED" in what:
             what = f"what answers there shows no certificate that this home's CA vouches for ({what})"
         return AgentUnreachable(f"{url} gave no answer: {what}")
-
-
-def _tls(response: "httpx.Response") -> Any:
-    return response.extensions["network_stream"].get_extra_info("ssl_object")
-
-
-def _timeout(read_s: float) -> "httpx.Timeout":
-    import httpx
-
-    return httpx.Timeout(connect=CONNECT_S, read=read_s, write=READ_S, pool=READ_S)
 
 
 def _refusal(response: "httpx.Response") -> AgentRefused:

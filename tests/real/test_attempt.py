@@ -52,6 +52,15 @@ def test_accumulation_clipping_and_a_grad_scaler(trained: TrainingFleet, moment:
     assert_same(run, run.finish(), trained.control(job))
 
 
+@pytest.mark.parametrize("args", [(), ("between",)], ids=str)
+def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
+    trained: TrainingFleet, args: tuple[str, ...]
+) -> None:
+    job = Job("unsynced", args, steps=16)
+    run = trained.start(disturbed(job, "regroup", "fault=drop:synced:9:1"), hold=None)
+    assert_same(run, run.finish(), trained.control(job))
+
+
 KINDS = [
     Job("ddp", ("torchdata",), steps=24),
     Job("scaler", ("float16",), steps=24),

@@ -17,7 +17,7 @@ from gridagent.train.checkpoint.staging import Room, Stager, Torn
 from gridagent.train.state import Entry, RankState
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
-from gridctl.assess.checkpoints import Marks, assemble, named, nonsense, removals
+from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, nonsense, removals
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Node
@@ -91,6 +91,9 @@ def test_a_revoked_node_counts_for_what_was_seen_before() -> None:
     forged = replace(revoked[1], sha256="other")
     assert assemble([revoked[0], forged], marks)[0].state == "untrusted"
     assert assemble([*copies(1), forged], marks)[0].state == "written"
+    marks.tried[its.id] = ("rejected", "NaN")
+    assert may_retry(assemble(copies(1), marks)[0], marks)
+    assert not may_retry(assemble([revoked[0], forged], marks)[0], marks)
 
 
 def test_a_name_means_one_checkpoint() -> None:

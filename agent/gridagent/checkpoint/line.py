@@ -20,6 +20,7 @@ class Line:
 
     def __init__(self, path: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
+        self.socket.setblocking(False)  # a vault that is stopped takes nobody from its backlog
         try:
             self.socket.connect(path)
         except OSError as error:

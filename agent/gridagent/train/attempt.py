@@ -25,6 +25,7 @@ from gridagent.train.ending import hold_s, requeue
 from gridagent.train.errors import SessionError
 from gridagent.train.fitness import all_fit, unfit
 from gridagent.train.memory import Memory, Packed, read_loaders
+from gridagent.train.reducer import can_disarm, disarm
 from gridagent.train.rng import Rng
 from gridagent.train.sharding import forget_step
 from gridagent.train.state import StateError
@@ -379,7 +380,7 @@ class Attempts:
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("taken for a consequence of the failed collective: %r", error)
         if not self._aborted:
-            self._stand()
+            self._stand(midway=error is not None)
         if self._abandoned:
             self._close()
             return True
@@ -417,7 +418,7 @@ class Attempts:
 
     # ------------------------------------------------------------------------------ standing
 
-    def _stand(self) -> None:
+    def _stand(self, *, midway: bool = False) -> None:
         """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
         session, tolerance = self._session, self._tolerance
         assert tolerance is not None
@@ -435,6 +436,8 @@ class Attempts:
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         forget_step(session.state)
+        for replica in filter(can_disarm, session.state.replicas if midway else []):
+            disarm(replica)
         self.void = True
         session.stand(True)
         while True:
@@ -455,10 +458,10 @@ class Attempts:
         session.stand(False)
 
 
-def _after_forward(*_: Any) -> None:
+def _after_forward(replica: Any, *_: Any) -> None:
     """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
     if not torch.compiler.is_compiling() and (tolerance := CONTEXT.registry.tolerance):
-        tolerance.cut_short()
+        tolerance.cut_short(lambda: can_disarm(replica))
 
 
 def _passes(error: BaseException | None) -> bool:

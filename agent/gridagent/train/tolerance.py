@@ -133,14 +133,14 @@ class Tolerance:
             if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
                 self.fail("the connection to a peer ended in the middle of a collective")
 
-    def cut_short(self) -> None:
+    def cut_short(self, harmless: Callable[[], bool]) -> None:
         """Between a forward and a backward pass. Raises `StepAborted` if that would be computed in vain."""
         if not self.armed or self.patience_s or threading.get_ident() != self._trainer:
             return
         peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
         if peers != sockets.still_open(peers):
             self.fail("the connection to a peer has ended")
-        if self.failure and called_by_script(sys._getframe(1)):
+        if self.failure and called_by_script(sys._getframe(1)) and harmless():
             raise StepAborted(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":

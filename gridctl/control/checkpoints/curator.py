@@ -209,6 +209,8 @@ class Curator:
             world.may_begin("fleet")
             self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
+            if verb == "retire":  # only now: until the file is written the keys open what they did
+                self._audit("key-retired", tenant, wish.gate, f"{len(old)} keys are destroyed", keys=old)
         under = [its for its in catalog.checkpoints if any(shard.order.escrow in old for shard in its.shards)]
         closed = [f"{its.id} ({its.kept or its.state})" for its in under]
         return writing if verb == "rotate" else [*closed, *(f"perhaps more: {why}" for why in catalog.blind)]

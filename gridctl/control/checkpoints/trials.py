@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
-from gridctl.assess.checkpoints import magnitude, named, nonsense, objection, schedule_of
+from gridctl.assess.checkpoints import magnitude, may_retry, named, nonsense, objection, schedule_of
 from gridctl.control.checkpoints.survey import World, catalog_of, note, operate, operate_all
 from gridctl.detect.diagnose.ruling import limits
 from gridctl.errors import Refused
@@ -38,7 +38,7 @@ async def verify(world: World, wish: Wish) -> list[Trial]:
     its = next(
         (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
     )
-    if why := objection(its, wish.name, force=its.id in marks.tried):
+    if why := objection(its, wish.name, force=may_retry(its, marks)):
         return [Trial(its.id, "failed", why, notes=catalog.blind)]
     if wish.gate is None:
         raise Refused("not-confirmed", "keys are released in somebody's name")

@@ -53,6 +53,7 @@ class Fault:
     start: before DDP hands out buffers; forward: within the model; backward: as the first gradient is there,
     late: as the last is; memory: before the exchange that precedes the vote; vote: between the two;
     voted: the vote has succeeded everywhere, here it counts as failed; tail: the optimizer has stepped.
+    synced: before a forward pass that is not under `no_sync`.
     A number: so far into a step, as a share of the one before. The step "told" stands in FOLDER/strikes.
     """
 
@@ -68,6 +69,10 @@ class Fault:
         match moment:
             case "start":
                 model.register_forward_pre_hook(self.hook)
+            case "synced":
+                model.register_forward_pre_hook(
+                    lambda *_: self.hook() if model.require_backward_grad_sync else None
+                )
             case "forward" if not hasattr(model, "module"):  # FSDP2
                 model[-1].register_forward_pre_hook(self.hook)
             case "backward" | "late" if not hasattr(model, "module"):

@@ -147,6 +147,23 @@ def accumulate() -> Training:
 
 
 @kind
+def unsynced(between: str = "") -> Training:
+    """Half of a batch under `no_sync`. `between`: the script reduces between forward and backward."""
+    model = DDP(net(norm=True), find_unused_parameters=bool(between))
+
+    def forward(batch: Tensor) -> Tensor:
+        first, second = batch.chunk(2)
+        with model.no_sync():
+            model(first).square().mean().backward()
+        loss: Tensor = model(second).square().mean()
+        if between:
+            dist.all_reduce(torch.ones(1))
+        return loss
+
+    return Training(model, adamw(model), forward)
+
+
+@kind
 def scaler(dtype: str) -> Training:
     """Mixed precision with a grad scaler; two steps overflow."""
     model = DDP(net())
