@@ -31,11 +31,12 @@ def span(values: list[float]) -> str:
     return f"{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
 
 
-def measure(megabytes: int, rows: int, rounds: int) -> None:
+def measure(megabytes: int, rows: int, rounds: int, peers_rounds: int) -> None:
     with closing(CrashFleet(1)) as fleet, controller_of(fleet.home()) as client:
         try:
             run = fleet.start(
-                Job(str(megabytes), (str(rows), str(rounds)), 1, script=str(SCRIPT)), execute=True
+                Job(str(megabytes), (str(rows), str(rounds), str(peers_rounds)), 1, script=str(SCRIPT)),
+                execute=True,
             )
             run.wait_sessions()
             plan = client.plan(
@@ -68,11 +69,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--megabytes", type=int, nargs="+", default=[500, 5000])
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--peers-rounds", type=int, help="fewer for torch.save and DCP, which take longest")
     parser.add_argument("--rows", type=int, default=128, help="of a batch: they decide how long a step takes")
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
     for megabytes in options.megabytes:
-        measure(megabytes, options.rows, options.rounds)
+        measure(megabytes, options.rows, options.rounds, options.peers_rounds or options.rounds)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """The job of checkpoints.py: one rank that trains while each way to save has its turn.
 
-usage: checkpointed.py FOLDER STEPS MEGABYTES ROWS ROUNDS. Writes FOLDER/results.json.
+usage: checkpointed.py FOLDER STEPS MEGABYTES ROWS ROUNDS PEERS_ROUNDS. Writes FOLDER/results.json.
 """
 
 import json
@@ -20,7 +20,7 @@ from drilled import sized
 from gridagent.train import Session
 from gridagent.train.state import entry_bytes
 
-FOLDER, MEGABYTES, ROWS, ROUNDS = Path(sys.argv[1]), *map(int, sys.argv[3:6])
+FOLDER, MEGABYTES, ROWS, ROUNDS, PEERS_ROUNDS = Path(sys.argv[1]), *map(int, sys.argv[3:7])
 OUT = FOLDER / "out"
 #: Begins a save; what it returns says whether that is durable.
 Save = Callable[[], Callable[[], bool]]
@@ -125,9 +125,10 @@ while session.saver.status is None:
 step()
 step()
 results: dict[str, list[dict[str, float]]] = {name: [] for name in SAVES}
-for _ in range(ROUNDS):
+for number in range(ROUNDS):
     for name, save in SAVES.items():
-        results[name].append(measure(save))
+        if number < PEERS_ROUNDS or name in ("write and fsync", "gridctl"):
+            results[name].append(measure(save))
 step(learn=False)
 alone_s(gridctl)
 (FOLDER / "results.json").write_text(json.dumps(results))
