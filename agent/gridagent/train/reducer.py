@@ -17,7 +17,7 @@ def can_disarm(replica: Any) -> bool:
 
 def disarm(replica: Any) -> None:
     """Gives it zeros for all gradients. The groups must be dropped: nothing is sent."""
-    with torch.enable_grad():  # type: ignore[no-untyped-call]
+    with torch.set_grad_enabled(True):
         outputs = [its.view_as(its) for its in replica._build_params_for_reducer()[0]]
     replica.reducer.prepare_for_backward(outputs)
     torch.autograd.backward(outputs, [its.new_zeros(()).expand_as(its) for its in outputs])
