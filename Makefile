@@ -13,8 +13,10 @@ WORKERS ?= 2
 TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
 	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge
 
+# Without a terminal nobody can confirm the swap, and the fleet is the demo's own.
 demo: .venv/ready
-	@$(BIN)/gridctl demo $(ARGS)
+	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
+	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
 test: .venv/ready .venv/test-packages .venv/duckdb-1
 	$(BIN)/python -m pytest -q -m "not matrix" -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)

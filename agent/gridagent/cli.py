@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
-from typing import Any
 
 from gridagent import __version__
 from gridagent.errors import AgentError
@@ -14,7 +13,6 @@ from gridagent.home import DEFAULT_HOME, Home
 
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
-STATUS_S = 10.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -57,6 +55,12 @@ def _parser() -> argparse.ArgumentParser:
     execute.add_argument("--job", required=True)
     execute.add_argument("--tenant", help="whose job it is: checkpoints open for that tenant alone")
     execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
+    execute.add_argument(
+        "--spares",
+        type=int,
+        metavar="N",
+        help="the last N tasks park as spares, as does each whose rank has left",
+    )
     execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     add("park", _park, "Wait as a warm spare until a rank is given to this process.")
     join = add("join", _join, "Enrol this node with a one-time token.")
@@ -85,6 +89,12 @@ def _exec(arguments: argparse.Namespace) -> int:
     argv: list[str] = arguments.argv
     if arguments.tenant:
         os.environ["GRIDAGENT_TENANT"] = arguments.tenant
+    if arguments.spares is not None:
+        from gridagent.slot import Slot
+
+        home.config()
+        words = ["exec", "--home", str(home.root), f"--job={arguments.job}", *["--resume"] * arguments.resume]
+        return Slot(home, arguments.job, arguments.spares, [*words, "--", *argv]).run()
     environment = register(home, home.config(), arguments.job, argv)
     if arguments.resume:
         environment["GRIDAGENT_RESUME"] = "1"
@@ -137,10 +147,12 @@ def _join(arguments: argparse.Namespace) -> int:
 
 def _hook(arguments: argparse.Namespace) -> int:
     """Only a clear word fails it: Slurm drains a node for that, and agents that restart are no reason."""
+    from gridagent.local import ask
+
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
     told = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
     try:
-        status = _ask(Home(arguments.home), *told)
+        status = ask(Home(arguments.home), *told)
     except AgentError as error:
         print(f"gridagent: {error}", file=sys.stderr)
         return 0
@@ -150,25 +162,10 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    print(json.dumps(_ask(Home(arguments.home)), indent=2))
+    from gridagent.local import ask
+
+    print(json.dumps(ask(Home(arguments.home)), indent=2))
     return 0
-
-
-def _ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
-    import http.client
-
-    from gridagent import identity
-
-    try:
-        host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
-        connection = http.client.HTTPSConnection(
-            host.strip("[]"), int(port), timeout=STATUS_S, context=identity.client_context(home.trust)
-        )
-        connection.request(method, path)
-        answer: dict[str, Any] = json.loads(connection.getresponse().read())
-    except (OSError, ValueError, http.client.HTTPException, identity.IdentityError) as error:
-        raise AgentError(f"the agent of {home.root} gives no answer ({error}); is it running?") from None
-    return answer
 
 
 def _version(_: argparse.Namespace) -> int:

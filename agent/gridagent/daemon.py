@@ -17,7 +17,7 @@ from gridagent.journal import JournalError
 from gridagent.launch import Launches
 from gridagent.lease import Lease
 from gridagent.meet import meet_there
-from gridagent.ops import Effect, checkpoints
+from gridagent.ops import Effect, checkpoints, upkeep
 from gridagent.ops.desk import Desk
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
@@ -25,9 +25,10 @@ from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import RELAYED, Handovers, Relay, RetireSpare, SpecialiseSpare
 from gridagent.ops.log import OpLog
 from gridagent.ops.node import Cordon, Cordons, Uncordon
+from gridagent.ops.power import PowerCaps
 from gridagent.ops.reset import ResetNode
 from gridagent.ops.snapshots import KINDS, Snapshots
-from gridagent.ops.spares import SparePark
+from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.service import Service
 from gridagent.session import Session
 from gridagent.sessions import Sessions
@@ -87,6 +88,8 @@ class Daemon:
             home.reset_lock,
         )
         self._reset.take_up(self.log)
+        self._upkeep = upkeep.Upkeep(home, config, self._reset, self._cordons, self.samples, self.spool)
+        self._caps = PowerCaps(home.caps_file, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
         self.snapshots = Snapshots(Shelf(home, config), config.node, self.spool, self._client_tls, home.trust)
@@ -112,6 +115,9 @@ class Daemon:
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
             "node.reset": self._reset,
+            **dict.fromkeys(upkeep.KINDS, self._upkeep),
+            "gpu.cap": self._caps,
+            "spare.end": SpareEnd(self.sessions),
             "spare.park": self._park,
             "evidence.collect": self.evidence,
         }
@@ -119,6 +125,7 @@ class Daemon:
     def status(self) -> NodeStatus:
         """What this node is and does now."""
         config, cordon = self._config, self._cordons.state
+        commands = {"gpu": config.reset_gpu, "reboot": config.reboot, "renew": config.renew}
         return NodeStatus(
             node=config.node,
             url=self._url,
@@ -147,7 +154,8 @@ class Daemon:
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
             running_op=self.desk.running,
-            resets=[*["gpu"][: len(config.reset_gpu)], *["reboot"][: len(config.reboot)]],
+            resets=[name for name, command in commands.items() if command],
+            power_caps=list(self._caps.caps.values()),
             series=sorted(self.snapshots.shelf.series),
             object_store=config.checkpoint_object,
             stream_seq=self.spool.seq,
@@ -232,6 +240,7 @@ class Daemon:
         renew_at_s = 0.0
         while True:
             self._park.reap()
+            self._upkeep.sweep()
             self.freezes.save()
             self.snapshots.sweep(self.sessions)
             self.checkpoints.sweep()

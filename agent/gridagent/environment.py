@@ -13,7 +13,10 @@ from fnmatch import fnmatchcase, translate
 from pathlib import Path
 
 from gridagent.redact import is_secret, redacted_text
+from gridagent.wire import Seat
 
+#: Within a slot, the exit status of a process that gridctl has sent away: 0 would be the training's end.
+EXIT_LEFT = 76
 #: What gridagent itself reads and a job decides: a spare forgets its own and takes the rank's.
 OF_THE_JOB = ("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT")
 
@@ -65,7 +68,7 @@ NOT_COMPARED = (
     *("TORCHELASTIC_*", "PET_NNODES", "PET_NPROC_PER_NODE", "PET_NODE_RANK", "PET_RDZV_*", "PET_MASTER_*"),
     # which devices (a spare has its own, their model is a fact), and which network interfaces
     *("*_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "NVIDIA_DRIVER_CAPABILITIES"),
-    *("NVIDIA_REQUIRE_*", "*_SOCKET_IFNAME", "NCCL_IB_HCA"),
+    *("NVIDIA_REQUIRE_*", "*_SOCKET_IFNAME", "NCCL_IB_HCA", "ZE_AFFINITY_MASK"),
     # host, login, shell and terminal; LANG and LC_* too, the language of messages
     *(
         "HOSTNAME",
@@ -205,10 +208,29 @@ def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
         ascii(name)[1:-1][:_NAME_CHARS_MAX]: f"{name}={value}"
         for name, value in sorted(environ.items())
         if _is_compared(name) and not _may_be_secret(name, value)
+        if (name, value) != ("ENVIRONMENT", "BATCH")  # sbatch's
     }
     if len(lines) > TOLD_MAX:
         return {ALL: _digest("\0".join(lines.values()))}
     return {name: _digest(line) for name, line in lines.items()}
+
+
+def seat_of(environ: Mapping[str, str]) -> Seat:
+    """By what Slurm, NVIDIA's tools and `gridagent exec --spares` leave in a process's variables."""
+    percent, shards = environ.get("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"), environ.get("SLURM_SHARDS_ON_NODE")
+    fractions = (
+        "MIG" * ("MIG-" in environ.get("CUDA_VISIBLE_DEVICES", "")),
+        percent and f"{percent[:8]} % by MPS",
+        shards and f"{shards[:8]} shards",
+    )
+    return Seat(
+        environ.get("SLURM_JOB_ID", ""), environ.get("GRIDAGENT_SLOT", ""), ", ".join(filter(None, fractions))
+    )
+
+
+def status_on_leaving() -> int:
+    """Of this process, once its rank has moved or it is not needed as a spare."""
+    return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") else 0
 
 
 def started_with() -> dict[str, str] | None:

@@ -35,6 +35,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     env_allow: list[str] = []  #: further patterns of environment names that a launch keeps
     reset_gpu: list[str] = []  #: the command that resets a GPU, e.g. ["nvidia-smi", "-r", "-i", "{uuid}"]
     reboot: list[str] = []  #: the command that reboots the node, e.g. ["systemctl", "reboot"]
+    renew: list[str] = []  #: what a maintenance does to the node, e.g. ["/usr/local/sbin/update-firmware"]
+    load: list[str] = []  #: the load of an acceptance test, e.g. ["gpu_burn", "{seconds}"]; []: our own
     snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots, and for checkpoints of other nodes
     snapshot_disk: str = ""  #: a folder on the node's fastest disk; "": the home
     snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
@@ -70,6 +72,8 @@ class Home:
         self.freeze_file = self.root / "freeze.json"
         self.node_file = self.root / "node.json"
         self.reset_lock = self.root / "reset.lock"
+        self.maintenance_file = self.root / "maintenance"
+        self.caps_file = self.root / "caps.json"
         self.cursors = self.root / "cursors"
         self.evidence = self.root / "evidence"
         self.replay_go = self.root / "replay.go"

@@ -87,17 +87,10 @@ class Launches:
         return self._folder / f"{_session_file(session)}.promise"
 
 
-def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict[str, str]:
-    """Writes the launch spec of this very process and returns the environment it is to run with.
-
-    Raises `LaunchError` for what is no name of a job, if RANK or WORLD_SIZE is missing, or if the file cannot
-    be written.
-    """
-    check_job(job)
+def place_in_job() -> tuple[int, int, int]:
+    """Rank, world size, local rank; srun's are put into the usual variables. Raises `LaunchError`."""
     if "RANK" not in os.environ and all(name in os.environ for name in _OF_SRUN.values()):
         os.environ.update({ours: os.environ[its] for ours, its in _OF_SRUN.items()})
-    if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):
-        raise LaunchError(f"{tenant!a} is no name of a tenant: letters and digits, between them also . _ -")
     try:
         rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
@@ -106,6 +99,19 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
             f"RANK, WORLD_SIZE and LOCAL_RANK must be whole numbers ({error}): start one"
             " `gridagent exec` for each rank, e.g. by srun or torchrun --no-python"
         ) from None
+    return rank, world_size, local_rank
+
+
+def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict[str, str]:
+    """Writes the launch spec of this very process and returns the environment it is to run with.
+
+    Raises `LaunchError` for what is no name of a job, if RANK or WORLD_SIZE is missing, or if the file cannot
+    be written.
+    """
+    check_job(job)
+    if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):
+        raise LaunchError(f"{tenant!a} is no name of a tenant: letters and digits, between them also . _ -")
+    rank, world_size, local_rank = place_in_job()
     for option in argv:
         name = option.lstrip("-").partition("=")[0]
         if option.startswith("-") and is_secret(name):

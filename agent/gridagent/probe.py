@@ -1,13 +1,17 @@
-"""Does another machine answer from here? Asked by a controller that hears nothing of it."""
+"""Does another machine answer from here? And how soon?"""
 
 import asyncio
 import errno
+import socket
+import struct
 import time
 
 from gridagent.errors import Refused
 
 #: Long enough for TCP to send its first packet a second time (after 1 s, RFC 6298).
 TIMEOUT_S = 1.5
+#: tcpi_rtt of struct tcp_info: the handshake as the kernel has timed it, without this interpreter's share.
+_RTT = struct.Struct("68xI")
 _NOBODY_THERE = (errno.EHOSTUNREACH, errno.EHOSTDOWN)
 
 
@@ -27,7 +31,10 @@ async def round_trip_us(host: str, port: int) -> float | None:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             transport, _ = await loop.create_connection(asyncio.Protocol, address, port)
+        told = transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _RTT.size)
         transport.abort()
+        if len(told) == _RTT.size and (rtt_us := _RTT.unpack(told)[0]):
+            return float(rtt_us)
     except ConnectionError:
         pass
     except OSError as error:

@@ -29,7 +29,7 @@ class Session:
         """Takes over what the process says of itself now."""
         self.role, self.job, self.rank = hello.role, hello.job, hello.rank
         self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
-        self.facts, self.environment = hello.facts, hello.environment
+        self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
         self.ward, self.protection, self.following = hello.ward, hello.protection, hello.following
         self.gpus = hello.gpus or self.gpus
         if hello.role == "rank":
@@ -69,6 +69,7 @@ class Session:
             gpus=self.gpus,
             digests=self.digests,
             protection=self.protection,
+            seat=self.seat,
         )
 
     def as_spare(self) -> SpareStatus:
@@ -81,5 +82,6 @@ class Session:
             facts=self.facts,
             environment=self.environment,
             following=self.following,
+            seat=self.seat,
             gpus=self.gpus,
         )

@@ -76,7 +76,8 @@ class FleetRecord:
             if not node.faults or abs(t - node.faults[-1][0]) >= HOUR_S:
                 bisect.insort(node.faults, (t, self.known.class_of(str(data.get("kind")))))
         elif kind == "audit" and data.get("what") == "uncordon":
-            bisect.insort(node.repairs, t)
+            if data.get("repaired", True):
+                bisect.insort(node.repairs, t)
             self._sound(node)
 
     def _seen(self, node: _Node, data: Mapping[str, Any], t: float) -> None:

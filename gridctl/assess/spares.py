@@ -1,61 +1,80 @@
 """Which node should take over: usable spares in order, with the reasons for and against each.
 
-The order of the candidates never matters: equals are ordered by name.
+Reasons are compared one after the other, so no sum of lesser ones beats a greater. The order of the
+candidates never matters: equals are ordered by name.
 """
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from gridctl.model.topology import Place, Ranked
+
 #: A node repaired this recently fails again about ten times as often (`priors.toml`).
 REPAIR_DAYS = 7.0
+
+#: The lower the better, and that in words.
+Reason = tuple[float, str]
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """A node, as far as it matters for a choice. "" and None mean unknown."""
 
-    node: str
+    place: Place
+    processes: int = 1  #: usable spares on it; of the node that is left, the ranks that move
     driver: str = ""
-    rack: str = ""
-    nvlink_domain: str = ""
-    cooling_zone: str = ""
+    attested: bool = False
     verdict: str = "healthy"  #: of detection: healthy, suspect, faulty, blind
     repaired_days_ago: float | None = None
     faults_30d: int = 0
-
-
-class Ranked(msgspec.Struct, frozen=True, kw_only=True):
-    """A spare in its place. `score` weighs the reasons for it; `reasons` names those against it too."""
-
-    node: str
-    score: int
-    reasons: list[str]
+    p_24h: float = 0.0
 
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
-    """Usable `spares` for the node `source`, the best first. What forbids one is for the pre-flight.""" ""
-    return sorted((_ranked(source, spare) for spare in spares), key=lambda found: (-found.score, found.node))
+    """Usable `spares` for the node `source`, the best first. What forbids one is for the pre-flight."""
+    weighed = [(list(_reasons(source, spare)), spare.place.node) for spare in spares]
+    weighed.sort(key=lambda its: ([weight for weight, _ in its[0]], its[1]))
+    found = []
+    for at, (reasons, node) in enumerate(weighed):
+        worse = (ours[1] for ours, its in zip(reasons, weighed[at - 1][0], strict=True) if ours[0] != its[0])
+        words = [text for _, text in reasons if text]
+        found.append(Ranked(node=node, reasons=words, behind=next(worse, "its name") if at else ""))
+    return found
 
 
-def _ranked(source: Candidate, spare: Candidate) -> Ranked:
-    """What speaks for a spare weighs in powers of two, so that no sum of lesser reasons beats a greater."""
+def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
+    here, there, left = source.place, spare.place, spare.processes - source.processes
+    yield bool(there.barred), there.barred
+    yield left < 0, f"takes {spare.processes} of {source.processes} ranks" * (left < 0)
+    yield (0, "the same machine") if there.node == here.node else (1, "another machine")
+    yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict
+    yield _same("driver", source.driver, spare.driver)
+    yield (0, "attested") if spare.attested else (1, "not attested")
+    yield _same("rack", here.rack, there.rack)
+    yield _same("NVLink domain", here.nvlink_domain, there.nvlink_domain)
+    yield _same("switch", here.switch, there.switch)
+    yield _cooling(here, there)
+    # In tenths, and the risk by factors of two: noise must not outweigh all that follows.
+    share = there.uplink_share
+    yield (math.inf, "uplink load unknown") if share is None else (int(share * 10), f"uplink at {share:.0%}")
+    yield spare.faults_30d, f"{spare.faults_30d} faults in 30 days"
     recent = spare.repaired_days_ago is not None and spare.repaired_days_ago <= REPAIR_DAYS
-    weighed = (
-        (spare.verdict == "healthy", "healthy", f"detection says {spare.verdict}"),
-        (not recent, "no repair lately", f"repaired within {REPAIR_DAYS:g} days"),
-        (spare.faults_30d == 0, "no fault in 30 days", f"{spare.faults_30d} faults in 30 days"),
-        (_same(spare.driver, source.driver), "same driver", f"driver {spare.driver or 'unknown'}"),
-        (_same(spare.nvlink_domain, source.nvlink_domain), "same NVLink domain", "another NVLink domain"),
-        (_same(spare.rack, source.rack), "same rack", f"rack {spare.rack or 'unknown'}"),
-        (
-            not _same(spare.cooling_zone, source.cooling_zone),
-            "another cooling zone",
-            "same cooling zone: it shares a cause there",
-        ),
-    )
-    score = sum(1 << place for place, (holds, _, _) in enumerate(reversed(weighed)) if holds)
-    return Ranked(node=spare.node, score=score, reasons=[yes if holds else no for holds, yes, no in weighed])
+    yield recent, f"repaired within {REPAIR_DAYS:g} days" * recent
+    yield math.floor(math.log2(max(spare.p_24h, 1e-9))), f"P(fault in 24 h) {spare.p_24h:.2g}"
+    yield abs(left), f"{left:+d} spares beside the need" if left else "fits exactly"
 
 
-def _same(one: str, other: str) -> bool:
-    return one == other != ""
+def _same(what: str, ours: str, its: str) -> Reason:
+    if not ours:
+        return 0, ""
+    return (0, f"same {what}") if ours == its else (1, f"{what} {its or 'unknown'}")
+
+
+def _cooling(here: Place, there: Place) -> Reason:
+    """Within a zone the heat only changes its node."""
+    if there.headroom_w is None:
+        return 1, "head-room unknown"
+    more_w = 0.0 if here.cooling_zone == there.cooling_zone else (here.power_w or 0) - (there.power_w or 0)
+    left_w = there.headroom_w - max(0.0, more_w)
+    return (0, f"{left_w:.0f} W of head-room") if left_w >= 0 else (2, f"{-left_w:.0f} W beyond its cooling")

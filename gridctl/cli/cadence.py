@@ -12,7 +12,7 @@ from gridagent.wire import Schedule
 from gridctl.assess import cadence
 from gridctl.assess.costs import priors
 from gridctl.assess.outlook import NodeRisk
-from gridctl.cli.console import Console, Reason, Yes
+from gridctl.cli.console import Console, Reason, Yes, seconds, time_option
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, duration, full, present, tell
 from gridctl.cli.recover import Job
@@ -28,17 +28,6 @@ ADVICE = (
     Column("gpu_h_per_day", lambda a: a.gpu_h_per_day, "{:.2f}".format),
     Column("usd_per_day", lambda a: a.usd_per_day, lambda usd: f"{usd:.2f}" if usd else ""),
 )
-_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
-
-
-def _seconds(text: str) -> float:
-    if not (found := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])(?:(?<=m)in)?", text)):
-        raise typer.BadParameter(f"{text!a} is no length of time, as 90s, 5m, 1.5h or 2d are")
-    return float(found[1]) * _UNITS_S[found[2]]
-
-
-def _time(text: str) -> Any:
-    return typer.Option(parser=_seconds, metavar="TIME", help=text)
 
 
 def _each(where: str) -> Any:
@@ -73,7 +62,7 @@ def start(
     if re.fullmatch("[0-9]{1,12}", every):
         given |= {"every_steps": int(every), "every_s": 0.0}
     elif every:
-        given |= {"every_steps": 0, "every_s": _seconds(every)}
+        given |= {"every_steps": 0, "every_s": seconds(every)}
     if found := re.fullmatch(r"([1-9][0-9]?)\+([1-9][0-9]?)", code):
         given |= {"data": int(found[1]), "parity": int(found[2])}
     elif code:
@@ -104,9 +93,13 @@ def advise(
     job: Annotated[
         str, typer.Argument(help="Without one, --mtti and --stall are needed, and no fleet.")
     ] = "",
-    mtti: Annotated[float | None, _time("Between interrupts; else by the forecasts of its nodes.")] = None,
-    stall: Annotated[float | None, _time("Training stands still for one; else as measured.")] = None,
-    restart: Annotated[float | None, _time("From an interrupt to the next step; else recovery_h.")] = None,
+    mtti: Annotated[
+        float | None, time_option("Between interrupts; else by the forecasts of its nodes.")
+    ] = None,
+    stall: Annotated[float | None, time_option("Training stands still for one; else as measured.")] = None,
+    restart: Annotated[
+        float | None, time_option("From an interrupt to the next step; else recovery_h.")
+    ] = None,
     apply: Annotated[bool, typer.Option("--apply", help="Give the job the simulation's interval.")] = False,
     yes: Yes = False,
     reason: Reason = "",

@@ -1,6 +1,7 @@
 """What every command works with: whose home, whether it may act, and the way to the controller."""
 
-from typing import TYPE_CHECKING, Annotated
+import re
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -17,6 +18,19 @@ READ_ONLY = "GRIDCTL_READ_ONLY"
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask; needs --reason.")]
 Reason = Annotated[str, typer.Option("--reason", "-r", help="Why; the journal keeps it.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show every call that would be made, and make none.")]
+_UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+
+
+def seconds(text: str) -> float:
+    """Of 90s, 5m, 1.5h or 2d. Raises `typer.BadParameter`."""
+    if not (found := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])(?:(?<=m)in)?", text)):
+        raise typer.BadParameter(f"{text!a} is no length of time, as 90s, 5m, 1.5h or 2d are")
+    return float(found[1]) * _UNITS_S[found[2]]
+
+
+def time_option(text: str) -> Any:
+    """One that takes a length of time, and gives seconds."""
+    return typer.Option(parser=seconds, metavar="TIME", help=text)
 
 
 class Console:

@@ -28,7 +28,7 @@ def uncordon(
 ) -> None:
     """Lift the cordon that a swap left on a node, after its repair.
 
-    A quarantine is lifted with it. A cordon that somebody else set stays: they lift it.
+    Out of quarantine leads `gridctl quarantine return`. A cordon that somebody else set stays: they lift it.
     """
     console = Console.of(context)
     if dry_run:

@@ -27,8 +27,8 @@ MEANINGS: dict[Exit, str] = {
     Exit.REFUSED: "a rule, the gate, a role, a freeze or read-only mode says no; nothing was changed",
     Exit.NOT_FOUND: "there is no node, device, job, plan, run, incident, kind or party of that name",
     Exit.UNKNOWN: "the controller or a node does not answer, so the state is unknown; look before acting",
-    Exit.RUN_ABORTED: "the run ended without its swap, or is held for a person; `run show` says which",
-    Exit.NOT_VERIFIED: "what was checked is not as it must be: journal, checkpoint, doctor, or the demo",
+    Exit.RUN_ABORTED: "the run or maintenance ended short, or waits for a person; its `show` says which",
+    Exit.NOT_VERIFIED: "what was checked is not as it must be: journal, checkpoint, latency, doctor, demo",
     Exit.INTERRUPTED: "interrupted; a run that was followed goes on, `gridctl run attach` follows it again",
     Exit.BROKEN_PIPE: "the reader of stdout went away",
 }

@@ -70,7 +70,7 @@ def _changes(verb: str, text: str) -> None:
         reason: Reason = "",
         dry_run: CheckOnly = False,
     ) -> None:
-        _change(context, verb, SlurmWish(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
+        change(context, verb, SlurmWish(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
 _lists("nodes", list[SlurmNode], NODES, "Slurm's nodes, and whose each drain is.")
@@ -79,6 +79,22 @@ _lists("reservations", list[Reservation], RESERVATIONS, "Slurm's reservations.")
 _changes("drain", "Let no new job begin on nodes. Somebody else's reason is never written over.")
 _changes("resume", "Open nodes that gridctl has taken out, unless somebody has left a note on them.")
 _changes("reboot", "Let Slurm reboot nodes once their jobs have ended. They stay down until `resume`.")
+_changes("shrink", "Take a node out of the live job whose ranks have left it. It cannot be put back.")
+
+
+@app.command()
+def down(
+    context: typer.Context,
+    node: Annotated[str, typer.Argument(help="One node.")],
+    end_job: Annotated[list[int] | None, typer.Option(metavar="ID", help="This job may end by it.")] = None,
+    incident: Incident = "",
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: CheckOnly = False,
+) -> None:
+    """Set a node DOWN at once, if that ends no job but those named. Else it says which, and drains."""
+    wish = SlurmWish(target=node, ends=end_job or [], incident=incident)
+    change(context, "down", wish, reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
@@ -101,7 +117,7 @@ def reserve(
     wish = SlurmWish(
         target=nodes, incident=incident, minutes=minutes, start_unix_s=int(start.timestamp()) if start else 0
     )
-    _change(context, "reserve", wish, reason, yes=yes, dry_run=dry_run)
+    change(context, "reserve", wish, reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
@@ -114,7 +130,7 @@ def unreserve(
     dry_run: CheckOnly = False,
 ) -> None:
     """End a reservation that gridctl has made."""
-    _change(context, "unreserve", SlurmWish(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
+    change(context, "unreserve", SlurmWish(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
@@ -128,7 +144,7 @@ def signal(
     dry_run: CheckOnly = False,
 ) -> None:
     """Send a signal to all tasks of a job."""
-    _change(
+    change(
         context,
         "signal",
         SlurmWish(target=job, signal=name, incident=incident),
@@ -138,16 +154,17 @@ def signal(
     )
 
 
-def _change(
+def change(
     context: typer.Context, verb: str, wish: SlurmWish, reason: str, *, yes: bool, dry_run: bool
 ) -> None:
+    """Says what would happen, asks, and has it done."""
     console = Console.of(context)
     if not dry_run:
         console.may_act("change anything in Slurm")
         refuse_unaskable(yes=yes, reason=reason)
         if not yes:
             say(console.controller.slurm(verb, wish, str)[0])
-        wish = replace(wish, gate=gate(consent(wish.target, yes=yes, reason=reason)))
+        wish = replace(wish, gate=gate(consent(wish.name, yes=yes, reason=reason)))
     text, detour = console.controller.slurm(verb, wish, str)
     emit(f"{clean(text)}{' (not done: a dry run)' * dry_run}\n")
     if detour:

@@ -30,6 +30,11 @@ STEPS = (
     Column("text", lambda s: s.text, wraps=True),
 )
 BLOCKERS = (Column("code", lambda b: b.code), Column("text", lambda b: b.text, wraps=True))
+RANKING = (
+    Column("node", lambda r: r.node),
+    Column("behind_for", lambda r: r.behind),
+    Column("reasons", lambda r: ", ".join(r.reasons), wraps=True),
+)
 SOURCES = (
     Column("source", lambda s: s.name),
     Column("chosen", lambda s: s.chosen),
@@ -70,6 +75,7 @@ def plan_page(plan: Plan) -> Page:
             items=plan.moves,
             title="Ranks that move" if plan.cuts else "Who follows",
         ),
+        Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, the best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
         Page(data=None, columns=BLOCKERS, items=plan.blockers, title="Why it would not be bit-identical"),
     ]

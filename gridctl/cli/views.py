@@ -61,6 +61,10 @@ def _why(its: Hosted) -> str:
         said.insert(0, node.error or "not asked yet")
     elif node.status and node.status.cordon_reason:
         said.append(node.status.cordon_reason)
+    said += [
+        f"{cap.device} is capped to {cap.limit_w:g} W"
+        for cap in (node.status.power_caps if node.status else [])
+    ]
     return "; ".join(said)
 
 
@@ -208,6 +212,14 @@ def jobs(
 
 def _protection(job: Job) -> list[tuple[str, str]]:
     facts = [("goes on without", f"rank {rank}") for rank in job.absent]
+    if uneven := {rank.rank: count for rank in job.ranks if (count := rank.protection.portion)}:
+        least = min(uneven, key=uneven.__getitem__)
+        facts.append(
+            (
+                "uneven shares",
+                f"rank {least} has {uneven[least]} micro-batches, others up to {max(uneven.values())}",
+            )
+        )
     if job.replication:
         its = job.replication.cadence
         tiers = {"memory": its.memory_steps, "disk": its.disk_steps, "remote": its.remote_steps}
@@ -246,7 +258,9 @@ def spares(
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Parked processes that can take a rank."""
+    """Parked processes that can take a rank; hold and release them through Slurm."""
+    if context.invoked_subcommand:
+        return
     console = Console.of(context)
     read(
         lambda: console.controller.view("spares", Spare),

@@ -27,6 +27,7 @@ from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, jobs, spares
 from gridctl.model.plans import PROPOSER
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
+from gridctl.model.upkeep import TICKETS
 from gridctl.runbook import preflight
 from gridctl.runbook.gates import for_a_person
 from gridctl.runbook.spares import choose
@@ -84,7 +85,7 @@ class Assessor:
 
     def turn(self) -> None:
         """Writes down what changed in the choices about open incidents. Raises `Refused` if it cannot."""
-        open_ones = [i for i in self._world.ledger.incidents.open() if i.kind != "manual"]
+        open_ones = [i for i in self._world.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
         if open_ones:
             scene = _Scene(self._world, time.time())
             for incident in open_ones:
@@ -247,7 +248,7 @@ class _Scene:
             return self._parked, []
         for moved in (ranks, there):
             if moved and node.status:
-                found, _ = choose(moved, node, self._nodes, self._world.policy)
+                found = choose(moved, node, self._nodes, self._world.policy).spares
                 if found:
                     return len(found), [spare.node for spare in found]
         return 0, []

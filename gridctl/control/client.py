@@ -21,6 +21,8 @@ from gridctl.model.notices import NotifyStatus, Silence, SilenceWanted
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import Act, Incident, Run
 from gridctl.model.slurm import SlurmWish
+from gridctl.model.topology import Latency
+from gridctl.model.upkeep import UpkeepWish
 from gridctl.ports.lines import Lines
 
 T = TypeVar("T")
@@ -161,6 +163,14 @@ class Client:
     def slurm(self, verb: str, wish: SlurmWish, answer: type[T]) -> tuple[T, str]:
         """A verb of `gridctl slurm`; and why slurmrestd was passed over, if it was."""
         return self._ask("POST", f"/v1/slurm/{verb}", tuple[answer, str], wish, 2 * PLAN_S)  # type: ignore[valid-type]
+
+    def upkeep(self, verb: str, wish: UpkeepWish, answer: type[T]) -> T:
+        """maintain/VERB or quarantine/VERB."""
+        return self._ask("POST", f"/v1/{verb}", answer, wish, 2 * PLAN_S)
+
+    def latencies(self) -> list[Latency]:
+        """Measured now."""
+        return self._ask("POST", "/v1/latency", list[Latency], None, EVIDENCE_S)
 
     def act(self, incident: str, verb: str, act: Act) -> Incident:
         """note, link, ack, assign, close, reopen or merge: the incident as it is then."""

@@ -6,12 +6,13 @@ import logging
 import secrets
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import msgspec
 
 from gridagent.wire import FreezeRequest, StreamRecord
+from gridctl.assess.spares import Candidate
 from gridctl.control.alarm import Alarm
 from gridctl.control.assessor import Assessor
 from gridctl.control.autopilot import Autopilot
@@ -21,12 +22,13 @@ from gridctl.control.devicelog import DeviceLog
 from gridctl.control.driver import Driver
 from gridctl.control.facts import journal_facts
 from gridctl.control.followers import Followers
-from gridctl.control.freezes import relay, relayed
+from gridctl.control.freezes import relay_missed, spread
 from gridctl.control.herald import Herald
 from gridctl.control.keeper import Keeper
 from gridctl.control.lease import FleetLease
 from gridctl.control.ledger import Ledger
 from gridctl.control.notary import Notary
+from gridctl.control.placement import candidates
 from gridctl.control.planner import make_plan
 from gridctl.control.poll import POLL_S, Poll
 from gridctl.control.scheduler import Scheduler
@@ -36,6 +38,8 @@ from gridctl.control.steplog import StepLog
 from gridctl.control.taps import Taps
 from gridctl.control.trustee import Trustee
 from gridctl.control.turns import turn_for_ever
+from gridctl.control.upkeep.maintainer import Maintainer
+from gridctl.control.upkeep.warden import Warden
 from gridctl.control.witnesses import Witnesses
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
@@ -76,6 +80,7 @@ class Controller:
         self.notary = Notary(self)
         self.curator = Curator(self)
         self.scheduler = Scheduler(self)
+        self.maintainer, self.warden = Maintainer(self), Warden(self)
         self.poll = Poll(self.agents)
         self.alarm = Alarm(self.poll, lambda: self.sentinel.nodes_changed(self.nodes.values()))
         self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
@@ -119,13 +124,15 @@ class Controller:
         parts = (
             ("following the nodes", self._follow),
             ("tending the fleet's trust", self._tend_trust),
-            ("passing a freeze on", self._relay_missed),
+            ("passing a freeze on", lambda: relay_missed(self.agents, self.ledger, self.nodes)),
             ("taking up what was interrupted", self.autopilot.take_up),
             ("watching the time", self._let_time_pass),
             ("telling people", self.herald.turn),
             ("signing the journal", self.notary.turn),
             ("looking after checkpoints", self.curator.turn),
             ("telling Slurm of cordons", self.scheduler.turn),
+            ("walking maintenances", self.maintainer.turn),
+            ("keeping quarantines", self.warden.turn),
             ("keeping the history", self.keeper.turn),
         )
         self._turning = asyncio.create_task(turn_for_ever(parts, POLL_S))
@@ -141,6 +148,10 @@ class Controller:
 
     async def close(self) -> None:
         """Lets go of everything. Runs in hand stay as they are in the journal: interrupted."""
+        if self._turning:
+            self._turning.cancel()
+        await self.maintainer.close()  # before the runs, which it would take up again
+        await self.warden.close()
         tasks = [*self._runs.values(), *([self._turning] if self._turning else [])]
         for task in tasks:
             task.cancel()
@@ -167,6 +178,10 @@ class Controller:
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """All nodes; those that ever answered and `names` were asked just now."""
         return await self.poll.survey(names)
+
+    def candidates(self, names: Iterable[str]) -> dict[str, Candidate]:
+        """All that is known for and against these nodes as spares."""
+        return candidates(self, names)
 
     def refresh(self) -> None:
         """Takes up at once what changed in the home's files, e.g. a node that was enrolled a moment ago.
@@ -293,31 +308,19 @@ class Controller:
             raise _in_hand(run)
         return await self._take_up(run, plan, Started(gate.who, accept=True), gate)
 
-    async def uncordon(self, node: str, gate: Gate) -> Node:
+    async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
         """Opens a repaired node for new work. Raises `Refused`."""
         self.may_act()
         self._refuse_unsound()
         async with self._applying:
-            return await uncordon(self, node, gate)
+            return await uncordon(self, node, gate, repaired=repaired)
 
     async def freeze(self, scope: str, gate: Gate, *, frozen: bool) -> list[dict[str, str]]:
         """Relays a freeze or thaw to all agents; those that miss it get it when they answer again."""
         self.may_act()
         gates.check_meant(scope, gate)
-        what = "freeze" if frozen else "thaw"
-        said = {"what": what, "scope": scope, "who": gate.who, "reason": gate.reason}
-        if frozen:
-            self.ledger.insist(said)
-        else:  # to set going again needs the journal
-            self.ledger.append("audit", said)
         request = FreezeRequest(scope=scope, frozen=frozen, who=gate.who, reason=gate.reason)
-        answers = await self._relay(request, self.urls)
-        outcome = relayed(scope, answers)
-        try:
-            self._note_relayed(outcome)
-        except Refused:
-            self.ledger.insist(outcome)
-        return answers
+        return await spread(self.agents, self.ledger, request, self.urls)
 
     # ----------------------------------------------------------------------------------------------
 
@@ -445,26 +448,6 @@ class Controller:
     def _lease_lost(self, code: str, text: str) -> None:
         for driver in self._drivers.values():
             driver.tell(Halted(code, text))
-
-    async def _relay(self, request: FreezeRequest, urls: Mapping[str, str]) -> list[dict[str, str]]:
-        return await relay(self.agents, request, urls)
-
-    def _note_relayed(self, outcome: dict[str, Any]) -> None:
-        before = self.ledger.missed.get(outcome["scope"], set())
-        if outcome["refused"] or set(outcome["missed"]) != before:
-            self.ledger.append("audit", outcome)
-
-    async def _relay_missed(self) -> None:
-        for scope, missed in list(self.ledger.missed.items()):
-            back = {n: url for n, url in self.urls.items() if n in missed and self.nodes[n].reachable}
-            freeze = self.ledger.freezes.get(scope)
-            if not back or freeze is None:
-                continue
-            request = FreezeRequest(
-                scope=scope, frozen=freeze["what"] == "freeze", who=freeze["who"], reason=freeze["reason"]
-            )
-            answers = await self._relay(request, back)
-            self._note_relayed(relayed(scope, answers, missed - set(back)))
 
 
 def _holder(home: Home) -> str:

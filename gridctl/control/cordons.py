@@ -1,59 +1,40 @@
 """Lifts the cordon that a hand-over leaves on a node, once a person says that the node is repaired."""
 
 import secrets
-from typing import Protocol
 
-from gridagent.wire import OpRequest
-from gridctl.control.driver import World as Steering
+from gridctl.control.operations import World, operate
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
-from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.runbook import gates
+from gridctl.runbook.calls import to_node
 
 DEADLINE_S = 15.0
 
 
-class World(Steering, Protocol):
-    """What this needs of the controller."""
-
-    async def take_lease(self, user: str) -> None:
-        """Raises `Refused` where another controller steers."""
-        ...
-
-
-async def uncordon(world: World, name: str, gate: Gate) -> Node:
+async def uncordon(world: World, name: str, gate: Gate, *, repaired: bool) -> Node:
     """The node, open for new work and out of quarantine. Raises `Refused`.
 
     Only gridctl's own cordon is lifted: the agent refuses (not-owner) for anybody else's.
+    `repaired`: it had a fault, and so counts as more likely to have another.
     """
     gates.check_meant(name, gate)
+    if case := world.ledger.upkeep.cases.get(name):
+        raise Refused(
+            "not-now", f"{name} is in quarantine ({case.reason}): `gridctl quarantine return {name}`"
+        )
     node = await _cordoned(world, name)
     gates.check_alone(name, "", world.ledger.all_runs())
     user = f"u-{secrets.token_hex(4)}"
     await world.take_lease(user)
     try:
         world.ledger.append(
-            "audit", {"what": "uncordon", "node": name, "who": gate.who, "reason": gate.reason}
+            "audit",
+            {"what": "uncordon", "node": name, "who": gate.who, "reason": gate.reason, "repaired": repaired},
         )
-        request = OpRequest(
-            id=f"{user}.uncordon",
-            run=user,
-            fence=world.lease.fence,
-            holder=world.lease.holder,
-            who=gate.who,
-            kind="node.uncordon",
-            deadline_s=DEADLINE_S,
-        )
-        status = await world.agents.operate(node.url, request)
-    except AgentRefused as error:
-        raise Refused(error.code, f"{name}: {error.text}") from None
-    except AgentUnreachable as error:
-        raise Refused("outcome-unknown", f"{error}: look at `gridctl nodes {name}`, then try again") from None
+        await operate(world, to_node(node, "node.uncordon", "", {}, DEADLINE_S), gate.who, user)
     finally:
         await world.lease.drop(user)
-    if status.state != "done":
-        raise Refused("step-failed", f"{name} is still cordoned: {status.error}")
     return (await world.look({name}))[name]
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from statistics import fmean
+from typing import Any
 
 from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
@@ -14,6 +15,8 @@ _ABOUT = ("pci", "uuid", "serial", "model")
 #: What the journal calls otherwise.
 _NAMES = {"model": "name"}
 _TEXT_CHARS_MAX = 80
+#: Collectives come in bursts: traffic is a mean over about so long.
+_TRAFFIC_S = 60.0
 
 
 class DeviceLog:
@@ -33,7 +36,9 @@ class DeviceLog:
             before = known[device].about if device in known else {}
             if all(about[n] == before[n] for n in ("pci", "uuid") if n in about and n in before):
                 about = before | about  # the same device
-            known[device] = Sample(record.t_unix_s, values, about)
+            is_link = "tx_bytes_total" in values and device in known
+            traffic_gbps = _traffic_gbps(known[device], record.t_unix_s, values) if is_link else None
+            known[device] = Sample(record.t_unix_s, values, about, traffic_gbps)
 
     def of(self, node: str) -> dict[str, Sample]:
         """The devices of a node, each with its newest sample."""
@@ -54,3 +59,17 @@ class DeviceLog:
             for device, about in told.items()
             if about.get("uuid") or about.get("serial")
         }
+
+
+def _traffic_gbps(last: Sample, t_unix_s: float, values: dict[str, Any]) -> float | None:
+    """A counter that has begun anew, or a clock that was set back, changes nothing."""
+    pairs = [
+        (number(last.values.get(name)), number(values.get(name)))
+        for name in ("tx_bytes_total", "rx_bytes_total")
+    ]
+    risen_bytes = [now - before for before, now in pairs if before is not None and now is not None]
+    if min(risen_bytes, default=-1) < 0 or (over_s := t_unix_s - last.t_unix_s) <= 0:
+        return last.traffic_gbps
+    now_gbps = max(risen_bytes) * 8e-9 / over_s
+    before_gbps = now_gbps if last.traffic_gbps is None else last.traffic_gbps
+    return before_gbps + (now_gbps - before_gbps) * min(1.0, over_s / _TRAFFIC_S)

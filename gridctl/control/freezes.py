@@ -5,10 +5,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from gridagent.wire import FreezeRequest
+from gridctl.control.ledger import Ledger
 from gridctl.control.settings import load_fleet
 from gridctl.control.trustee import Trustee
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
+from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
 from gridctl.trust import IdentityError
 
@@ -37,6 +39,37 @@ def relayed(scope: str, answers: Sequence[Mapping[str, str]], unasked: Iterable[
     refused = sorted(a["node"] for a in answers if "refused" in a)
     missed = {a["node"] for a in answers if a["answer"] != "ok"} - {*refused}
     return {"what": "relayed", "scope": scope, "missed": sorted(missed | {*unasked}), "refused": refused}
+
+
+async def spread(
+    agents: Agents, ledger: Ledger, request: FreezeRequest, urls: Mapping[str, str]
+) -> list[dict[str, str]]:
+    """Journals a freeze or thaw and relays it. Raises `Refused`: to set going again needs the journal."""
+    what = "freeze" if request.frozen else "thaw"
+    said = {"what": what, "scope": request.scope, "who": request.who, "reason": request.reason}
+    if request.frozen:
+        ledger.insist(said)
+    else:
+        ledger.append("audit", said)
+    answers = await relay(agents, request, urls)
+    if _is_news(ledger, outcome := relayed(request.scope, answers)):
+        ledger.insist(outcome)
+    return answers
+
+
+async def relay_missed(agents: Agents, ledger: Ledger, nodes: Mapping[str, Node]) -> None:
+    """To those that answer again. Raises `Refused` for the journal."""
+    for scope, missed in list(ledger.missed.items()):
+        back = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
+        if back and (said := ledger.freezes.get(scope)):
+            request = FreezeRequest(scope, said["what"] == "freeze", said["who"], said["reason"])
+            outcome = relayed(scope, await relay(agents, request, back), missed - set(back))
+            if _is_news(ledger, outcome):
+                ledger.append("audit", outcome)
+
+
+def _is_news(ledger: Ledger, outcome: dict[str, Any]) -> bool:
+    return bool(outcome["refused"]) or set(outcome["missed"]) != ledger.missed.get(outcome["scope"], set())
 
 
 def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:

@@ -10,6 +10,7 @@ from gridagent.journal import Record
 from gridctl.model.actions import RECOVER
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Moment
+from gridctl.model.upkeep import TICKETS
 
 #: What a person did to an incident, by the audit's `what`.
 SAYS = {"note": "notes", "link": "links", "ack": "has it in hand", "assign": "assigns it to"}
@@ -71,7 +72,11 @@ class Incidents:
         ]
 
     def _open(self) -> Iterator[Incident]:
-        return (incident for incident in reversed(self._recent.values()) if incident.state == "open")
+        return (
+            incident
+            for incident in reversed(self._recent.values())
+            if incident.state == "open" and incident.kind not in TICKETS
+        )
 
     def take(self, record: Record) -> None:
         """Folds one record in. One that belongs to no incident is passed over."""

@@ -11,6 +11,7 @@ from gridctl.assess.checkpoints import Marks
 from gridctl.assess.rates import tables
 from gridctl.assess.record import FleetRecord
 from gridctl.control.incidents import Incidents
+from gridctl.control.upkeep.book import Book
 from gridctl.detect.standing import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
@@ -45,6 +46,7 @@ class Ledger:
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.drains: dict[str, dict[str, Any]] = {}  #: node -> how Slurm was told of its cordon
         self.marks = Marks()
+        self.upkeep = Book()
         self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
         self.said: set[tuple[Any, ...]] = set()  #: what was journaled of the stream: never twice
@@ -191,6 +193,7 @@ class Ledger:
             self.runs[data["run"]] = (plan_id, state)
         elif record.kind == "audit":
             self._take_audit(data)
+            self.upkeep.take(data, record.t_unix_s)
         elif record.kind == "facts":
             self.facts[data["node"]] = data
         elif record.kind == "checkpoint":

@@ -3,12 +3,13 @@
 import asyncio
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 import msgspec
 
 from gridagent.wire import Checkpointing, LaunchSpec, Member, OpRequest, OpStatus, SessionReport, Snapshot
+from gridctl.assess.spares import Candidate
 from gridctl.control.assessor import Assessor
 from gridctl.control.devicelog import DeviceLog
 from gridctl.control.lease import FleetLease
@@ -21,7 +22,7 @@ from gridctl.model.plans import CUTS, RUNBOOKS, Move, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, Agents, AgentUnreachable
-from gridctl.runbook import checkpointing, fence, gates, replication, reset, standby
+from gridctl.runbook import checkpointing, degrade, fence, gates, preflight, replication, reset, standby
 from gridctl.runbook.errand import Errand
 from gridctl.runbook.hot_swap import build
 from gridctl.runbook.selection import Selection, located, members_of, refuse_if_fatal, select
@@ -46,6 +47,8 @@ class World(Protocol):
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """All nodes; those that ever answered and `names` were asked just now."""
         ...
+
+    def candidates(self, names: Iterable[str]) -> dict[str, Candidate]: ...
 
 
 async def make_plan(world: World, request: Request) -> Plan:
@@ -91,7 +94,11 @@ async def _from_best_source(world: World, request: Request, nodes: Mapping[str, 
 async def _plan_cut(
     world: World, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None
 ) -> Plan:
-    selection = select(request, nodes, world.policy, world.ledger.claims(time.time()), shelves)
+    left = request.node if request.node in nodes else located(request, nodes)[0].node
+    known_nodes = world.candidates(
+        {left, *(name for name, its in nodes.items() if its.status and its.status.spares)}
+    )
+    selection = select(request, nodes, world.policy, world.ledger.claims(time.time()), shelves, known_nodes)
     node, job = selection.request.node, selection.job.name
     # A run that is done closes its incident: only one that mends what that is about belongs to it.
     mends = request.runbook in CUTS and (selection.moves or request.shrink)
@@ -115,6 +122,23 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
     if request.runbook == "standby-drop":
         errand = standby.drop(request, nodes)
         request = msgspec.structs.replace(request, node=errand.members[0].node)
+    elif request.runbook == "power-cap":
+        if (node := nodes.get(request.node)) is None:
+            raise Refused(
+                "unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them"
+            )
+        refuse_if_fatal(list(preflight.of_node(node, "", world.policy)))
+        errand = degrade.power_cap(request, node, world.devices.of(node.name))
+    elif request.runbook == "shares":
+        request, job = located(request, nodes)
+        refuse_if_fatal(list(preflight.of_job(job)))
+        members = members_of(job, nodes)
+        peer = max(
+            job.ranks,
+            key=lambda its: (its.rank != request.rank, its.protection.portion, its.node != request.node),
+        )
+        reports = [await _describe(world, members[rank]) for rank in (request.rank, peer.rank)]
+        errand = degrade.shares(request, members, *reports)
     elif request.runbook == "fence":
         request, job = located(request, nodes)
         errand = fence.build(request, job, nodes)

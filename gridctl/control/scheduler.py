@@ -4,14 +4,13 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from gridctl.control.ledger import POLICY, Ledger
-from gridctl.control.settings import Fleet
+from gridctl.control.allocations import Change, down, hold, release, shrink
+from gridctl.control.ledger import POLICY
 from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.model.fleet import Node, at_work
+from gridctl.model.fleet import at_work
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.plans import Gate
 from gridctl.model.slurm import Reservation, SlurmNode, SlurmWish
@@ -19,45 +18,32 @@ from gridctl.ports.slurm import Slurm
 from gridctl.ports.slurm.shapes import SlurmAway
 from gridctl.runbook import drains, gates
 
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+_OF_JOBS = {"hold": hold, "release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
-CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal")
+CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", *_OF_JOBS)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
-#: So often Slurm is asked about a cordon that it does not show yet.
+#: So often Slurm is asked about its nodes, and about a cordon that it does not show yet.
 _AGAIN_S = 15.0
 
 log = logging.getLogger("gridctl.control")
-
-#: What will happen in words, and what makes it happen.
-Change = tuple[str, Callable[[], Awaitable[None]]]
-
-
-class World(Protocol):
-    """What this needs of the controller."""
-
-    fleet: Fleet
-    ledger: Ledger
-
-    @property
-    def nodes(self) -> dict[str, Node]: ...
-
-    @property
-    def read_only(self) -> str: ...
-
-    def may_begin(self, job: str) -> None: ...
 
 
 class Scheduler:
     """One for each controller. Slurm is read right before each change; it offers nothing more atomic."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: "Controller") -> None:
         self._world, self._one = world, asyncio.Lock()
         self._mirroring: asyncio.Task[None] | None = None
         self._due: dict[str, bool] = {}
         self._again_s, self._trouble = 0.0, ""
+        self.seen = drains.Seen()  #: the last that Slurm has said
 
     async def answer(self, verb: str, wish: SlurmWish) -> tuple[Any, str]:
         """A list, or a change in words; and `Slurm.detour`. Raises `Refused`, `ConfigError`."""
-        slurm = self._slurm()
+        slurm = self.slurm()
         try:
             if verb in LISTS:
                 return await getattr(slurm, verb)(), slurm.detour
@@ -66,18 +52,25 @@ class Scheduler:
         except SlurmAway as error:
             raise Refused("slurm-away", str(error)) from None
 
+    async def look(self) -> drains.Seen:
+        """As it is now; nothing without Slurm. Raises `SlurmAway`, `Refused`, `ConfigError`."""
+        if self._world.fleet.slurm is not None:
+            slurm = self.slurm()
+            self.seen = drains.Seen(await slurm.nodes(), await slurm.reservations())
+        return self.seen
+
     async def turn(self) -> None:
         """Each cordon is drained once: where a person resumes the node in Slurm, that stands."""
         world = self._world
-        if world.fleet.slurm is None or world.read_only or (self._mirroring and not self._mirroring.done()):
+        if world.fleet.slurm is None or (self._mirroring and not self._mirroring.done()):
             return
         due = {
             name: cordoned
             for name, node in world.nodes.items()
-            if node.reachable and node.status
+            if node.reachable and node.status and not world.read_only
             if (cordoned := node.status.cordon_owner == "gridctl") != (name in world.ledger.drains)
         }
-        if due and (due != self._due or time.monotonic() > self._again_s):
+        if due != self._due or time.monotonic() > self._again_s:
             self._again_s, self._mirroring = (
                 time.monotonic() + _AGAIN_S,
                 asyncio.create_task(self._mirror(due)),
@@ -89,7 +82,8 @@ class Scheduler:
             self._mirroring.cancel()
             await asyncio.gather(self._mirroring, return_exceptions=True)
 
-    def _slurm(self) -> Slurm:
+    def slurm(self) -> Slurm:
+        """Raises `ConfigError` where there is none."""
         if self._world.fleet.slurm is None:
             raise ConfigError(
                 "fleet.toml has no table [slurm]: an empty one uses Slurm's commands (docs/slurm.md)"
@@ -99,7 +93,10 @@ class Scheduler:
     async def _change(self, slurm: Slurm, verb: str, wish: SlurmWish) -> str:
         if wish.incident:
             self._world.ledger.incident(wish.incident)
-        if verb == "signal":
+        if verb in _OF_JOBS:
+            among = await (_named(slurm, wish.target) if wish.target else slurm.nodes())
+            text, make = await _OF_JOBS[verb](self._world, slurm, wish, among)
+        elif verb == "signal":
             text, make = await _signal(slurm, wish)
         elif verb == "unreserve":
             text, make = await _unreserve(slurm, wish)
@@ -108,7 +105,7 @@ class Scheduler:
         else:
             text, make = self._of_nodes(slurm, verb, wish, await _named(slurm, wish.target))
         if wish.gate is not None:
-            gates.check_meant(wish.target, wish.gate)
+            gates.check_meant(wish.name, wish.gate)
             nodes = [] if verb in ("signal", "unreserve") else expand(wish.target)
             about = {
                 "id": wish.target,
@@ -167,15 +164,14 @@ class Scheduler:
     async def _mirror(self, due: dict[str, bool]) -> None:
         before, self._trouble = self._trouble, ""
         try:
-            async with self._one:
-                slurm = self._slurm()
-                for node in await slurm.nodes():
-                    if node.name in due:
-                        await (self._cordoned if due[node.name] else self._uncordoned)(slurm, node)
+            for name in sorted(due.keys() & (await self.look()).nodes.keys()):
+                async with self._one:
+                    (node,) = await _named(slurm := self.slurm(), name)
+                    await (self._cordoned if due[name] else self._uncordoned)(slurm, node)
         except Exception as error:
             self._trouble = str(error)
             if self._trouble != before:
-                log.warning("Slurm does not show the cordons of %s yet: %s", compress(due), error)
+                log.warning("Slurm is not in step (cordons: %s): %s", compress(due) or "none", error)
 
     async def _cordoned(self, slurm: Slurm, node: SlurmNode) -> None:
         ledger, status = self._world.ledger, self._world.nodes[node.name].status

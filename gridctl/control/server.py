@@ -13,12 +13,13 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridctl import __version__
-from gridctl.control import acts, taps
+from gridctl.control import acts, placement, taps
 from gridctl.control.checkpoints.curator import VERBS
 from gridctl.control.controller import Controller
 from gridctl.control.evidence import collect
 from gridctl.control.live import LIVE_S, Pictures
 from gridctl.control.scheduler import CHANGES, LISTS
+from gridctl.control.upkeep import maintainer, warden
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.model.checkpoints import Wish
 from gridctl.model.evidence import Wanted
@@ -29,11 +30,13 @@ from gridctl.model.picture import line_between
 from gridctl.model.plans import Gate, Request
 from gridctl.model.runs import Act
 from gridctl.model.slurm import SlurmWish
+from gridctl.model.upkeep import UpkeepWish
 
 T = TypeVar("T")
 
 #: A reader of records hears something that often.
 RECORDS_S = 1.0
+SLURM_S = 5.0
 
 log = logging.getLogger("gridctl.control")
 
@@ -76,6 +79,9 @@ class Service:
                 web.get("/v1/job/" + _any("id"), self._job),
                 web.post("/v1/checkpoint/{verb:" + "|".join(VERBS) + "}", self._checkpoint),
                 web.post("/v1/slurm/{verb:" + "|".join(LISTS + CHANGES) + "}", self._slurm),
+                web.post("/v1/{what:maintain}/{verb:" + "|".join(maintainer.VERBS) + "}", self._upkeep),
+                web.post("/v1/{what:quarantine}/{verb:" + "|".join(warden.VERBS) + "}", self._upkeep),
+                web.post("/v1/latency", self._latency),
                 web.post("/v1/plan", self._plan),
                 web.post("/v1/apply", self._apply),
                 web.post("/v1/run/" + _any("id") + "/{verb:abort|rollback|resume}", self._steer),
@@ -125,10 +131,14 @@ class Service:
             "plans": lambda: list(ledger.plans.values()),
             "runs": ledger.all_runs,
             "risk": controller.assessor.all,
+            "places": lambda: placement.placed(controller),
         }
         view = views.get(request.match_info["what"])
         if view is None:
             raise Refused("bad-request", f"there is no view {request.match_info['what']!a}")
+        if request.match_info["what"] == "places" and not controller.scheduler.seen.nodes:
+            with suppress(GridctlError, TimeoutError):  # a controller that has just begun
+                await asyncio.wait_for(controller.scheduler.look(), SLURM_S)
         return _json(view())
 
     async def _one(self, request: web.Request) -> web.StreamResponse:
@@ -208,6 +218,15 @@ class Service:
         self._controller.refresh()
         wish = await _body(request, SlurmWish)
         return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], wish)))
+
+    async def _upkeep(self, request: web.Request) -> web.StreamResponse:
+        controller, wish = self._controller, await _body(request, UpkeepWish)
+        controller.refresh()
+        asked = controller.maintainer if request.match_info["what"] == "maintain" else controller.warden
+        return _json(await _to_the_end(asked.answer(request.match_info["verb"], wish)))
+
+    async def _latency(self, request: web.Request) -> web.StreamResponse:
+        return _json(await placement.latencies(self._controller))
 
     async def _plan(self, request: web.Request) -> web.StreamResponse:
         return _json(await self._controller.plan(await _body(request, Request)))

@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from collections import Counter
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -13,6 +14,7 @@ from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.policy import Policy, XidOverride
 from gridctl.model.slurm import SlurmAccess
+from gridctl.model.topology import Switch, Zone
 
 T = TypeVar("T")
 
@@ -35,14 +37,16 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
 
     fleet: _Fleet
     node: list[FleetNode] = []
+    switch: list[Switch] = []
+    zone: list[Zone] = []
     slurm: SlurmAccess | None = None
 
 
 def load_fleet(home: Home) -> Fleet:
     """Raises `ConfigError` that names the file and what is wrong in it."""
     fleet = _load(home.fleet_file, Fleet, "run `gridctl init` first")
-    names = [node.name for node in fleet.node]
-    if twice := sorted({name for name in names if names.count(name) > 1}):
+    names = Counter(node.name for node in fleet.node)
+    if twice := sorted(name for name in names if names[name] > 1):
         raise ConfigError(f"{home.fleet_file}: node {', '.join(twice)} stands in it twice")
     return fleet
 

@@ -12,6 +12,7 @@ from gridagent.wire import (
     Protection,
     RankStatus,
     Replication,
+    Seat,
     SpareStatus,
 )
 
@@ -45,6 +46,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     t_unix_s: float  #: by the node's clock
     values: dict[str, Any]
     about: dict[str, str] = {}  #: which device it is: uuid, pci and so on, as far as that was told
+    traffic_gbps: float | None = None  #: of a link, in its busier direction, over about the last minute
 
 
 class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -65,6 +67,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     t_step_unix_s: float = 0.0
     loss: float | None = None
     protection: Protection = Protection()
+    seat: Seat = Seat()
 
 
 AT_WORK = ("training", "standing")
@@ -124,6 +127,7 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
     facts: dict[str, str] = {}
     environment: dict[str, str] | None = None  #: variable -> digest; None: unknown
     following: Following | None = None
+    seat: Seat = Seat()
 
 
 NAMED_MAX = 6
@@ -258,6 +262,7 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
         t_step_unix_s=rank.t_step_unix_s,
         loss=rank.loss,
         protection=rank.protection,
+        seat=rank.seat,
     )
 
 
@@ -308,4 +313,5 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
         facts=spare.facts,
         environment=spare.environment,
         following=spare.following,
+        seat=spare.seat,
     )

@@ -1,10 +1,11 @@
 """What is intended: plans, their steps and calls, and the gate in front of them."""
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from gridagent.wire import Blocker, Cadence, Member, Schedule
+from gridctl.model.topology import Ranked
 
 #: An agent's refusal to end a spare that is parked, or another run's: this run never had it.
 NOT_TAKEN = "not-taken"
@@ -25,6 +26,8 @@ RUNBOOKS = {
     "standby-drop": ("standby drop {job} {rank}", "rank {rank} of {job} loses its standby"),
     "replicate": ("replicate {job} --every {every}", "{job} changes how it takes snapshots"),
     "checkpoint": ("checkpoint start {job}", "{job} changes how it takes checkpoints"),
+    "shares": ("degrade shares {job}", "{job} deals its micro-batches out anew"),
+    "power-cap": ("degrade power {node}", "GPUs of {node} get another power limit"),
 }
 
 
@@ -47,6 +50,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     shrink: bool = False  #: dead ranks get no new process
     cadence: Cadence = Cadence()
     schedule: Schedule = Schedule()
+    speed: Annotated[float, msgspec.Meta(ge=0, le=1)] = (
+        0.0  #: of a slow rank beside the others; 0: as measured
+    )
+    limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: of a power cap; 0 ends it
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -69,6 +76,7 @@ class Move(msgspec.Struct, frozen=True, kw_only=True):
     holder: str = ""  #: session that is left there, frozen, once the new process trains; "": none
     dead: bool = False  #: its process has died: `source` is the deputy, a survivor
     gpus: list[int] = []  #: at the origin
+    allocation: str = ""  #: Slurm's job that it leaves there
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
@@ -144,6 +152,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     request: Request | None = None
     # of a hand-over
     sources: list[Source] = []
+    ranking: list[Ranked] = []  #: the best few of the spares' nodes
     handover: str = ""
     epoch_from: int = 0
     epoch_to: int = 0

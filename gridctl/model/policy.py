@@ -57,11 +57,26 @@ class Slo(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     pause_target: float = 0.99
     swap_target: float = 0.99  #: of all swaps that were begun: done
     preemption_target: float = 0.9  #: of all preemptions that people have judged: a true fault
+    rack_latency_us: float = 50.0  #: of a round trip within a rack
+    cross_latency_us: float = 200.0
 
     def __post_init__(self) -> None:
         targets = (self.recover_target, self.pause_target, self.swap_target, self.preemption_target)
-        if not all(0 < target < 1 for target in targets) or min(self.recover_s, self.pause_ms) <= 0:
+        limits = (self.recover_s, self.pause_ms, self.rack_latency_us, self.cross_latency_us)
+        if not all(0 < target < 1 for target in targets) or min(limits) <= 0:
             raise ValueError("slo: targets are between 0 and 1, and limits above 0")
+
+
+class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Who is kept out, and for how long before that is told again, `[quarantine]`."""
+
+    faults_30d: int = 3  #: so many make a repeat offender
+    attempts_max: int = 2  #: to return with the same hardware
+    repair_h: float = 72.0
+
+    def __post_init__(self) -> None:
+        if min(self.faults_30d, self.attempts_max) < 1 or not 0 < self.repair_h <= 24 * 365:
+            raise ValueError("quarantine: counts are 1 or more, repair_h is above 0 and at most a year")
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -84,6 +99,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     caps: Caps = Caps()
     history: Kept = Kept()
     slo: Slo = Slo()
+    quarantine: Quarantine = Quarantine()
 
     def __post_init__(self) -> None:
         if not 0 <= self.window_h <= 24 * 30 or not 0 <= self.recovery_h <= 24 * 30:

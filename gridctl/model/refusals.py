@@ -6,6 +6,9 @@ MEANINGS: dict[str, str] = {
     "spare-size": "the spare has another number or another model of GPUs",
     "spare-driver": "the spare's driver is another one and the policy asks for the same",
     "spare-rack": "the spare stands in another rack and the policy asks for the same",
+    "spare-barred": "the spare is another job's, somebody has its node in Slurm, or its machine is in"
+    " quarantine",
+    "unknown-maintenance": "there is no such maintenance",
     "same-host": "the target is the machine that should be left (equal chassis serials)",
     "no-survivor": "no other rank would be left to arbitrate the hand-over",
     "nothing-to-move": "no live rank matches what was asked for",

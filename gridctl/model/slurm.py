@@ -7,6 +7,10 @@ import msgspec
 from gridctl.model.plans import Gate
 from gridctl.model.slurm_states import State
 
+_OVER = (
+    "BOOT_FAIL CANCELLED COMPLETED COMPLETING DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT"
+).split()
+
 
 class SlurmAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """`[slurm]` of fleet.toml. Nodes have the same names there as here."""
@@ -14,6 +18,7 @@ class SlurmAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     conf: str = ""  #: SLURM_CONF for the commands; "": theirs
     rest: str = ""  #: URL of slurmrestd; "": commands alone
     token_file: str = ""  #: has the JWT, and is read for each call; "": `scontrol token` makes one
+    spare_job: str = ""  #: the file for sbatch that parks spares on one node
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0
 
 
@@ -42,6 +47,13 @@ class SlurmJob(msgspec.Struct, frozen=True, kw_only=True):
     priority: int | None
     end_unix_s: int | None
     steps: dict[str, list[str]] = {}  #: "0", "batch" -> its nodes
+    user_id: int | None = None
+    batch_host: str = ""  #: where its script runs
+
+    @property
+    def live(self) -> bool:
+        """It has its nodes, or waits for them. So has one whose state is not understood."""
+        return self.state.partition("+")[0] not in _OVER
 
 
 class Reservation(msgspec.Struct, frozen=True, kw_only=True):
@@ -62,4 +74,12 @@ class SlurmWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     signal: str = ""
     start_unix_s: int = 0
     minutes: int = 0
+    count: int = 0  #: of nodes that hold spares
+    per_rack: bool = False
+    ends: list[int] = []  #: jobs that may be ended
     gate: Gate | None = None
+
+    @property
+    def name(self) -> str:
+        """What a person types to confirm it."""
+        return self.target or "spares"

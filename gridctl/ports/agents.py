@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from gridagent.signals.values import number
 from gridagent.wire import (
     FreezeReply,
     FreezeRequest,
@@ -96,11 +97,13 @@ class Agents:
         """Gives the agent a revocation list; it refuses one that is older than its own."""
         await self._call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
 
-    async def probe(self, url: str, node: str, its_url: str) -> None:
-        """Has the agent try to reach another node; what comes of it stands in its stream."""
+    async def probe(self, url: str, node: str, its_url: str) -> float | None:
+        """Has the agent try to reach another node: the round trip in us, which its stream has too."""
         there = urlsplit(its_url)
         asked = {"node": node, "host": there.hostname, "port": there.port or 443}
-        await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=asked)
+        return number(
+            (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=asked)).get("rtt_us")
+        )
 
     async def freeze(self, url: str, request: FreezeRequest) -> FreezeReply:
         return await self._call("POST", f"{url}/v1/freeze", FreezeReply, body=request)

@@ -6,14 +6,17 @@ A node has one reason. Who writes over somebody's makes that drain his own, and 
 
 import re
 import zlib
+from collections import defaultdict
+from collections.abc import Iterable
 
-from gridctl.model.slurm import SlurmNode
+from gridctl.model.slurm import Reservation, SlurmNode
 
 #: What our reservations' names begin with.
 RESERVED = "gridctl-"
 _OURS = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
 #: Slurm's own, which it takes back by itself.
 _NOBODYS = ("", "Not responding")
+_SOON_S = 3600.0
 
 
 def reason_of(who: str, why: str, incident: str) -> str:
@@ -49,6 +52,38 @@ def objection(verb: str, node: SlurmNode) -> str:
     if is_out(node) and not node.reason:
         return f"somebody has taken {node.name} out without a reason"
     return ""
+
+
+class Seen:
+    """What Slurm has said of its nodes at one time."""
+
+    def __init__(self, nodes: Iterable[SlurmNode] = (), reservations: Iterable[Reservation] = ()) -> None:
+        self.nodes = {node.name: node for node in nodes}
+        self._reserved = defaultdict(list)
+        for its in reservations:
+            for name in [] if its.name.startswith(RESERVED) else its.nodes:
+                self._reserved[name].append(its)
+
+    def taken(self, name: str) -> str:
+        """Somebody's word on a node, for which it is left alone; "": there is none."""
+        return objection("work", self.nodes[name]) if name in self.nodes else ""
+
+    def reserved(self, name: str, from_unix_s: float, until_unix_s: float) -> Reservation | None:
+        """Somebody else's that has the node at some moment of that time."""
+        found = self._reserved.get(name, [])
+        return next((r for r in found if r.start_unix_s <= until_unix_s and r.end_unix_s > from_unix_s), None)
+
+    def bar(self, name: str, now_unix_s: float) -> str:
+        """Why no rank should move there. Any other reservation may well be the job's own."""
+        node = self.nodes.get(name)
+        if (
+            node and is_out(node) and not node.reason.startswith("gridctl: cordoned")
+        ):  # the agent knows better
+            return f"{name} is out in Slurm: {node.reason or 'no reason'}"
+        for its in self._reserved.get(name, []):
+            if "MAINT" in its.flags and its.start_unix_s - _SOON_S <= now_unix_s < its.end_unix_s:
+                return f"{name} is in the maintenance {its.name} of Slurm"
+        return ""
 
 
 def _check(text: str) -> str:

@@ -45,7 +45,7 @@ class Errand(msgspec.Struct, frozen=True, kw_only=True):
                 expires_unix_s=now_unix_s + policy.plan_expiry_s,
                 members=self.members,
                 steps=self.steps,
-                relied_on=basis.of_nodes(self.members, nodes),
+                relied_on=basis.of_nodes(self.members, nodes) or basis.of_node(request.node, nodes),
                 notes=self.notes,
             )
         )

@@ -64,6 +64,7 @@ def build(
             runbook=selection.runbook,
             request=request,
             sources=selection.way.sources,
+            ranking=selection.ranking,
             incident=incident,
             who=request.who,
             node=request.node,
@@ -84,7 +85,7 @@ def build(
             standing=selection.standing,
             assume_dead=request.assume_dead,
             blockers=blockers,
-            notes=[*warnings, *selection.notes, *notes],
+            notes=[*warnings, *selection.notes, *notes, *dict.fromkeys(_of_slurm(selection))],
         )
     )
 
@@ -142,6 +143,18 @@ def _of_shadows(selection: Selection, cost: Cost) -> Iterator[str]:
             " nobody, whatever `auto` says; also if its node is silent, or it died before it could tell the"
             " end of its step (not-proven). A freeze holds it back"
         )
+
+
+def _of_slurm(selection: Selection) -> Iterator[str]:
+    for move, spare in zip(selection.moves, selection.spares, strict=True):
+        if move.allocation and selection.runbook in ("hot-swap", "recover-node"):
+            yield (
+                f"{move.origin} stays in Slurm's job {move.allocation} and drains at job end, unless `gridctl"
+                f" slurm shrink {move.origin}` can take it out"
+            )
+        if spare.seat.allocation not in ("", move.allocation):
+            held = f"the spare on {spare.node} runs in Slurm's job {spare.seat.allocation}"
+            yield f"{held}: the rank ends with that"
 
 
 def _has_died(move: Move, selection: Selection) -> str:

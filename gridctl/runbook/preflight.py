@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from gridagent.script import script_of
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Spare, several
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, several
 from gridctl.model.policy import Policy
 
 Rates = Iterable[tuple[int, float]]
@@ -127,6 +127,24 @@ def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Po
             f"the spare on {node.name} has {len(spare.gpus)} GPUs, the rank uses {gpus}: park one alike",
         )
     yield from _alike(source, status, policy)
+
+
+def of_seat(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
+    """Whose the spare is, and whether both have a whole GPU. `mig`: a driver says that one has not."""
+    if spare.seat.slot_of not in ("", rank.job):
+        yield fatal(
+            "spare-barred", f"the spare on {spare.node} is of {spare.seat.slot_of}, and ends with that"
+        )
+    ours, its = (seat.fraction or "a whole one" for seat in (rank.seat, spare.seat))
+    if ours != its:
+        text = f"of its GPU rank {rank.rank} has {ours}, the spare on {spare.node} {its}"
+        yield fatal("spare-size", f"{text}: park one alike")
+    elif rank.seat.fraction or mig:
+        text = (
+            f"rank {rank.rank} or the spare on {spare.node} has part of a GPU ({rank.seat.fraction or 'MIG'})"
+        )
+        why = "whether both parts are alike, and who else computes there, is not known"
+        yield Blocker(code="fraction", text=f"{text}: {why}", fatal=False)
 
 
 def _alike(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Blocker]:

@@ -6,14 +6,16 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import Blocker, Member, NodeStatus
+from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, several
 from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
+from gridctl.model.topology import Ranked
 from gridctl.runbook import preflight
 from gridctl.runbook.preflight import fatal
 from gridctl.runbook.sources import Shelves, Way, going_back, has_all, keeper, without_loss
-from gridctl.runbook.spares import NOBODY, Claims, choose, standbys_of
+from gridctl.runbook.spares import NOBODY, Chosen, Claims, choose, standbys_of
 
 #: States of a rank whose job goes on, or waits to.
 GOING = ("training", "standing")
@@ -31,6 +33,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     blockers: list[Blocker]
     notes: list[str] = []
     way: Way = Way()
+    ranking: list[Ranked] = []
 
     @property
     def speakers(self) -> list[Member]:
@@ -100,6 +103,7 @@ def select(
     policy: Policy,
     claims: Claims = NOBODY,
     shelves: Shelves | None = None,
+    known: Mapping[str, Candidate] | None = None,
 ) -> Selection:
     """Chooses ranks, spares and chair. Raises `Refused` with everything that stands in the way.
 
@@ -112,17 +116,10 @@ def select(
     job = located(request, nodes)[1]
     leaving = _leaving(request, source, job)
     staying = [rank for rank in job.ranks if rank not in leaving]
-    blockers = list(_of_job(request, job, staying, nodes, policy))
-    chosen: list[Spare] = []
-    if leaving and not request.shrink:
-        beside = request.runbook in ("recover-rank", "evacuate-device")
-        chosen, objections = choose(leaving, source, nodes, policy, request.to, claims, beside=beside)
-        blockers += [*objections, *(_or_shrink(job) if objections else ())]
+    chosen = _takers(request, job, leaving, nodes, policy, claims, known or {})
+    blockers = [*_of_job(request, job, staying, nodes, policy), *chosen.blockers]
     refuse_if_fatal(blockers)
-    takers = dict(zip((rank.rank for rank in leaving), chosen, strict=False))
-    for spare in chosen:
-        differ = preflight.of_spare(status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy)
-        blockers += [blocker for blocker in differ if not blocker.fatal]
+    takers = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
     dead = [rank for rank in leaving if rank.state in GIVEN_UP]
     way = going_back(request, job, dead, shelves) if shelves else without_loss(request, job, dead, takers)
     moves = [_move(rank, job, takers[rank.rank], way, nodes) for rank in leaving if takers]
@@ -145,13 +142,41 @@ def select(
         request=request,
         job=job,
         moves=moves,
-        spares=chosen,
+        spares=chosen.spares,
+        ranking=chosen.ranking,
         members=members + [move.target for move in moves],
         chair=min(survivors, key=lambda its: (its.session not in idle, its.node in involved, its.rank)),
         blockers=blockers,
-        notes=claims.notes(chosen, job.name),
+        notes=claims.notes(chosen.spares, job.name),
         way=way,
     )
+
+
+def _takers(
+    request: Request,
+    job: Job,
+    leaving: list[Rank],
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    claims: Claims,
+    known: Mapping[str, Candidate],
+) -> Chosen:
+    """With all that differs at them, or why there are none."""
+    if not leaving or request.shrink:
+        return Chosen()
+    source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
+    chosen = choose(leaving, source, nodes, policy, request.to, claims, beside=beside, known=known)
+    if chosen.blockers:
+        return Chosen([], [*chosen.blockers, *_or_shrink(job)])
+    split = {(name, gpu) for name, its in known.items() for gpu in its.place.mig_gpus}
+    differ: list[Blocker] = []
+    for rank, spare in zip(leaving, chosen.spares, strict=True):
+        differ += preflight.of_spare(
+            status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
+        )
+        mig = any((its.node, gpu) in split for its in (rank, spare) for gpu in its.gpus)
+        differ += preflight.of_seat(rank, spare, mig=mig)
+    return replace(chosen, blockers=[its for its in differ if not its.fatal or its.code == "spare-size"])
 
 
 def _of_job(
@@ -340,6 +365,7 @@ def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node
         holder="" if rank.state == "lost" else rank.session,
         dead=speaker is not rank,
         gpus=rank.gpus,
+        allocation=rank.seat.allocation,
     )
 
 

@@ -3,13 +3,15 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from gridagent.wire import Blocker
 from gridctl.assess.spares import Candidate, rank
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, several, spares
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
-from gridctl.runbook.preflight import fatal, of_node, of_spare
+from gridctl.model.topology import Place, Ranked
+from gridctl.runbook.preflight import fatal, of_node, of_seat, of_spare
 
 
 class Claims(msgspec.Struct, frozen=True):
@@ -41,6 +43,16 @@ class Claims(msgspec.Struct, frozen=True):
 
 
 NOBODY = Claims()
+#: Of so many nodes a plan says how they rank.
+RANKED_MAX = 5
+
+
+class Chosen(msgspec.Struct, frozen=True):
+    """One spare for every rank, in their order; or none, and why not."""
+
+    spares: list[Spare] = []
+    blockers: list[Blocker] = []
+    ranking: list[Ranked] = []
 
 
 def _moves_to(plan: Plan, spare: Spare) -> bool:
@@ -72,14 +84,24 @@ def choose(
     claims: Claims = NOBODY,
     *,
     beside: bool = False,
-) -> tuple[list[Spare], list[Blocker]]:
-    """One spare for every rank, in their order, or none and why not. A rank's own standby comes first.
+    known: Mapping[str, Candidate] | None = None,
+) -> Chosen:
+    """A rank's own standby comes first.
 
-    `beside`: one on another device of the node itself will do.
+    `beside`: one on another device of the node itself will do. `known`: more of nodes than they tell.
     """
+    told = known or {}
 
     def objections(spare: Spare) -> list[Blocker]:
         found = [*_claimed(spare, claims), *_objections(ranks, source, spare, nodes[spare.node], policy)]
+        # A job that stands is better off there than nowhere, and who names the node has seen the reason.
+        if (
+            spare.node in told
+            and (why := told[spare.node].place.barred)
+            and not to
+            and ranks[0].state == "training"
+        ):
+            found.append(fatal("spare-barred", f"{why}; --to {spare.node} takes it all the same"))
         apart = beside and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
         return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
 
@@ -87,10 +109,12 @@ def choose(
         n: its for n, its in standbys_of(ranks, nodes).items() if to in ("", its.node) and not objections(its)
     }
     rest = [rank for rank in ranks if rank.rank not in own]
-    parked, why_not = _parked(rest, source, nodes, objections, to, claims) if rest else ([], [])
-    if why_not:
-        return [], why_not
-    return [own.get(rank.rank) or parked.pop(0) for rank in ranks], []
+    found = _parked(rest, source, nodes, objections, to, claims, told) if rest else Chosen()
+    if found.blockers:
+        return found
+    parked = iter(found.spares)
+    taken = [own.get(rank.rank) or next(parked) for rank in ranks]
+    return Chosen(taken, [], found.ranking)
 
 
 def _parked(
@@ -100,40 +124,41 @@ def _parked(
     against: Callable[[Spare], list[Blocker]],
     to: str,
     claims: Claims,
-) -> tuple[list[Spare], list[Blocker]]:
-    """Such as nobody else has chosen, if there are enough; all on one node where that is possible, the node
-    itself first, then in the order of `gridctl.assess.spares`, then by name."""
+    known: Mapping[str, Candidate],
+) -> Chosen:
+    """Such as nobody else has chosen, if there are enough; in the order of `gridctl.assess.spares`."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
-        return [], [_none(nodes, to)]
+        return Chosen([], [_none(nodes, to)])
     objections = {spare.session: against(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
-        return [], [blocker for spare in parked for blocker in objections[spare.session]]
+        return Chosen([], [blocker for spare in parked for blocker in objections[spare.session]])
     if len(free) < len(ranks):
         text = f"{len(ranks)} ranks would move, but only {len(free)} usable spares are parked: park more"
-        return [], [fatal("no-spare", text)]
+        return Chosen([], [fatal("no-spare", text)])
     unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
     by_node: dict[str, list[Spare]] = {}
     for spare in unwanted if len(unwanted) >= len(ranks) else free:
         by_node.setdefault(spare.node, []).append(spare)
 
-    ranked = [found.node for found in rank(candidate(source), (candidate(nodes[name]) for name in by_node))]
-    ranked.sort(key=lambda name: (len(by_node[name]) < len(ranks), name != source.name))  # stable
-    return [spare for name in ranked for spare in by_node[name]][: len(ranks)], []
+    def of(node: Node, processes: int) -> Candidate:
+        return replace(known.get(node.name) or candidate(node), processes=processes)
+
+    ranked = rank(of(source, len(ranks)), (of(nodes[name], len(its)) for name, its in by_node.items()))
+    return Chosen(
+        [spare for its in ranked for spare in by_node[its.node]][: len(ranks)], [], ranked[:RANKED_MAX]
+    )
 
 
 def candidate(node: Node) -> Candidate:
-    """A reachable node as the ranking sees it."""
+    """A node that has answered, by its own word."""
     status = node.status
     assert status is not None
-    return Candidate(
-        node=node.name,
-        driver=status.driver,
-        rack=status.rack,
-        nvlink_domain=status.nvlink_domain,
-        cooling_zone=status.cooling_zone,
+    place = Place(
+        node=node.name, rack=status.rack, nvlink_domain=status.nvlink_domain, cooling_zone=status.cooling_zone
     )
+    return Candidate(place=place, driver=status.driver, attested=status.attestation == "attested")
 
 
 def _claimed(spare: Spare, claims: Claims) -> Iterator[Blocker]:
@@ -149,6 +174,7 @@ def _objections(
     assert source.status is not None
     found = list(of_node(node, ranks[0].job, policy))
     found += of_spare(source.status, len(ranks[0].gpus), spare, node, policy)
+    found += of_seat(ranks[0], spare)
     return [blocker for blocker in found if blocker.fatal]
 
 

@@ -38,7 +38,11 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> Errand:
         )
         for member, (_, its) in zip(members, found, strict=True)
     ]
-    park = [to_node(nodes[s.node], "spare.park", "", {"count": 1, "gpus": s.gpus}, 60.0) for s, _ in found]
+    park = [
+        to_node(nodes[s.node], "spare.park", "", {"count": 1, "gpus": s.gpus}, 60.0)
+        for s, _ in found
+        if not s.seat.managed
+    ]
     return Errand(
         members=members,
         steps=[

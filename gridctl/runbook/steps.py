@@ -155,6 +155,7 @@ class Steps:
                 for index, (spare, move) in enumerate(
                     (self.selection.spares[at], self.selection.moves[at]) for at in self.parked
                 )
+                if not spare.seat.managed
             ],
         )
 

@@ -25,6 +25,13 @@ def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
     for source in plan.sources:
         cost = "" if source.steps_lost is None else f", {source.steps_lost} steps lost"
         facts.append(("FROM" if source.chosen else "not from", f"{source.name}{cost}: {source.text}"))
+    if plan.ranking[1:]:
+        facts += [
+            ("not to", f"{its.node}: {its.behind}")
+            if its.behind
+            else ("TO", f"{its.node}: {', '.join(its.reasons)}")
+            for its in plan.ranking
+        ]
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
     return [*_table(facts, room), "", "Steps, and what undoes each:", *_steps(plan, room)]

@@ -94,6 +94,22 @@ Return nvmlDeviceGetMarginTemperature(Device d, struct margin *out) {
 }
 Return nvmlDeviceGetPowerUsage(Device d, U *out) { return as_uint(d, "power_mw", 123456, out); }
 Return nvmlDeviceGetEnforcedPowerLimit(Device d, U *out) { return as_uint(d, "power_limit_mw", 700000, out); }
+Return nvmlDeviceGetPowerManagementLimit(Device d, U *out) { return nvmlDeviceGetEnforcedPowerLimit(d, out); }
+Return nvmlDeviceGetPowerManagementLimitConstraints(Device d, U *least, U *most) {
+    *most = 700000;
+    return as_uint(d, "power_least_mw", 200000, least);
+}
+Return nvmlDeviceSetPowerManagementLimit(Device d, U limit) {
+    char name[32];
+    long long value;
+    FILE *f;
+    Return r = get(d, "set_limit", 0, &value);
+    snprintf(name, sizeof name, "%d/power_limit_mw", d->index);
+    if (r || !(f = stub("w", name))) return r ? r : NOT_SUPPORTED;
+    fprintf(f, "%u\n", limit);
+    fclose(f);
+    return OK;
+}
 Return nvmlDeviceGetClockInfo(Device d, int type, U *out) {
     return as_uint(d, type == 1 ? "sm_clock" : "mem_clock", type == 1 ? 1980 : 2619, out);
 }

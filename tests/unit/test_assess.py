@@ -6,21 +6,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.assess.costs import BASE_RATE, Situation, base_rate, compare, priors
-from gridctl.assess.spares import Candidate, rank
 
 PRIOR = priors()
-SOURCE = Candidate(
-    node="n2",
-    driver="580",
-    rack="r1",
-    nvlink_domain="d1",
-    cooling_zone="z1",
-)
-
-
-def spare(name: str, **changes: object) -> Candidate:
-    base = msgspec.structs.replace(SOURCE, node=name)
-    return msgspec.structs.replace(base, **changes)
 
 
 def test_costs_by_hand() -> None:
@@ -111,61 +98,3 @@ def test_costs_against_a_slow_twin(s: Situation) -> None:
     for cost in (found.now, found.deferred):
         assert cost.gpu_h == pytest.approx(math.fsum(part.gpu_h for part in cost.parts))
         assert (cost.usd is None) == (s.usd_per_gpu_h is None)
-
-
-def test_the_better_spare_is_first_and_says_why() -> None:
-    choice = rank(
-        SOURCE,
-        [
-            spare("n4", rack="r9", nvlink_domain="d9", cooling_zone="z9"),
-            spare("n5"),
-            spare("n6", repaired_days_ago=3.0),
-            spare("n7", verdict="suspect"),
-            spare("n8", faults_30d=2),
-        ],
-    )
-    assert [found.node for found in choice] == ["n5", "n4", "n8", "n6", "n7"]
-    assert "same rack" in choice[0].reasons
-    assert "repaired within 7 days" in choice[3].reasons
-
-
-CANDIDATES = st.lists(
-    st.builds(
-        spare,
-        st.integers(0, 30).map("n{}".format),
-        rack=st.sampled_from(["", "r1", "r2"]),
-        driver=st.sampled_from(["", "580", "570"]),
-        nvlink_domain=st.sampled_from(["", "d1", "d2"]),
-        cooling_zone=st.sampled_from(["z1", "z2"]),
-        verdict=st.sampled_from(["healthy", "suspect", "faulty", "blind"]),
-        faults_30d=st.integers(0, 2),
-        repaired_days_ago=st.none() | st.floats(0, 20),
-    ),
-    unique_by=lambda candidate: candidate.node,
-)
-
-
-@given(CANDIDATES, st.randoms(use_true_random=False))
-def test_order_of_candidates_never_matters(candidates: list[Candidate], chance: object) -> None:
-    shuffled = list(candidates)
-    chance.shuffle(shuffled)  # type: ignore[attr-defined]
-    choice = rank(SOURCE, candidates)
-    assert rank(SOURCE, shuffled) == choice
-    assert sorted(found.node for found in choice) == sorted(c.node for c in candidates)
-    named = {c.node: c for c in candidates}
-    keys = [slow_key(named[found.node]) for found in choice]
-    assert keys == sorted(keys)
-
-
-def slow_key(c: Candidate) -> tuple[object, ...]:
-    """The same order, said as a comparison from the weightiest reason to the least."""
-    return (
-        c.verdict != "healthy",
-        c.repaired_days_ago is not None and c.repaired_days_ago <= 7,
-        c.faults_30d > 0,
-        c.driver != "580",
-        c.nvlink_domain != "d1",
-        c.rack != "r1",
-        c.cooling_zone == "z1",
-        c.node,
-    )

@@ -10,6 +10,7 @@ from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.ports.slurm import shapes
+from gridctl.runbook.allocations import fears_down
 from gridctl.runbook.drains import objection, reason_of
 
 
@@ -58,3 +59,21 @@ def test_only_a_reason_that_is_all_ours_is_lifted(who: str, why: str) -> None:
     ours = reason_of(who, why, "i-1")
     assert all(map(lifted, (ours, f"{ours} : reboot issued : reboot timed out")))
     assert not any(map(lifted, ("", "Not responding", "gridctl: mine", f"{ours} keep!", f"NHC: {ours}")))
+
+
+@pytest.mark.parametrize(
+    ("script", "outlives"),
+    [
+        ("#!/bin/sh\n#SBATCH --no-kill\nsrun -N 3 --no-kill train", True),
+        ("#!/bin/sh\n#SBATCH -N4 -k\n/usr/bin/srun \\\n -k train &\nwait", True),
+        ("#!/bin/sh\n#SBATCH --no-kill\nsrun train --no-kill", False),  # the program's
+        ("#!/bin/sh\n#SBATCH --no-kill\nsrun -k a\nsrun b", False),
+        ("#!/bin/sh\ncd /x\n#SBATCH --no-kill\nsrun -k train", False),  # too late for sbatch
+        ("#!/bin/sh\n#SBATCH --no-kill=off\nsrun -k train", False),
+        ("#!/bin/sh\n#SBATCH -N4 # --no-kill\nsrun -k train", False),
+        ("#!/bin/sh\n#SBATCH --no-kill\n./other.sh", False),
+        ("", False),
+    ],
+)
+def test_which_jobs_are_seen_to_outlive_a_node_that_is_down(script: str, outlives: bool) -> None:
+    assert (not fears_down(script)) == outlives

@@ -27,6 +27,7 @@ from gridagent.wire import (
     MeetRequest,
     Member,
     OpRequest,
+    Portions,
     Replication,
     Resume,
     Shadow,
@@ -83,6 +84,7 @@ RELAYED: dict[str, type[msgspec.Struct]] = {
     "job.interrupt": _Interrupt,
     "job.replicate": Replication,
     "job.checkpoint": Checkpointing,
+    "job.portions": Portions,
     "job.probe": _Describe,
     "job.resume": Resume,
 }

@@ -109,6 +109,10 @@ class ResetNode:
         command = self._command(args)
         if args.boot != self._boot:
             raise Refused("bad-request", f"this is boot {self._boot}, asked was boot {args.boot[:64]!a}")
+        self.check_idle(command)
+
+    def check_idle(self, command: Sequence[str]) -> None:
+        """Raises `Refused` unless this command, which wants the node to itself, can run now."""
         if not self._cordons.state.owner:
             raise Refused("not-idle", "this node is not cordoned: new work may come to it at any moment")
         if not self._sessions.complete:
@@ -135,11 +139,11 @@ class ResetNode:
         """The words to run. Raises `Refused`."""
         if not args.device:
             if not self._config.reboot:
-                raise Refused("no-command", _unwritten("reboot", '["systemctl", "reboot"]'))
+                raise Refused("no-command", unwritten("reboot", '["systemctl", "reboot"]'))
             return self._config.reboot
         if not self._config.reset_gpu:
             example = '["nvidia-smi", "--gpu-reset", "-i", "{uuid}"]'
-            raise Refused("no-command", _unwritten("reset_gpu", example))
+            raise Refused("no-command", unwritten("reset_gpu", example))
         match = _GPU.fullmatch(args.device)
         if match is None:
             raise Refused("bad-request", f"{args.device[:64]!a} is no GPU: gpu:N")
@@ -162,24 +166,42 @@ class ResetNode:
     async def run(self, request: OpRequest) -> Any:
         """Returns `ResetReport`. Raises `OpFailed` where it was killed: what it has done is not known."""
         args = arguments(request, _Reset)
-        status, text = NOT_BEGUN, ""
-        end_s = time.monotonic() + request.deadline_s
+        try:
+            command = self._command(args)
+        except Refused as error:
+            return plain(_not_begun(error))
+        note = None if args.device else {"action": "reboot", "text": f"asked for by {request.who}"}
+        return plain(await self.carry_out(command, request.deadline_s, note))
+
+    async def carry_out(
+        self,
+        command: Sequence[str],
+        deadline_s: float,
+        note: dict[str, str] | None = None,
+        *,
+        watched: bool = False,
+    ) -> ResetReport:
+        """Raises as `run`. `note` comes into the stream before. `watched`: sources keep the GPUs open."""
+        end_s = time.monotonic() + deadline_s
         async with contextlib.AsyncExitStack() as stack:
             try:
-                command = self._command(args)
-                for source in self._gpus:
-                    await stack.enter_async_context(source.let_go(min(LET_GO_S, request.deadline_s / 2)))
+                for source in [] if watched else self._gpus:
+                    await stack.enter_async_context(source.let_go(min(LET_GO_S, deadline_s / 2)))
                 self._refuse_processes()  # one may have come meanwhile
             except (Refused, TimeoutError) as error:
-                text = f"not begun: {error}"
-            else:
-                if not args.device:
-                    self._spool.append("note", {"action": "reboot", "text": f"asked for by {request.who}"})
-                status, text = await _carried_out(command, end_s - time.monotonic(), self._lock)
-        return plain(ResetReport(status=status, text=text, t_unix_s=time.time()))
+                return _not_begun(error)
+            if note:
+                self._spool.append("note", note)
+            status, text = await _carried_out(command, end_s - time.monotonic(), self._lock)
+        return ResetReport(status=status, text=text, t_unix_s=time.time())
 
 
-def _unwritten(key: str, example: str) -> str:
+def _not_begun(error: Exception) -> ResetReport:
+    return ResetReport(status=NOT_BEGUN, text=f"not begun: {error}", t_unix_s=time.time())
+
+
+def unwritten(key: str, example: str) -> str:
+    """That agent.toml lacks a command."""
     return (
         f"this node has no command for that: write {key} = {example} into its agent.toml, restart its agent"
     )

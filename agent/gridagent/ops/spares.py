@@ -1,7 +1,8 @@
-"""spare.park: starts processes that wait for a rank. They outlive the agent."""
+"""spare.park and spare.end: processes that wait for a rank. They outlive the agent."""
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
+from gridagent.ops.handover import session_of
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest
 
@@ -90,3 +92,24 @@ class SparePark:
             await asyncio.sleep(POLL_S)
         session.gpus = gpus
         return session.id
+
+
+class SpareEnd:
+    """Only one that nobody has given a rank, or has given one in vain."""
+
+    def __init__(self, sessions: Sessions) -> None:
+        self._sessions = sessions
+
+    def check(self, request: OpRequest) -> None:
+        """Raises `Refused`."""
+        spare = session_of(request, self._sessions)
+        if spare.following or not spare.connected or spare.state not in ("parked", "spent"):
+            raise Refused("not-idle", f"session {spare.id} is no idle spare: it is {spare.state}")
+
+    async def run(self, request: OpRequest) -> Any:
+        """Returns once it is gone."""
+        spare = session_of(request, self._sessions)
+        os.kill(spare.pid, signal.SIGKILL)
+        while not spare.ended:
+            await asyncio.sleep(POLL_S)
+        return {}

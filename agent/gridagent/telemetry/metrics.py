@@ -2,6 +2,7 @@
 
 import math
 import re
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -50,6 +51,7 @@ class Samples:
     def __init__(self) -> None:
         self._values: dict[str, dict[str, float]] = {}  #: device -> metric -> value
         self._about: dict[str, dict[str, str]] = {}
+        self._heard_s: dict[str, dict[str, float]] = {}  #: likewise -> when, by the monotonic clock
         self._count = 0
 
     def take(self, v: Mapping[str, Any]) -> None:
@@ -65,16 +67,26 @@ class Samples:
             number = _finite(value)
             if number is None:
                 self._count -= known.pop(metric, None) is not None
+                self._heard_s.get(device, {}).pop(metric, None)
             elif metric in known:
                 known[metric] = number
             elif self._count < SAMPLES_MAX and isinstance(metric, str) and _NAME.fullmatch(metric):
                 known[metric] = number
                 self._count += 1
+        self._heard_s.setdefault(device, {}).update(dict.fromkeys(known.keys() & values, time.monotonic()))
         if not known:
-            del self._values[device]
+            del self._values[device], self._heard_s[device]
         if _GPU.fullmatch(device) and any(name in v for name in _ABOUT):
             about = self._about.setdefault(device, dict.fromkeys(_ABOUT, ""))
             about.update({name: text for name in _ABOUT if isinstance(text := v.get(name), str) and text})
+
+    def since(self, moment_s: float) -> dict[str, dict[str, float]]:
+        """By device, the values that were told after a moment of the monotonic clock."""
+        told = {
+            device: {name: value for name, value in its.items() if self._heard_s[device][name] > moment_s}
+            for device, its in self._values.items()
+        }
+        return {device: its for device, its in told.items() if its}
 
     def about(self, device: str) -> dict[str, str]:
         """What was told of the GPU itself: its pci, uuid, serial and model, "" each where it was not."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gridagent import wire
-from gridagent.environment import started_with, told
+from gridagent.environment import seat_of, started_with, told
 from gridagent.train.code import AGENT_CODE, script_digest
 from gridagent.train.group import GroupRegistry
 from gridagent.train.link import Link
@@ -28,6 +28,7 @@ class Context:
     script: str = ""  #: digest of the script; "" before there is a session
     #: Digests of the variables that the script finds, see `gridagent.environment`.
     environment: dict[str, str] | None = field(default_factory=lambda: told(started_with()))
+    seat: wire.Seat = field(default_factory=lambda: seat_of(os.environ))
 
     def say_hello(self) -> wire.Hello:
         """The first frame of every connection to the agent."""
@@ -41,6 +42,7 @@ class Context:
             pid=os.getpid(),
             facts=self.facts(),
             environment=self.environment,
+            seat=self.seat,
             gpus=[int(device) for device in visible.split(",") if device.strip().isdecimal()],
         )
 

@@ -7,6 +7,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from gridagent import wire
+from gridagent.environment import status_on_leaving
 from gridagent.train.context import CONTEXT
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def end_process(session: "Session", reason: str, status: int) -> None:
     with contextlib.suppress(Exception):
         sys.stdout.flush()
         sys.stderr.flush()
-    os._exit(status)
+    os._exit(status or status_on_leaving())
 
 
 def end_soon(session: "Session", reason: str) -> None:

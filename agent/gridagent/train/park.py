@@ -18,7 +18,7 @@ import msgspec
 import torch
 
 from gridagent import wire
-from gridagent.environment import OF_THE_JOB
+from gridagent.environment import OF_THE_JOB, status_on_leaving
 from gridagent.script import script_of
 from gridagent.train import CONTEXT, Session  # noqa: F401  (importing makes "grid" known and torch warm)
 from gridagent.train.context import numeric_facts
@@ -59,7 +59,7 @@ def main() -> int:
 
     def retire(args: dict[str, Any]) -> Any:
         refuse_other(CONTEXT.spare, args)
-        threading.Timer(0.2, os._exit, args=(0,)).start()
+        threading.Timer(0.2, os._exit, args=(status_on_leaving(),)).start()
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}

@@ -22,7 +22,7 @@ import statistics
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -39,6 +39,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
+from gridagent.train.portions import Portioning
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
@@ -97,7 +98,7 @@ class Session:
         self.handovers = Handovers(self)
         self.attempts = Attempts(self)
         self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
-        self.saver = Saver(self)
+        self.saver, self.portioning = Saver(self), Portioning(self)
         CONTEXT.registry.methods.clear()
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
@@ -116,6 +117,7 @@ class Session:
                 "digest": lambda _args: self.at_boundary(self._digest),
                 "shadow": self.shadows.begin,
                 "replicate": self.snapshots.replicate,
+                "portions": self.portioning.order,
                 "checkpoint": self.saver.order,
                 **self.handovers.handlers,
             }
@@ -168,6 +170,14 @@ class Session:
         self.sharing.loader_of = loader_of
         return self.sharing.of(batch)
 
+    def portion(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
+        """This rank's part of a step's micro-batches, which all ranks give alike, each with its weight.
+
+        Run forward and `(loss * weight).backward()` for each: the gradient is that of the mean over all,
+        however `gridctl degrade shares` has dealt them out. Raises `SessionError` without DDP.
+        """
+        return self.portioning.of(micro_batches)
+
     @property
     def ranks(self) -> list[int]:
         """Those whose work this process does: its own, and a dead one's once the job has shrunk."""
@@ -188,11 +198,12 @@ class Session:
         if self.attempts.used:
             self.attempts.ended()
         if self._link is not None:
+            loss = _number(loss)
             self._step_s.append(step_s)
             if self.is_owner:
                 self._link.step(
                     self.epoch,
-                    wire.StepEntry(self.step - 1, time.time(), step_s, _number(loss), _number(grad_norm)),
+                    wire.StepEntry(self.step - 1, time.time(), step_s, loss, _number(grad_norm)),
                 )
         if self.shadows.leader is not None:
             self.shadows.ended()
@@ -407,7 +418,9 @@ class Session:
                 saving=self.saver.status,
                 resuming=self.resuming is not None,
                 tenant=self.tenant,
+                portion=self.portioning.uneven,
             ),
+            seat=CONTEXT.seat,
             following=follower.status if follower else None,
         )
 
@@ -453,6 +466,8 @@ class Session:
             facts=CONTEXT.facts() | self.state.values(),
             environment=CONTEXT.environment,
             blockers=blockers,
+            portions=self.portioning.counts,
+            micro_batch_s=self.portioning.micro_batch_s,
             step_s_median=statistics.median(self._step_s) if self._step_s else 0.0,
         )
 

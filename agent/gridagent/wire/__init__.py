@@ -74,11 +74,13 @@ from gridagent.wire.session import (
     StepEntry,
     ToSession,
 )
+from gridagent.wire.upkeep import MICRO_BATCHES_MAX, LoadReport, Portions, PowerCap, Seat
 
 __all__ = [
     "CHECKPOINT_TIERS",
     "DEFAULT_TENANT",
     "MEMORY_KEPT",
+    "MICRO_BATCHES_MAX",
     "PARTS",
     "TIERS",
     "WIRE_VERSION",
@@ -109,6 +111,7 @@ __all__ = [
     "LaunchSpec",
     "LeaseReply",
     "LeaseRequest",
+    "LoadReport",
     "Manifest",
     "MeetCall",
     "MeetReply",
@@ -120,6 +123,8 @@ __all__ = [
     "OpRequest",
     "OpStatus",
     "Phase",
+    "Portions",
+    "PowerCap",
     "Progress",
     "Protection",
     "RankStatus",
@@ -131,6 +136,7 @@ __all__ = [
     "Resume",
     "Saving",
     "Schedule",
+    "Seat",
     "Series",
     "SessionReport",
     "Shadow",

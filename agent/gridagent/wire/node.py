@@ -5,6 +5,7 @@ from typing import Any
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.session import MeetRequest
+from gridagent.wire.upkeep import PowerCap, Seat
 
 # ---- HTTPS: controller -> agent
 
@@ -31,6 +32,7 @@ class RankStatus(Message):
     gpus: list[int] = []
     digests: dict[str, str] = {}  #: of a finished session
     protection: Protection = Protection()
+    seat: Seat = Seat()
 
 
 class SpareStatus(Message):
@@ -44,6 +46,7 @@ class SpareStatus(Message):
     environment: dict[str, str] | None = None  #: as in Hello
     gpus: list[int] = []
     following: Following | None = None
+    seat: Seat = Seat()
 
 
 class OpStatus(Message):
@@ -89,7 +92,8 @@ class NodeStatus(Message):
     complete: bool = True  #: False: sessions that an agent before this one had may be on their way here
     marks: dict[str, str] = {}  #: session -> RankStatus.mark, of processes that this agent does not know
     running_op: str = ""
-    resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot"
+    resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot", "renew"
+    power_caps: list[PowerCap] = []
     series: list[str] = []  #: of which it may keep snapshots
     object_store: str = ""  #: where it can put checkpoints
     stream_seq: int = 0
@@ -138,7 +142,8 @@ class OpRequest(Message):
     snapshot.list|expect|fetch|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
     lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
-    -> `Evidence`, node.reset {boot, device} -> `ResetReport`.
+    -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
+    node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`.
     """
 
     id: str

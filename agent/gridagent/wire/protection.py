@@ -55,6 +55,7 @@ class Protection(Message):
     saving: Saving | None = None  #: its checkpoints
     resuming: bool = False  #: it does not train before it has been given one
     tenant: str = DEFAULT_TENANT
+    portion: int = 0  #: its micro-batches of a step, while they are not dealt out evenly
 
 
 class Following(Message):

@@ -6,6 +6,7 @@ import msgspec
 
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection, Snapshot
+from gridagent.wire.upkeep import Seat
 
 # ---- Unix socket: training process (or parked spare) -> agent
 
@@ -28,6 +29,7 @@ class Hello(Message, tag="hello"):
     gpus: list[int] = []  #: device indices on the node that a spare was given
     protection: Protection = Protection()
     following: Following | None = None
+    seat: Seat = Seat()
     wire: int = WIRE_VERSION
 
 
@@ -164,6 +166,8 @@ class SessionReport(Message):
     environment: dict[str, str] | None = None  #: as in Hello
     blockers: list[Blocker] = []
     step_s_median: float = 0.0
+    portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
+    micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
 
 
 class LaunchSpec(Message):

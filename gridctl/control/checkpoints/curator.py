@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from gridagent.wire import Item
 from gridctl.assess.checkpoints import differences, named, objection, removals
 from gridctl.control.checkpoints import trials
-from gridctl.control.checkpoints.survey import World, catalog_of, note, operate_all
+from gridctl.control.checkpoints.survey import World, catalog_of, note
 from gridctl.control.ledger import POLICY
+from gridctl.control.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Wish
 from gridctl.model.fleet import at_work, jobs, several

@@ -1,19 +1,17 @@
 """Which checkpoints there are. The stores are asked every time; the journal has what was found of them."""
 
 import asyncio
-import secrets
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from gridagent.wire import Holdings, OpRequest
+from gridagent.wire import Holdings
 from gridctl.assess.checkpoints import assemble
-from gridctl.control.cordons import World as Steering
+from gridctl.control.operations import World as Steering
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.fleet import Node
-from gridctl.model.plans import Call
-from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
+from gridctl.ports.agents import AgentError, AgentRefused
 
 #: So many nodes are asked for one object store before it counts as away.
 _GATEWAYS = 2
@@ -79,37 +77,3 @@ def note(world: World, its: Checkpoint, state: str, **more: Any) -> None:
     """Journals what has become of one. Raises `Refused`."""
     about = {"job": its.job, "step": its.step, "path": its.id, "sha256": its.sha256, "state": state}
     world.ledger.append("checkpoint", {**about, "bytes": sum(its.bytes.values()), **more})
-
-
-async def operate(world: World, call: Call, who: str, run: str = "") -> Any:
-    """The value of one operation. Raises `Refused`: step-failed where it was tried and has failed."""
-    name = f"c-{secrets.token_hex(8)}"
-    request = OpRequest(
-        name,
-        run or name,
-        world.lease.fence,
-        world.lease.holder,
-        who,
-        call.kind,
-        call.job,
-        call.args,
-        call.deadline_s,
-    )
-    try:
-        status = await world.agents.operate(call.url, request)
-    except AgentRefused as error:
-        raise Refused(error.code, f"{call.node}: {error.text}") from None
-    except AgentUnreachable as error:
-        raise Refused("node-unreachable", f"{call.node}: {error}") from None
-    if status.state != "done":
-        raise Refused("step-failed", f"{call.node}: {status.error or status.state}")
-    return status.value
-
-
-async def operate_all(world: World, calls: list[Call], who: str, run: str = "") -> list[Any]:
-    """At once. The first failure is raised when all have ended."""
-    values = await asyncio.gather(*(operate(world, call, who, run) for call in calls), return_exceptions=True)
-    for value in values:
-        if isinstance(value, BaseException):
-            raise value
-    return values

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
 from gridctl.assess.checkpoints import magnitude, may_retry, named, nonsense, objection, schedule_of
-from gridctl.control.checkpoints.survey import World, catalog_of, note, operate, operate_all
+from gridctl.control.checkpoints.survey import World, catalog_of, note
+from gridctl.control.operations import operate, operate_all
 from gridctl.detect.diagnose.ruling import limits
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Checkpoint, Trial, Wish

@@ -45,6 +45,6 @@ LEFT JOIN (SELECT incident, min(started_unix_s) AS begun_unix_s,
                   min(ended_unix_s) FILTER (state = 'done') AS done_unix_s
            FROM runs GROUP BY incident)
     USING (incident)
-WHERE kind IS DISTINCT FROM 'manual' AND merged_into IS NULL
+WHERE coalesce(kind, '') NOT IN ('manual', 'maintenance', 'quarantine', 'quarantine_overdue') AND merged_into IS NULL
 GROUP BY scope
 ORDER BY scope

@@ -5,6 +5,7 @@ import contextlib
 import os
 import pwd
 import re
+import tempfile
 import time
 from collections import defaultdict
 from subprocess import DEVNULL, PIPE
@@ -16,8 +17,8 @@ from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import Reservation, SlurmAccess
 from gridctl.ports.slurm.shapes import SlurmAway
 
-#: Somebody's defaults would hide jobs, or narrow whom a signal reaches.
-_PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_")
+#: Somebody's defaults would hide jobs, or narrow whom a signal reaches; our own are no job's business.
+_PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
 _AWAY = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
 _FIELD = re.compile(r"(\w+)=(.*?)(?= \w+=|\s*$)")
 _OF_A_RESERVATION = {
@@ -33,6 +34,7 @@ class Commands:
     """Raises `SlurmAway`, `Refused` where Slurm says no, `ConfigError` where it is not installed."""
 
     def __init__(self, access: SlurmAccess) -> None:
+        self.access, self.user_id = access, os.getuid()
         self._timeout_s = access.timeout_s
         self._environment = {name: its for name, its in os.environ.items() if not name.startswith(_PERSONAL)}
         self._environment |= {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
@@ -83,6 +85,28 @@ class Commands:
             "scontrol", "update", f"NodeName={compress(names)}", "State=DRAIN", f"Reason={reason}"
         )
 
+    async def down(self, name: str, reason: str) -> None:
+        """At once; it ends jobs, see `runbook/allocations.py`."""
+        await self._run("scontrol", "update", f"NodeName={name}", "State=DOWN", f"Reason={reason}")
+
+    async def script(self, job: int) -> str:
+        """As it was submitted."""
+        return (await self._run("scontrol", "write", "batch_script", str(job), "-")).decode(errors="replace")
+
+    async def submit(self, name: str, node: str, script: str) -> None:
+        """A job on that node alone, whose output lies beside its file."""
+        folder = os.path.dirname(script := os.path.abspath(script))
+        await self._run("sbatch", "-N1", f"-w{node}", f"-J{name}", f"-D{folder}", "--no-requeue", script)
+
+    async def cancel(self, job: int) -> None:
+        """One that has ended is no error."""
+        await self._run("scancel", "--quiet", str(job))
+
+    async def shrink(self, job: int, names: list[str]) -> None:
+        """To these nodes. Its tasks on the others are killed."""
+        with tempfile.TemporaryDirectory() as folder:  # scontrol leaves scripts behind
+            await self._run("scontrol", "update", f"JobId={job}", f"NodeList={compress(names)}", cwd=folder)
+
     async def resume(self, names: list[str]) -> None:
         """Whoever has taken them out."""
         await self._run("scontrol", "update", f"NodeName={compress(names)}", "State=RESUME")
@@ -111,10 +135,10 @@ class Commands:
         rows = (_FIELD.findall(line) for line in lines if line.startswith(f"{first}="))
         return [{name: value for name, value in row if value != "(null)"} for row in rows]
 
-    async def _run(self, *words: str) -> bytes:
+    async def _run(self, *words: str, cwd: str | None = None) -> bytes:
         try:
             child = await asyncio.create_subprocess_exec(
-                *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self._environment
+                *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self._environment, cwd=cwd
             )
         except OSError as error:
             raise ConfigError(

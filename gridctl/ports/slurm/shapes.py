@@ -61,6 +61,8 @@ def job(told: dict[str, Any]) -> SlurmJob:
         nodes=expand(told.get("nodes") or ""),
         priority=_number(told.get("priority")),
         end_unix_s=_number(told.get("end_time")) or None,
+        user_id=_number(told.get("user_id")),
+        batch_host=told.get("batch_host") or "",
     )
 
 

@@ -1,0 +1,25 @@
+"""How a command on a node asks that node's own agent."""
+
+import http.client
+import json
+from typing import Any
+
+from gridagent import identity
+from gridagent.errors import AgentError
+from gridagent.home import Home
+
+STATUS_S = 10.0
+
+
+def ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
+    """The answer's JSON. Raises `AgentError`."""
+    try:
+        host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
+        connection = http.client.HTTPSConnection(
+            host.strip("[]"), int(port), timeout=STATUS_S, context=identity.client_context(home.trust)
+        )
+        connection.request(method, path)
+        answer: dict[str, Any] = json.loads(connection.getresponse().read())
+    except (OSError, ValueError, http.client.HTTPException, identity.IdentityError) as error:
+        raise AgentError(f"the agent of {home.root} gives no answer ({error}); is it running?") from None
+    return answer

@@ -1,0 +1,29 @@
+"""`python -m gridagent.ops.power_child INDEX UUID WATTS`: sets a power limit (0: none), and prints it."""
+
+import sys
+
+import pynvml as nvml
+
+
+def main(index: int, uuid: str, limit_mw: int) -> str:
+    """Returns what has failed."""
+    try:
+        nvml.nvmlInit()
+        gpu = nvml.nvmlDeviceGetHandleByIndex(index)
+        if nvml.nvmlDeviceGetUUID(gpu) != uuid:
+            return f"it is not {uuid} any more: plan again"
+        if limit_mw:
+            least_mw, most_mw = nvml.nvmlDeviceGetPowerManagementLimitConstraints(gpu)
+            if not least_mw <= limit_mw <= most_mw:
+                return f"it takes limits from {least_mw / 1000:g} to {most_mw / 1000:g} W"
+            nvml.nvmlDeviceSetPowerManagementLimit(gpu, limit_mw)
+        print(nvml.nvmlDeviceGetPowerManagementLimit(gpu) / 1000)
+    except nvml.NVMLError_NoPermission:
+        return "only root sets a power limit, and the agent is not root"
+    except nvml.NVMLError as error:
+        return f"NVML: {error}"
+    return ""
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]), sys.argv[2], round(float(sys.argv[3]) * 1000)) or 0)

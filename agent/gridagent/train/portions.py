@@ -1,0 +1,91 @@
+"""A step's micro-batches, dealt out so that a slow rank gets fewer.
+
+DDP takes the mean over W ranks. With the weight W / M on each of M micro-batches, a rank that has n of them
+weighs n / M: the gradient is the mean over all M, whoever computes which.
+
+One rank is told new counts. All learn them in the same step by a small collective, and so does a process that
+takes a rank over later: each count carries the number of its order, and the highest wins.
+"""
+
+import statistics
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from gridagent.train.errors import SessionError
+from gridagent.wire import MICRO_BATCHES_MAX, Portions
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_ORDER = MICRO_BATCHES_MAX + 1
+_IN_FORCE_S = 3600.0
+
+
+class Portioning:
+    """Of one session."""
+
+    def __init__(self, session: "Session") -> None:
+        self.counts: list[int] = []  #: by rank, in the last step
+        self.uneven = 0  #: ours, unless they were dealt out evenly
+        self._session = session
+        self._agreed = self._wanted = [0] * session.world_size
+        self._changed = threading.Condition()
+        self._took_s: deque[float] = deque(maxlen=32)
+
+    @property
+    def micro_batch_s(self) -> float:
+        """As the host sees it; a step's last one, which waits for the others, is not timed."""
+        return statistics.median(self._took_s) if self._took_s else 0.0
+
+    def order(self, args: dict[str, Any]) -> dict[str, int]:
+        """Returns once all ranks have it. Raises `SessionError`."""
+        counts = msgspec.convert(args, Portions).counts
+        if (len(counts), sum(counts)) != (len(self.counts), sum(self.counts)):
+            raise SessionError(f"the job deals {sum(self.counts)} micro-batches to {len(self.counts)} ranks")
+        with self._changed:
+            number = max(self._agreed, self._wanted)[0] // _ORDER + 1
+            self._wanted = wanted = [number * _ORDER + count for count in counts]
+            if not self._changed.wait_for(lambda: self._agreed >= wanted, _IN_FORCE_S):
+                raise SessionError("no step has begun since")
+        return {"step": self._session.step}
+
+    def of(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
+        """See `Session.portion`."""
+        session, total = self._session, len(micro_batches)
+        if not session.state.replicas or not session.world_size <= total <= MICRO_BATCHES_MAX:
+            raise SessionError(
+                f"session.portion() takes DDP and {session.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
+                f" it got {total}"
+            )
+        self._deal(total)
+        first, weight = sum(self.counts[: session.rank]), session.world_size / total
+        last = first + self.counts[session.rank] - 1
+        for at in range(first, last):
+            began_s = time.perf_counter()
+            with ExitStack() as unreduced:
+                for module in session.state.replicas:
+                    unreduced.enter_context(module.no_sync())
+                yield micro_batches[at], weight
+            self._took_s.append(time.perf_counter() - began_s)
+        yield micro_batches[last], weight
+
+    def _deal(self, total: int) -> None:
+        """Counts that were meant for another total, as an epoch's last batch has, do not hold."""
+        session, told = self._session, torch.tensor(max(self._agreed, self._wanted))
+        dist.all_reduce(told, dist.ReduceOp.MAX)
+        ordered, even = (told % _ORDER).tolist(), Portions.even(total, session.world_size).counts
+        self.counts = ordered if sum(ordered) == total else even
+        before, self.uneven = self.uneven, self.counts[session.rank] * (self.counts != even)
+        if before != self.uneven:
+            session.greet()
+        with self._changed:
+            self._agreed = told.tolist()
+            self._changed.notify_all()

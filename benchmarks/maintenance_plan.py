@@ -1,0 +1,78 @@
+"""How long a maintenance of a whole fleet takes to plan, and one swap's spare to be chosen in it.
+
+Nodes of 8 GPUs, 16 a rack; one in 16 has spares, the others train in jobs of 60 nodes, all known to Slurm.
+The floor is reading the agents' answers. Asking agents and Slurm is not part of it.
+
+usage: python benchmarks/maintenance_plan.py [NODES=4096]
+"""
+
+import statistics
+import sys
+import timeit
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "unit"))
+
+from runbook_world import NOW, node, rank, spare, status
+
+from gridagent.wire import NodeStatus, Seat
+from gridctl.model.fleet import Node
+from gridctl.model.plans import Request
+from gridctl.model.policy import Policy
+from gridctl.model.slurm import SlurmJob, SlurmNode
+from gridctl.model.slurm_states import State
+from gridctl.model.upkeep import Maintenance, Terms
+from gridctl.runbook.drains import Seen
+from gridctl.runbook.maintenance import Scene, plan
+from gridctl.runbook.selection import select
+
+GPUS, RACK, JOB_NODES = 8, 16, 60
+
+
+def fleet(count: int) -> tuple[dict[str, Node], list[SlurmJob]]:
+    training = [number for number in range(count) if number % RACK]
+    told = {
+        number: {"spares": [spare(f"s{number}-{gpu}", gpus=[gpu]) for gpu in range(GPUS)]}
+        for number in range(0, count, RACK)
+    }
+    jobs = []
+    for first in range(0, len(training), JOB_NODES):
+        its = training[first : first + JOB_NODES]
+        alike = {"job": f"j{first}", "world_size": len(its) * GPUS, "seat": Seat(str(first))}
+        for at, number in enumerate(its):
+            ranks = [rank(at * GPUS + g, session=f"r{number}-{g}", gpus=[g], **alike) for g in range(GPUS)]
+            told[number] = {"ranks": ranks}
+        about = {"name": "job", "user": "ann", "state": "RUNNING", "end_unix_s": None}
+        jobs.append(SlurmJob(id=first, nodes=[f"n{n}" for n in its], priority=first % 7, **about))
+    nodes = (status(f"n{n}", rack=f"r{n // RACK}", gpus=GPUS, resets=["renew"], **told[n]) for n in told)
+    return {its.node: node(its) for its in nodes}, jobs
+
+
+def main(count: int) -> None:
+    nodes, jobs = fleet(count)
+    seen = Seen(SlurmNode(name=name, state=State("ALLOCATED")) for name in nodes)
+    answers = [msgspec.json.encode(its.status) for its in nodes.values()]
+
+    def planned(parallel: int) -> Maintenance:
+        terms = Terms(nodes=f"n[0-{count - 1}]", window="now+99d", max_parallel=parallel)
+        made = plan("m", terms, Scene(NOW, nodes, Policy(), slurm=seen, slurm_jobs=jobs), [])
+        assert sum(bool(visit.at_unix_s) for visit in made.visits) == count
+        return made
+
+    cases = {
+        "reading the agents' answers": lambda: [msgspec.json.decode(its, type=NodeStatus) for its in answers],
+        "a maintenance of all, one at a time": partial(planned, 1),
+        "the same, 64 at a time": partial(planned, 64),
+        "the spares for one node": lambda: select(Request(node="n1"), nodes, Policy()),
+    }
+    took_s = {name: statistics.median(timeit.repeat(its, number=1, repeat=5)) for name, its in cases.items()}
+    print(f"| {count} nodes | median of 5, ms | times the floor |\n|---|---|---|")
+    for name, seconds in took_s.items():
+        print(f"| {name} | {seconds * 1e3:.0f} | {seconds / next(iter(took_s.values())):.1f} |")
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]) if sys.argv[1:] else 4096)

@@ -1,0 +1,61 @@
+"""The test that a node passes before it returns: at rest, under a short load, under the soak. Cheap first."""
+
+import math
+from collections.abc import Iterator, Mapping
+
+from gridagent.wire import LoadReport
+
+#: One load is an operation of an agent, which may last an hour.
+LOAD_S_MAX = 3000.0
+_SHORT_S_MAX = 30.0
+#: These say that something is wrong whenever they are not 0.
+_FLAGS = ("lost", "recovery_action", "remap_failed", "remap_pending", "ecc_sram_threshold", "nvlink_down")
+#: Counter -> by how much it may rise within one load. Our own choice: what was corrected may happen a few
+#: times, nothing else at all.
+_RISE_MAX = {
+    **dict.fromkeys(("ecc_dbe", "ecc_dram_ue", "ecc_sram_ue", "remap_uncorr", "edac_ue", "link_downed"), 0),
+    **dict.fromkeys(
+        ("aer_fatal", "aer_nonfatal", "nvlink_recovery", "throttle_thermal_s", "throttle_brake_s"), 0
+    ),
+    **dict.fromkeys(("ecc_sbe", "edac_ce", "aer_cor", "pcie_replay", "symbol_err", "rcv_err"), 10),
+    **dict.fromkeys(("nvlink_crc", "nvlink_replay"), 100),
+}
+
+
+def tiers(soak_s: float) -> list[tuple[str, float]]:
+    """Name and seconds of load; together `soak_s`."""
+    short_s = min(_SHORT_S_MAX, soak_s)
+    count = math.ceil((soak_s - short_s) / LOAD_S_MAX)
+    soaks = [(f"soak-{number + 1}", (soak_s - short_s) / count) for number in range(count)]
+    return [("rest", 0.0), *[("load", short_s)] * (short_s > 0), *soaks]
+
+
+def faults(report: LoadReport, gpus: int) -> Iterator[str]:
+    """Why a node that should have so many GPUs has not passed. What cannot be seen has not."""
+    if report.status:
+        yield f"the load ended with {report.status}: {report.text[-300:] or 'it said nothing'}"
+    told = [name for name, its in report.after.items() if name.startswith("gpu:") and its.keys() - {"lost"}]
+    if len(told) < gpus:
+        yield f"{len(told)} of {gpus} GPUs tell of themselves"
+    for device, before in sorted(report.before.items()):
+        if device not in report.after:
+            yield f"{device} has fallen silent"
+        else:
+            yield from (f"{device}: {what}" for what in _of_device(before, report.after[device]))
+
+
+def counters(report: LoadReport) -> int:
+    """How many were compared."""
+    return sum(f"{name}_total" in its for its in report.after.values() for name in _RISE_MAX)
+
+
+def _of_device(before: Mapping[str, float], after: Mapping[str, float]) -> Iterator[str]:
+    yield from (f"{name} is {after[name]:g}" for name in _FLAGS if after.get(name))
+    if after.get("pcie_width", math.inf) < after.get("pcie_width_max", 0):
+        yield f"{after['pcie_width']:g} of {after['pcie_width_max']:g} PCIe lanes"
+    for name, most in _RISE_MAX.items():
+        was, now = before.get(f"{name}_total"), after.get(f"{name}_total")
+        if was is not None and now is None:
+            yield f"{name} is not told any more"
+        elif was is not None and now is not None and not 0 <= now - was <= most:
+            yield f"{name} went from {was:g} to {now:g}"

@@ -1,0 +1,54 @@
+"""In which order nodes are taken out, and how many at a time: first fit into rounds of equal length."""
+
+import math
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+
+import msgspec
+
+
+class Stop(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that is to be visited."""
+
+    node: str
+    rack: str = ""
+    kind: Hashable = ""  #: spares take the ranks of nodes of their own kind
+    ranks: int = 0
+    spares: int = 0
+    priority: int = 0  #: the highest of its jobs'
+    cost_per_gpu_h_saved: float = math.inf  #: of a deferred decision
+    parks: bool = True  #: afterwards it has a spare for each process that it had
+
+
+def order(stop: Stop) -> tuple[float, bool, int, str]:
+    """What saves most for its cost; then nodes without ranks, so that a rank moves once, onto a renewed one;
+    then the jobs that matter least, which try the renewal out for the others."""
+    return stop.cost_per_gpu_h_saved, stop.ranks > 0, stop.priority, stop.node
+
+
+def rounds(
+    stops: Iterable[Stop], spares: Mapping[Hashable, int], max_parallel: int, per_rack: int
+) -> Iterator[tuple[Stop, int | None]]:
+    """Each with its round, from 0; None: there are too few spares. `spares`: all that are parked, by kind."""
+    pool = Counter(spares)
+    used: Counter[tuple[Hashable, int]] = Counter()
+    first: Counter[Hashable] = Counter()  # of each limit: no round before has room
+    for stop in sorted(stops, key=order):
+        needs: list[tuple[Hashable, int, int]] = [
+            ("all", 1, max_parallel),
+            (("rack", stop.rack), 1, per_rack),
+        ]
+        if taken := stop.ranks + stop.spares:
+            if taken > pool[stop.kind]:
+                yield stop, None
+                continue
+            needs.append((("spares", stop.kind), taken, pool[stop.kind]))
+        at = max(first[limit, count] for limit, count, _ in needs)
+        while any(used[limit, at] + count > most for limit, count, most in needs):
+            at += 1
+        for limit, count, most in needs:
+            used[limit, at] += count
+            while used[limit, first[limit, count]] + count > most:
+                first[limit, count] += 1
+        pool[stop.kind] -= 0 if stop.parks else taken
+        yield stop, at

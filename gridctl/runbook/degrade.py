@@ -1,0 +1,113 @@
+"""The runbooks `shares` and `power-cap`: between healthy and swapped. Each has its way back. Pure."""
+
+import math
+from collections.abc import Mapping, Sequence
+
+from gridagent.signals.values import number
+from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
+from gridctl.errors import Refused
+from gridctl.model.fleet import Node, Sample, at_work
+from gridctl.model.plans import Call, Request, Step
+from gridctl.runbook.calls import GONE, to_node, to_session
+from gridctl.runbook.errand import Errand
+from gridctl.runbook.selection import status_of
+
+
+def dealt(counts: Sequence[int], rank: int, speed: float) -> list[int]:
+    """The counts with the shortest step, where `rank` has this share of the others' speed.
+
+    Among equals the most even. Ranks that have less than an even share were slow before, and keep theirs.
+    """
+    even = Portions.even(sum(counts), len(counts)).counts
+    takers = [at for at, count in enumerate(counts) if at != rank and count >= even[-1]]
+    total = counts[rank] + sum(counts[at] for at in takers)
+    if not takers:
+        return list(counts)
+    own = min(
+        range(min(even[rank], total - len(takers)), 0, -1),
+        key=lambda its: max(its / speed, math.ceil((total - its) / len(takers))),
+    )
+    new = {rank: own, **dict(zip(takers, Portions.even(total - own, len(takers)).counts, strict=True))}
+    return [new.get(at, count) for at, count in enumerate(counts)]
+
+
+def lost_share(counts: Sequence[int], rank: int, speed: float) -> float:
+    """Of the throughput of a sound job, if a step is all computing."""
+    longest = max(count / speed if at == rank else count for at, count in enumerate(counts))
+    return 1 - math.ceil(sum(counts) / len(counts)) / longest
+
+
+def shares(request: Request, members: list[Member], own: SessionReport, peer: SessionReport) -> Errand:
+    """`own`: of the slow rank; without one (-1) the shares become even again. Raises `Refused`."""
+    job, rank, now = request.job, request.rank, own.portions
+    if not now:
+        raise Refused("not-possible", f"the script of {job} does not call session.portion()")
+    counts, notes = Portions.even(sum(now), len(now)).counts, []
+    if rank >= 0:
+        if not (request.speed or (own.micro_batch_s and peer.micro_batch_s)):
+            raise Refused("bad-request", f"how slow rank {rank} is could not be measured: give --speed")
+        speed = request.speed or min(1.0, peer.micro_batch_s / own.micro_batch_s)
+        counts, basis = dealt(now, rank, speed), "your word" if request.speed else f"beside rank {peer.rank}"
+        notes = [
+            f"rank {rank} has {speed:.0%} of the speed ({basis}): {counts[rank]} micro-batches, not"
+            f" {now[rank]}",
+            f"expected loss of throughput: {lost_share(counts, rank, speed):.0%}, as it is now"
+            f" {lost_share(now, rank, speed):.0%}; less, as far as a step is not computing",
+            f"the shares stay, also over a swap, until `gridctl degrade shares {job} --restore`",
+        ]
+    if counts == now or (rank >= 0 and counts[rank] == now[rank]):
+        why = "are even" if rank < 0 else f"make the shortest step ({notes[0].partition(':')[0]})"
+        raise Refused("nothing-to-move", f"the shares of {job} {why}")
+    deadline_s = min(3000.0, 30.0 + 4 * own.step_s_median)
+    step = Step(
+        name="deal",
+        text="from the next step on all ranks deal the micro-batches out anew",
+        calls=[to_session(members[0], "job.portions", job, plain(Portions(counts)), deadline_s)],
+        inverse=[to_session(members[0], "job.portions", job, plain(Portions(now)), deadline_s, GONE)],
+        deadline_s=deadline_s + 15.0,
+    )
+    bits = "the same batch and an unbiased gradient, but summed in another order: not bit-identical"
+    return Errand(members=members, steps=[step], notes=[*notes, bits])
+
+
+def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Errand:
+    """Without a limit, the GPUs get back what they had before their first cap. Raises `Refused`."""
+    capped, limit_w = {its.device: its for its in status_of(node).power_caps}, request.limit_w
+    uuids = {device: its.uuid for device, its in capped.items()}
+    if limit_w:
+        uuids = {
+            d: its.about["uuid"] for d, its in samples.items() if d.startswith("gpu:") and "uuid" in its.about
+        }
+    devices = sorted(set(request.devices or uuids))
+    if not devices or not set(devices) <= uuids.keys():
+        which = ", ".join(sorted(uuids)) or "no GPU"
+        raise Refused(
+            "unknown-device", f"{node.name} {'tells of' if limit_w else 'has a cap of ours on'} {which}"
+        )
+    job = next((rank.job for rank in at_work(node)), "")
+
+    def call(device: str, to_w: float) -> Call:
+        return to_node(node, "gpu.cap", job, plain(PowerCap(device, uuids[device], to_w)))
+
+    step = Step(
+        name="cap" if limit_w else "restore",
+        text=", ".join(f"{device} to {limit_w or capped[device].before_w:g} W" for device in devices),
+        calls=[call(device, limit_w) for device in devices],
+        inverse=[call(device, capped[device].limit_w if device in capped else 0.0) for device in devices],
+    )
+    if not limit_w:
+        return Errand(members=[], steps=[step], notes=["a limit that somebody else has set since stays"])
+    drawn_w = max(number(samples[device].values.get("power_w")) or 0.0 for device in devices)
+    back = f"it stays until a reboot, or `gridctl degrade power {node.name} --restore`"
+    return Errand(members=[], steps=[step], notes=[_cost_of_a_cap(limit_w, drawn_w), back])
+
+
+def _cost_of_a_cap(limit_w: float, drawn_w: float) -> str:
+    """Power goes with clock times voltage squared: its cube while the voltage falls too, else in line."""
+    if not drawn_w:
+        return "expected loss of throughput: unknown, no power is told"
+    left = min(1.0, limit_w / drawn_w)
+    return (
+        f"expected loss of throughput: {1 - left ** (1 / 3):.0%} to {1 - left:.0%}, by a model, from the"
+        f" {drawn_w:.0f} W drawn now; all of a job waits for its slowest rank"
+    )

@@ -1,0 +1,260 @@
+"""The plan of a maintenance, and what keeps a node from its visit. Pure.
+
+The plan is a forecast within confirmed limits. When a node's turn comes, the same rules are asked again.
+"""
+
+import hashlib
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.assess.timetable import Stop, rounds
+from gridctl.errors import Refused
+from gridctl.model.fleet import Node, at_work, several, spares
+from gridctl.model.hostlist import compress, expand
+from gridctl.model.live import Saved
+from gridctl.model.policy import Policy
+from gridctl.model.runs import Incident
+from gridctl.model.slurm import SlurmJob
+from gridctl.model.upkeep import ACTIVE, OUT, Maintenance, Terms, Visit, Work
+from gridctl.runbook.allocations import POOL, allocations_in, keeps
+from gridctl.runbook.drains import Seen
+from gridctl.runbook.reset import OF_A_GPU, REBOOT
+from gridctl.runbook.window import window
+
+#: Work that ends all processes of a node, which therefore leaves Slurm's jobs first.
+POWERS_OFF = ("reboot", "repair", "replace")
+_COMMANDS = {"command": "renew", "reboot": "reboot"}
+_PUT_OFF = ("swap_in_window", "reset_after_job")
+
+
+@dataclass
+class Scene:
+    """The fleet at one moment."""
+
+    now_unix_s: float
+    nodes: Mapping[str, Node]
+    policy: Policy
+    saved: Mapping[str, Saved] = field(default_factory=dict)
+    incidents: Iterable[Incident] = ()  #: the open ones
+    slurm: Seen = field(default_factory=Seen)
+    slurm_jobs: Iterable[SlurmJob] = ()
+    holds: bool = False  #: spares can be held by jobs of their own
+
+    @cached_property
+    def jobs_on(self) -> Mapping[str, list[SlurmJob]]:
+        found = defaultdict(list)
+        for job in self.slurm_jobs:
+            for name in job.nodes if job.live else ():
+                found[name].append(job)
+        return found
+
+    @cached_property
+    def ours(self) -> set[str]:
+        return allocations_in(self.nodes.values())
+
+
+def forbids(scene: Scene, visit: Visit) -> str:
+    """Why the node is left alone in this maintenance; "": it is not."""
+    if (node := scene.nodes.get(visit.node)) is None:
+        return "it is not in the fleet any more"
+    if (status := node.status) is None:
+        return ""
+    if status.cordon_owner not in ("", "gridctl"):
+        return f"{status.cordon_owner} has cordoned it: {status.cordon_reason}"
+    if visit.work == "none":  # a test is what somebody who has drained it wants
+        return ""
+    if status.quarantined:
+        return f"it is in quarantine: `gridctl quarantine return {node.name}`"
+    if visit.work in _COMMANDS and _COMMANDS[visit.work] not in status.resets:
+        return f"its agent.toml has no command `{_COMMANDS[visit.work]}`"
+    return scene.slurm.taken(node.name)
+
+
+def delays(scene: Scene, visit: Visit, terms: Terms, at_unix_s: float, end_unix_s: float) -> Iterator[str]:
+    """What keeps a visit from beginning then, and may pass."""
+    node = scene.nodes[visit.node]
+    if not node.reachable:
+        yield "it does not answer: unknown, not failed"
+    theirs = scene.slurm.reserved(node.name, at_unix_s, at_unix_s + terms.visit_s)
+    if theirs and visit.work != "none":
+        yield f"somebody's reservation {theirs.name} has it"
+    for job, why in staying(scene, visit):
+        if (job.end_unix_s or math.inf) + terms.visit_s > end_unix_s:
+            yield f"it drains at job end, which may be after the window: job {job.id}, {why}"
+    for name in sorted({rank.job for rank in at_work(node)}) if terms.checkpoint_age_s else ():
+        last = scene.saved.get(name)
+        usable = last and last.state in ("told", "written", "verified")
+        if not (last and usable and scene.now_unix_s - last.t_unix_s <= terms.checkpoint_age_s):
+            age_min = terms.checkpoint_age_s / 60
+            yield f"{name} has no checkpoint of the last {age_min:g} min (--checkpoint-age)"
+
+
+def staying(scene: Scene, visit: Visit) -> Iterator[tuple[SlurmJob, str]]:
+    """Slurm's jobs that the work waits for, and why."""
+    for job in scene.jobs_on[visit.node]:
+        if job.name == POOL + visit.node or visit.work == "evict":
+            continue
+        if str(job.id) not in scene.ours and str(job.id) not in visit.allocations:
+            yield job, "which cannot be moved"
+        elif visit.work in POWERS_OFF and (why := keeps(job, visit.node)):
+            yield job, why
+
+
+def deferred(scene: Scene, terms: Terms) -> dict[str, tuple[float, Visit]]:
+    """What the watchdog has put off: node -> GPU-hours that a visit costs for each that it saves.
+
+    What a reset mends gets a reboot; all else needs hands, and is left to them in quarantine.
+    """
+    found = {}
+    for its in scene.incidents if terms.deferred else ():
+        node = scene.nodes.get(its.node)
+        if its.choice.get("action") not in _PUT_OFF or node is None or node.status is None:
+            continue
+        gpu_h = {one["action"]: one["cost"]["gpu_h"] for one in its.choice["alternatives"]}
+        saved_gpu_h = max(0.0, gpu_h.get("watch", 0.0) - gpu_h.get("swap_now", 0.0))
+        cost_gpu_h = max(1, node.status.gpus) * terms.visit_s / 3600
+        asked = {one.get("action") for one in its.findings} - {"none", "observe", "", None}
+        mends = asked and asked <= {*OF_A_GPU, REBOOT} and "reboot" in node.status.resets
+        work: Work = "reboot" if mends else "evict"
+        why = f"deferred ({its.title}): {cost_gpu_h:.2g} GPU-h to save {saved_gpu_h:.2g}"
+        visit = Visit(node=node.name, rack=node.rack, work=work, incident=its.id, why=why)
+        found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)
+    return found
+
+
+def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], replaces: str = "") -> Maintenance:
+    """Sealed. `others`: all but the one that it `replaces`. Raises `Refused`."""
+    start_unix_s, end_unix_s = window(terms.window, scene.now_unix_s)
+    if max(start_unix_s, scene.now_unix_s) + terms.visit_s > end_unix_s:
+        raise Refused(
+            "bad-request", f"a node takes {terms.visit_s / 60:g} min (--takes, --soak): no time is left"
+        )
+    sooner = pending(its for its in others if its.start_unix_s < end_unix_s)
+    wanted = {node: its for node, its in deferred(scene, terms).items() if node not in sooner}
+    for node in _named(terms.nodes, scene):
+        cost, visit = wanted.get(node) or (math.inf, Visit(node=node, rack=scene.nodes[node].rack))
+        wanted[node] = (cost, replace(visit, work=terms.work))
+    if not wanted:
+        raise Refused("nothing-to-move", "no node is named (--nodes), and the watchdog has put nothing off")
+    visits = list(_timed(wanted, terms, scene, max(start_unix_s, scene.now_unix_s), end_unix_s))
+    visits.sort(key=lambda its: its.at_unix_s or math.inf)
+    made = Maintenance(
+        id=name,
+        terms=terms,
+        start_unix_s=start_unix_s,
+        end_unix_s=end_unix_s,
+        visits=visits,
+        replaces=replaces,
+    )
+    made = replace(made, notes=[*_notes(made, scene), *overlaps(made, others)])
+    return replace(made, digest=hashlib.sha256(msgspec.json.encode(made)).hexdigest())
+
+
+def pending(maintenances: Iterable[Maintenance]) -> set[str]:
+    """The nodes that these have taken out, or will."""
+    active = (its for its in maintenances if its.state in ACTIVE)
+    return {visit.node for its in active for visit in its.visits if visit.phase in ("waiting", *OUT)}
+
+
+def overlaps(made: Maintenance, others: Iterable[Maintenance]) -> list[str]:
+    """Notes on those at the same time. Raises `Refused` where they share a node."""
+    notes = []
+    for its in others:
+        if its.state in ACTIVE and its.start_unix_s < made.end_unix_s and made.start_unix_s < its.end_unix_s:
+            if both := pending([its]).intersection(visit.node for visit in made.visits):
+                raise Refused("busy", f"{its.id} has {compress(both)} at that time: replan or cancel that")
+            notes.append(
+                f"{its.id} runs at the same time: the nodes of both count against the limits of each"
+            )
+    return notes
+
+
+def _named(hostlist: str, scene: Scene) -> list[str]:
+    try:
+        names = expand(hostlist)
+    except ValueError as error:
+        raise Refused("bad-request", str(error)) from None
+    if strange := set(names) - scene.nodes.keys():
+        raise Refused("unknown-node", f"the fleet has no node {several(strange)}; `gridctl nodes` lists them")
+    return names
+
+
+def _timed(
+    wanted: Mapping[str, tuple[float, Visit]],
+    terms: Terms,
+    scene: Scene,
+    start_unix_s: float,
+    end_unix_s: float,
+) -> Iterator[Visit]:
+    parked = [its for its in spares(scene.nodes.values()) if its.state == "parked"]
+    parked = [its for its in parked if not scene.slurm.bar(its.node, start_unix_s)]
+    on, racks, stops = Counter(its.node for its in parked), {its.rack for its in parked}, []
+    for cost, visit in wanted.values():
+        if why := forbids(scene, visit):
+            yield replace(visit, why=why)
+        else:
+            stops.append(_stop(scene, visit, cost, on[visit.node]))
+    pool = Counter(_kind(scene, its.node) for its in parked)
+    for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
+        visit, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.visit_s
+        said = [
+            visit.why,
+            *(f"as of now: {why}" for why in delays(scene, visit, terms, at_unix_s, end_unix_s)),
+        ]
+        if number is None:
+            at_unix_s, said = 0.0, [*said, f"too few spares{' in its rack' * scene.policy.require_same_rack}"]
+        elif at_unix_s + terms.visit_s > end_unix_s:
+            at_unix_s, said = 0.0, [*said, "no time is left for it"]
+        elif stop.ranks and stop.rack not in racks:
+            said.append("no spare in its rack now: its ranks may go to another")
+        names = sorted({rank.job for rank in at_work(scene.nodes[stop.node])})
+        yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, said)))
+
+
+def _stop(scene: Scene, visit: Visit, cost: float, parked: int) -> Stop:
+    status, jobs = scene.nodes[visit.node].status, scene.jobs_on[visit.node]
+    ranks = at_work(scene.nodes[visit.node])
+    seats = [its.seat for its in ranks] + [its.seat for its in (status.spares if status else [])]
+    freed = visit.work in POWERS_OFF or all(job.name.startswith(POOL) for job in jobs)
+    parks = (
+        not seat.managed or (seat.slot_of and visit.work not in POWERS_OFF) or (freed and scene.holds)
+        for seat in seats
+    )
+    return Stop(
+        node=visit.node,
+        rack=visit.rack,
+        kind=_kind(scene, visit.node),
+        ranks=len(ranks),
+        spares=parked,
+        priority=max((job.priority or 0 for job in jobs), default=0),
+        cost_per_gpu_h_saved=cost,
+        parks=visit.work != "evict" and all(parks),
+    )
+
+
+def _kind(scene: Scene, name: str) -> Hashable:
+    status, policy = scene.nodes[name].status, scene.policy
+    return status and (
+        status.gpu_model,
+        policy.require_same_driver and status.driver,
+        policy.require_same_rack and status.rack,
+    )
+
+
+def _notes(made: Maintenance, scene: Scene) -> Iterator[str]:
+    if late := [its.node for its in made.visits if not its.at_unix_s]:
+        yield f"{len(late)} of {len(made.visits)} nodes are not expected to be renewed: {several(late)}"
+    if any(its.jobs for its in made.visits):
+        yield "only swaps that are bit-identical are made; the spares that they use cover no fault meanwhile"
+    if any(its.work in POWERS_OFF and scene.jobs_on[its.node] for its in made.visits):
+        yield "a node that its ranks have left is shrunk out of their job in Slurm, for good"
+    if made.terms.deferred:
+        yield "what the watchdog puts off until the window opens is taken along: rebooted, or quarantined"
+    if not made.terms.soak_s:
+        yield "nodes return without having been under load"
