@@ -162,10 +162,14 @@ def _checkpointing(
     world: World, request: Request, job: Job, nodes: Mapping[str, Node], report: SessionReport
 ) -> Errand:
     escrow = Escrow(world.home.trust, job.tenant)
-    wanted = Checkpointing(secrets.token_hex(8), job.tenant, escrow.public(), request.schedule)
+    wanted = Checkpointing(
+        secrets.token_hex(8), job.tenant, escrow.public(), request.schedule, hash=report.quick_hash
+    )
     # Another home begins a series of its own: it would remove what the first has pinned.
     if (before := job.checkpointing) and before.escrow in escrow.generations:
-        wanted = msgspec.structs.replace(wanted, series=before.series, rewinds=before.rewinds)
+        wanted = msgspec.structs.replace(
+            wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
+        )
     return checkpointing.build(job, wanted, nodes, report, str(escrow.path))
 
 

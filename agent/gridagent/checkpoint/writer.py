@@ -60,7 +60,7 @@ class Writer:
         shard = self._shard
         assert shard is not None
         for told in chunks:
-            chunk = replace(told, born=self._born.get(told.sha256, shard.number))
+            chunk = replace(told, born=self._born.get(told.digest, shard.number))
             self._chunks.append(chunk)
             path = path_of(shard, chunk, "disk", shard.node)
             if path not in self._puts:
@@ -80,7 +80,7 @@ class Writer:
         except OSError:
             self.abandon()
             raise
-        self._born, self._puts, self._chunks = {c.sha256: c.born for c in whole.chunks}, {}, []
+        self._born, self._puts, self._chunks = {c.digest: c.born for c in whole.chunks}, {}, []
         late = [tier for tier in tiers if not self._pass_on(tier, whole, signed)]
         return [
             *(f"step {shard.step} is not in {tier}: the one before is still on its way" for tier in late),
@@ -91,7 +91,7 @@ class Writer:
         """Takes back what was put and not committed: a disk that has run full gets its room again."""
         wait([put for _, put in self._puts.values() if not put.cancel()])
         with contextlib.suppress(OSError):
-            self._disk.remove([path for path, (its, _) in self._puts.items() if its.sha256 not in self._born])
+            self._disk.remove([path for path, (its, _) in self._puts.items() if its.digest not in self._born])
         self._puts, self._chunks = {}, []
 
     def close(self) -> None:
@@ -105,7 +105,7 @@ class Writer:
     def _put(self, path: str, chunk: Chunk) -> bool:
         """False: it was there. It is read: one bad bit in a frozen layer would spoil all checkpoints."""
         with contextlib.suppress(OSError, CheckpointError):
-            if chunk.sha256 in self._born and keys.unseal(self._key, self._disk.get(path), path):
+            if chunk.digest in self._born and keys.unseal(self._key, self._disk.get(path), path):
                 return False
         if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.SEAL_BYTES:
             self._scratch.room = memoryview(mmap.mmap(-1, chunk.bytes + keys.SEAL_BYTES, mmap.MAP_PRIVATE))

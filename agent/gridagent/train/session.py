@@ -33,7 +33,7 @@ from gridagent.names import job_flaw
 from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.context import CONTEXT
+from gridagent.train.context import CONTEXT, quick_hash
 from gridagent.train.deputy import CALLED_BEFORE, objection
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
@@ -467,6 +467,7 @@ class Session:
             environment=CONTEXT.environment,
             blockers=blockers,
             portions=self.portioning.counts,
+            quick_hash=quick_hash(),
             micro_batch_s=self.portioning.micro_batch_s,
             step_s_median=statistics.median(self._step_s) if self._step_s else 0.0,
         )

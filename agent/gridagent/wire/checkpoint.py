@@ -1,6 +1,6 @@
 """Checkpoints: how they are ordered, what a manifest says, where copies lie, how keys are released."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -17,6 +17,8 @@ DEFAULT_TENANT = "default"
 Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Positive = Annotated[int, msgspec.Meta(ge=1)]
+#: Of 256 bits each.
+Hash = Literal["sha256", "blake2b"]
 
 
 class Schedule(Message):
@@ -50,6 +52,7 @@ class Checkpointing(Message):
     stripe: list[Holder] = []  #: fragment i goes to the i-th
     #: First epoch, last epoch, step: later steps of those epochs are not this job's past.
     rewinds: list[tuple[int, int, int]] = []
+    hash: Hash = "sha256"  #: of chunks; one for the whole series, so that its digests can be compared
 
 
 class Saving(Message):
@@ -73,7 +76,7 @@ class Item(Message):
     shape: list[int]
     bytes: Count
     at: int = -1  #: where it begins among the shard's bytes; -1: a replica's rank stores it
-    digest: str = ""  #: SHA-256 over the SHA-256 of each of its chunks
+    digest: str = ""  #: SHA-256 over the hashes of its chunks
     whole: list[int] | None = None  #: shape of the tensor that ranks share; None: it is the rank's own
     offset: list[int] = []  #: within that
     checksum: str = ""  #: of one that has replicas: of this rank's
@@ -85,12 +88,12 @@ class Chunk(Message):
     part: str
     at: Count
     bytes: Count
-    sha256: Sha256
+    digest: Sha256  #: by `Checkpointing.hash`
     born: Count = 0  #: `Shard.number` since which its writer has had it without a break
 
     @property
     def name(self) -> str:
-        return f"{self.born}-{self.sha256}"
+        return f"{self.born}-{self.digest}"
 
 
 class Shard(Message):

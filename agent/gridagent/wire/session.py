@@ -4,6 +4,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.wire.checkpoint import Hash
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection, Snapshot
 from gridagent.wire.upkeep import Seat
@@ -168,6 +169,7 @@ class SessionReport(Message):
     step_s_median: float = 0.0
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
     micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
+    quick_hash: Hash = "sha256"  #: on its processor
 
 
 class LaunchSpec(Message):

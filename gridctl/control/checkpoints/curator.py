@@ -113,6 +113,8 @@ class Curator:
         return next((its for its in found if not objection(its, name)), found[0])
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
+        if old.shards[0].order.hash != new.shards[0].order.hash:
+            raise Refused("not-possible", "their series have different hashes, so digests say nothing")
         was, now = ({**its.shards[0].facts, "world_size": str(its.world_size)} for its in (old, new))
         changed = sorted({name for name, _ in was.items() ^ now.items()})
         facts = [

@@ -31,7 +31,7 @@ class Loaded:
             pieces[key_of(item, source)] = Piece(ours, torch.empty(ours.shape, dtype=dtype_of(item)))
         reader.load(pieces)
         self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
-        self._digests = {name: _digest(entry) for name, entry in self.entries.items()}
+        self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
         for item, piece in zip(saved, pieces.values(), strict=True):
             if box_of(item) == box_of(piece.item) and not self._is_what_it_was(item, piece.tensor):
                 raise CheckpointError(f"{item.name} is not what rank {source} had")
@@ -48,8 +48,11 @@ class Loaded:
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
         parcel.install(self._state, settled | adopted, before_rng)
         for name, entry in parcel.residents(self._state).items():
-            if _digest(entry) != self._digests.get(name):
+            if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")
+
+    def _digest(self, entry: Entry) -> str:
+        return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))
 
     def _is_what_it_was(self, item: Item, tensor: Tensor) -> bool:
         return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
@@ -104,10 +107,6 @@ def vitals(entries: Iterable[Entry]) -> Vitals:
             faint += [(its / entry.data.numel(), entry.name)] if its else []
     least, faintest = min(faint, default=(0.0, ""))
     return Vitals(diverged, total / max(count, 1), count, faintest, least)
-
-
-def _digest(entry: Entry) -> str:
-    return digest_of(hashes_of(entry_bytes(entry)))
 
 
 def _copy(entry: Entry) -> Entry:

@@ -18,7 +18,7 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 from gridagent.train.attributes import unwrap
 from gridagent.train.optimizers import indexed
 from gridagent.train.state import Entry, RankState, is_sharded
-from gridagent.wire import Item
+from gridagent.wire import Hash, Item
 
 CHUNK_BYTES = 8 << 20
 
@@ -61,10 +61,17 @@ def dtype_of(item: Item) -> torch.dtype:
     return found
 
 
-def hashes_of(content: memoryview) -> Iterator[str]:
-    """SHA-256 of each stretch of an item that is, or would be, a chunk."""
+def hash_of(content: bytes | memoryview, by: Hash) -> str:
+    """64 hexadecimal digits."""
+    return (
+        hashlib.sha256(content) if by == "sha256" else hashlib.blake2b(content, digest_size=32)
+    ).hexdigest()
+
+
+def hashes_of(content: memoryview, by: Hash) -> Iterator[str]:
+    """Of each stretch of an item that is, or would be, a chunk."""
     for at in range(0, len(content), CHUNK_BYTES):
-        yield hashlib.sha256(content[at : at + CHUNK_BYTES]).hexdigest()
+        yield hash_of(content[at : at + CHUNK_BYTES], by)
 
 
 def digest_of(hashes: Iterable[str]) -> str:

@@ -1,7 +1,6 @@
 """DCP's StorageReader over the manifests of all ranks: its planner says which stored pieces make ours."""
 
 import bisect
-import hashlib
 import math
 from collections import Counter, defaultdict
 from typing import Any
@@ -12,7 +11,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
 from gridagent.checkpoint.line import CheckpointError, Line
-from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, whole_of
+from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, hash_of, whole_of
 from gridagent.train.packing import memory_of
 from gridagent.wire import Item, Manifest
 
@@ -74,7 +73,7 @@ class VaultReader(dcp.StorageReader):
         if self._last[0] != (rank, index):
             chunk = self.manifests[rank].chunks[index]
             content = self._line.call("chunk", [self._offer, rank, index], bytes, _CHUNK_S)
-            if hashlib.sha256(content).hexdigest() != chunk.sha256:
+            if hash_of(content, self.manifests[rank].shard.order.hash) != chunk.digest:
                 raise CheckpointError(
                     f"rank {rank}'s chunk {chunk.name[:16]} is not what that rank has hashed"
                 )

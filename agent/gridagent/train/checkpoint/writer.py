@@ -1,6 +1,5 @@
 """DCP's StorageWriter: hashes what is staged, and tells the vault of each chunk while it hashes the next."""
 
-import hashlib
 import itertools
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -12,7 +11,7 @@ from msgspec.structs import replace
 from torch.distributed.checkpoint.storage import WriteResult
 
 from gridagent.checkpoint.line import Line, give_way
-from gridagent.train.checkpoint.pieces import CHUNK_BYTES, digest_of, hashes_of
+from gridagent.train.checkpoint.pieces import CHUNK_BYTES, digest_of, hash_of, hashes_of
 from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
 from gridagent.wire import Chunk, Item, Shard
 
@@ -61,7 +60,7 @@ class VaultWriter(dcp.StorageWriter):
 
     def _chunks(self, items: list[Item]) -> Iterator[Chunk]:
         """A large item has chunks of its own, so that one which has not changed is not written again."""
-        view = self._stager.room.view
+        view, by = self._stager.room.view, self._shard.order.hash
 
         def company(item: Item) -> tuple[str, int | str]:
             return part_of(item), item.at // CHUNK_BYTES if item.bytes < SMALL_BYTES else item.name
@@ -71,14 +70,16 @@ class VaultWriter(dcp.StorageWriter):
             at, end = together[0].at, together[-1].at + together[-1].bytes
             if together[0].bytes < SMALL_BYTES:
                 for item in together:
-                    self._hashed(item, list(hashes_of(view[item.at : item.at + item.bytes])))
+                    self._hashed(item, list(hashes_of(view[item.at : item.at + item.bytes], by)))
                 if end > at:
-                    yield Chunk(part, at, end - at, hashlib.sha256(view[at:end]).hexdigest())
+                    yield Chunk(part, at, end - at, hash_of(view[at:end], by))
             else:
                 hashes = []
-                for start, sha256 in zip(range(at, end, CHUNK_BYTES), hashes_of(view[at:end]), strict=True):
-                    hashes.append(sha256)
-                    yield Chunk(part, start, min(CHUNK_BYTES, end - start), sha256)
+                for start, digest in zip(
+                    range(at, end, CHUNK_BYTES), hashes_of(view[at:end], by), strict=True
+                ):
+                    hashes.append(digest)
+                    yield Chunk(part, start, min(CHUNK_BYTES, end - start), digest)
                 self._hashed(together[0], hashes)
 
     def _hashed(self, item: Item, hashes: list[str]) -> None:
