@@ -7,6 +7,9 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -15,10 +18,11 @@ from gridctl.cli.console import READ_ONLY, Console
 from gridctl.cli.gate import who
 from gridctl.cli.output import on_terminal, say
 from gridctl.cli.recordings import player_of
+from gridctl.control import ensure
 from gridctl.errors import UsageError
+from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.control.client import Client
     from gridctl.model.live import Live
     from gridctl.model.policy import Policy
 
@@ -107,10 +111,35 @@ def tui(
     raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))
 
 
+class _Listener:
+    """What the controller tells. `ahead`: it makes its first picture while Textual is imported here."""
+
+    def __init__(self, home: Home, *, ahead: bool) -> None:
+        self._home = home
+        self._first: list[Future[Iterator[Live]]] = [Future()] * ahead
+        for begun in self._first:
+            threading.Thread(target=self._begin, args=(begun,), name="first picture", daemon=True).start()
+
+    def __call__(self) -> "Iterator[Live]":
+        return self._first.pop().result() if self._first else self._lines()
+
+    def _lines(self) -> "Iterator[Live]":
+        with ensure(self._home) as controller:
+            yield from controller.live()
+
+    def _begin(self, begun: "Future[Iterator[Live]]") -> None:
+        lines = self._lines()
+        try:
+            begun.set_result(chain(list(islice(lines, 1)), lines))
+        except Exception as error:
+            begun.set_exception(error)
+
+
 def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
     os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
     gc.set_threshold(_GC_OBJECTS)
+    listen = _Listener(console.home, ahead=not replay)
     from gridctl.tui.app import ConsoleApp
     from gridctl.tui.kept import Kept
     from gridctl.tui.keys import keymap
@@ -121,15 +150,6 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     known = themes(console.home.config / "themes")
     if theme and theme not in known:
         raise UsageError(f"there is no theme {theme!a}: {', '.join(known)}")
-
-    def client() -> "Client":
-        from gridctl.control import ensure
-
-        return ensure(console.home)
-
-    def listen() -> "Iterator[Live]":
-        with client() as controller:
-            yield from controller.live()
 
     def policy() -> "Policy":
         from gridctl.control.settings import load_policy
@@ -146,7 +166,9 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
         play=lambda what: player_of(console.home, what),
         ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )
-    app = ConsoleApp(listen, client, known, seat, seat.play(replay) if replay else None)
+    app = ConsoleApp(
+        listen, partial(ensure, console.home), known, seat, seat.play(replay) if replay else None
+    )
     gc.freeze()  # what was imported stays: no collection need look at it while a key waits
     app.run(mouse=mouse)
     return app.return_code or 0

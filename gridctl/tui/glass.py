@@ -29,7 +29,7 @@ class Glass:
     """The cells of a terminal as they were sent last. A segment is sent whole or not at all."""
 
     def __init__(self) -> None:
-        self._lines: dict[int, tuple[list[str], list[int]]] = {}  # letters; hashes of their styles
+        self._lines: dict[int, tuple[str, list[int]]] = {}  # letters; hashes of their styles
 
     def forget(self) -> None:
         """Anything may stand there now."""
@@ -37,7 +37,7 @@ class Glass:
 
     def send(self, pieces: Iterable[Piece], console: Console) -> str:
         """Escapes that make the terminal show these pieces, which do not overlap. Each style is said once."""
-        by_style: dict[Style | None, list[str]] = {}
+        by_style: dict[int, tuple[Style | None, list[str]]] = {}  # by hash: Rich compares styles by that
         in_order: list[Segment] = []
         for y, begin, strip in pieces:
             if _UNSURE.search(strip.text):
@@ -45,24 +45,29 @@ class Glass:
                 in_order += _placed(y, begin, strip)
                 continue
             before = None
-            for x, (text, style, _) in self._changed(y, begin, strip):
-                by_style.setdefault(style, []).append(text if before == (x, style) else _to(y, x) + text)
-                before = (x + len(text), style)
-        together = [Segment("".join(texts), style) for style, texts in by_style.items()]
+            for x, text, style, look in self._changed(y, begin, strip):
+                if look not in by_style:
+                    by_style[look] = (style, [])
+                by_style[look][1].append(text if before == (x, look) else _to(y, x) + text)
+                before = (x + len(text), look)
+        together = [Segment("".join(texts), style) for style, texts in by_style.values()]
         return Strip(in_order + together, 0).render(console)
 
-    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, Segment]]:
-        letters, styles = self._lines.setdefault(y, ([], []))
-        lacking = x + strip.cell_length - len(letters)
-        letters.extend([""] * lacking)
-        styles.extend([0] * lacking)
-        for segment in strip:
-            cells = list(segment.text)
-            end, looks = x + len(cells), [hash(segment.style)] * len(cells)
-            if letters[x:end] != cells or styles[x:end] != looks:
-                letters[x:end], styles[x:end] = cells, looks
-                yield x, segment
+    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, str, Style | None, int]]:
+        """Column, text, style and its hash."""
+        letters, styles = self._lines.get(y, ("", []))
+        begin, lacking = x, x + strip.cell_length - len(letters)
+        letters, styles = letters + "\0" * lacking, styles + [0] * lacking
+        last, look = None, hash(None)
+        for text, style, _ in strip:
+            if style is not last:
+                last, look = style, hash(style)
+            end, looks = x + len(text), [look] * len(text)
+            if not letters.startswith(text, x) or styles[x:end] != looks:
+                styles[x:end] = looks
+                yield x, text, style, look
             x = end
+        self._lines[y] = (letters[:begin] + strip.text + letters[x:], styles)
 
 
 def _placed(y: int, x: int, strip: Strip) -> Iterator[Segment]:

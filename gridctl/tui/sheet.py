@@ -4,6 +4,7 @@ from textual import events
 from textual.geometry import Region
 from textual.screen import Screen
 from textual.scroll_view import ScrollView
+from textual.strip import Strip
 from textual.widgets import ContentSwitcher
 
 #: Beyond this share of changed lines one whole repaint costs less than many small ones.
@@ -26,6 +27,17 @@ class Sheet(ScrollView, can_focus=True, inherit_bindings=False):
             self.refresh()
         elif seen:
             self.refresh(*(Region(0, y, width, 1) for y in seen))
+
+    def render_lines(self, crop: Region) -> list[Strip]:
+        """Past Textual's borders, paddings and tints, of which it has none: they cost as much as a line."""
+        filters, background, width = self.get_line_filters(), self.background_colors[1], self.size.width
+        strips = []
+        for y in crop.line_range:
+            strip = self.render_line(y)
+            for each in filters:
+                strip = strip.apply_filter(each, background)
+            strips.append(strip if crop.column_span == (0, width) else strip.crop(*crop.column_span))
+        return strips
 
     def watch_has_focus(self, _has_focus: bool) -> None:
         """Textual would work out all its styles anew."""
