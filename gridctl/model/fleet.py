@@ -195,7 +195,7 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
 
 def jobs(nodes: Iterable[Node]) -> list[Job]:
     """All jobs. Where two processes claim a rank the one that trains in the newest epoch holds it."""
-    holders: dict[str, dict[int, Rank]] = {}
+    told: dict[str, list[Rank]] = {}
     sizes: dict[str, tuple[bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
     for node in nodes:
         for reported in node.status.ranks if node.status else []:
@@ -203,10 +203,8 @@ def jobs(nodes: Iterable[Node]) -> list[Job]:
             size = (reported.world_size > 0, lives, reported.epoch, reported.world_size)
             sizes[reported.job] = max(sizes.get(reported.job, size), size)
         for rank in ranks_of(node):
-            held = holders.setdefault(rank.job, {})
-            if rank.rank not in held or _claim(rank) > _claim(held[rank.rank]):
-                held[rank.rank] = rank
-    return [_job(name, sizes[name][-1], held) for name, held in sorted(holders.items()) if name in sizes]
+            told.setdefault(rank.job, []).append(rank)
+    return [_job(name, sizes[name][-1], ranks) for name, ranks in sorted(told.items()) if name in sizes]
 
 
 def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
@@ -233,15 +231,14 @@ def spares(nodes: Iterable[Node]) -> list[Spare]:
     return [msgspec.structs.replace(s, state="lost", why=why) if s.session in stale else s for s in found]
 
 
-def _claim(rank: Rank) -> tuple[bool, bool, int, bool, int]:
-    alive = rank.state in ("training", "standing", "finished")
-    return (
-        alive,
-        alive and rank.protection.resuming,
-        rank.epoch,
-        rank.state in ("training", "standing"),
-        rank.step,
-    )
+def _claim(rank: Rank, lead: Rank) -> tuple[int, ...]:
+    """Agents also tell of earlier runs of the same name, in any epoch: of the processes that do not work,
+    that one has the rank which is where the job is. `lead`: one that works, if any does."""
+    if rank.state in AT_WORK:
+        return 2, rank.protection.resuming, rank.epoch, rank.step
+    if lead.state in AT_WORK:
+        return 1, 0 <= rank.epoch - lead.epoch <= 1, -abs(rank.step - lead.step), rank.epoch
+    return 0, rank.state == "finished", rank.epoch, rank.step
 
 
 def _rank(node: Node, rank: RankStatus) -> Rank:
@@ -266,8 +263,12 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
     )
 
 
-def _job(name: str, world_size: int, held: dict[int, Rank]) -> Job:
-    newest = max(held.values(), key=lambda rank: (rank.state in AT_WORK, _claim(rank)))
+def _job(name: str, world_size: int, told: list[Rank]) -> Job:
+    newest = max(told, key=lambda rank: _claim(rank, rank))
+    held: dict[int, Rank] = {}
+    for rank in told:
+        if rank.rank not in held or _claim(rank, newest) > _claim(held[rank.rank], newest):
+            held[rank.rank] = rank
     absent = newest.protection.absent
     ranks = [held[rank] for rank in sorted(held) if rank not in absent]
     ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in AT_WORK] or ranks

@@ -197,3 +197,17 @@ def test_a_rank_whose_node_is_silent_is_told_of_and_nothing_is_decided() -> None
     assert [its.kind for its in standing.findings("n1")] == ["rank_silent"]
     assert standing.look([silent("lost")], 5.0) == []
     assert [its.kind for its in standing.findings("n1")] == ["rank_died"]
+
+
+@given(st.integers(0, 4), st.sampled_from(["finished", "lost"]), st.sampled_from([3, 900]))
+def test_an_earlier_run_of_the_same_name_holds_no_rank(epoch: int, end: str, step: int) -> None:
+    earlier = {
+        "n4": {"ranks": [rank(n, session=f"old{n}", state=end, epoch=epoch, step=step) for n in range(3)]}
+    }
+    (job,) = jobs(fleet(**earlier).values())
+    assert (job.state, [its.session for its in job.ranks]) == ("training", ["s0", "s1", "s2"])
+    states = enumerate(("standing", "lost", "standing"))
+    (job,) = jobs(
+        fleet(**earlier, **{f"n{n + 1}": {"ranks": [rank(n, state=its)]} for n, its in states}).values()
+    )
+    assert (job.state, [its.session for its in job.ranks]) == ("standing", ["s0", "s1", "s2"])
