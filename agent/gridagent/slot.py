@@ -9,6 +9,7 @@ that have a rank keep changing it. No clock is compared, and a task never ends a
 
 import contextlib
 import os
+import re
 import secrets
 import signal
 import subprocess
@@ -36,24 +37,25 @@ class Pulse:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._seen, self._changed_s = self._read(), time.monotonic()
-        self.finished = False  #: a rank's script has come to its end
+        self.status: int | None = None  #: with which a task has told the job's end
 
     def over(self) -> bool:
         """Has the training ended, well or not?"""
         if (told := self._read()) not in ("", self._seen):
             self._seen, self._changed_s = told, time.monotonic()
-            self.finished = self.finished or told.startswith("finished")
-        return self.finished or time.monotonic() - self._changed_s > SILENT_S
+            if self.status is None and (ended := re.match(r"ended ([0-9]{1,3}) ", told)):
+                self.status = int(ended[1])
+        return self.status is not None or time.monotonic() - self._changed_s > SILENT_S
 
     def beat(self) -> None:
         """Unless another task just has, or has told the end."""
         self.over()
-        if not self.finished and time.monotonic() - self._changed_s > BEAT_S:
+        if self.status is None and time.monotonic() - self._changed_s > BEAT_S:
             self._tell("trains")
 
-    def finish(self) -> None:
-        self.finished = True
-        self._tell("finished")
+    def end(self, status: int) -> None:
+        self.status = status
+        self._tell(f"ended {status}")
 
     def _tell(self, word: str) -> None:
         with contextlib.suppress(OSError):
@@ -91,8 +93,8 @@ class Slot:
         status = self._attend(self._rank_words, trains=True) if self._rank_words else 0
         while not self._signal:
             if self._pulse.over():
-                if self._pulse.finished:
-                    return 0
+                if self._pulse.status is not None:
+                    return self._pulse.status
                 print(f"gridagent: no rank changes {self._pulse.path} any more: it is over", file=sys.stderr)
                 return self._failed
             node = self._status()
@@ -105,19 +107,24 @@ class Slot:
     def _attend(self, words: list[str], *, trains: bool) -> int:
         """Runs one process to its end. `trains`: it begins as a rank."""
         self._child = child = subprocess.Popen([sys.executable, "-m", "gridagent", *words])
+        known = unheard = False
         while child.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(LOOK_S)
-            node = {} if trains else self._status()
-            trains = trains or bool(_state(node, "ranks", child.pid))
+            node = {} if known else self._status()
+            known = known or bool(_state(node, "ranks", child.pid))
+            unheard = unheard or not (known or node)
+            trains = trains or known
             if trains:
                 self._pulse.beat()
             elif self._pulse.over() and _state(node, "spares", child.pid):
                 child.kill()
-        if child.returncode == 0 and (trains or _state(self._status(), "ranks", child.pid)):
-            self._pulse.finish()
+        if child.returncode == 0 and trains:
+            self._pulse.end(0)
         elif trains and child.returncode != EXIT_LEFT:
             self._failed = _exit_status(child.returncode)
+            if not (known or unheard):  # it has died before it had a session: no spare can go on
+                self._pulse.end(self._failed)
         return 0 if child.returncode == EXIT_LEFT else child.returncode
 
     def _pass_on(self, number: int, _frame: object) -> None:

@@ -14,7 +14,7 @@ from gridctl.cli.gate import consent, refuse_unaskable, who
 from gridctl.cli.output import Column, Format, say
 from gridctl.cli.page import Output, Page, Watch, duration, full, listing, local, present, read, tell
 from gridctl.model.plans import Gate
-from gridctl.model.upkeep import OUT, Maintenance, Terms, UpkeepWish
+from gridctl.model.upkeep import OUT, SECONDS_MAX, Maintenance, Terms, UpkeepWish
 
 app = typer.Typer(
     no_args_is_help=True, help="Renew nodes within a window while jobs train on: plan, then apply."
@@ -213,6 +213,8 @@ def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> No
 
 def _with(terms: Terms, *given: float | None) -> Terms:
     names = ("max_parallel", "per_rack", "work_s", "soak_s", "checkpoint_age_s")
+    if max(its or 0 for its in given[2:]) > SECONDS_MAX:
+        raise typer.BadParameter("--takes, --soak and --checkpoint-age are a year at most")
     return replace(terms, **{name: its for name, its in zip(names, given, strict=True) if its is not None})
 
 

@@ -34,11 +34,13 @@ def list_(context: typer.Context, output: Output = Format.table) -> None:
 
 
 @app.command()
-def add(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
+def add(
+    context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "", output: Output = Format.table
+) -> None:
     """Put a node in, and open its ticket. Ranks that are on it stay: `gridctl swap plan` moves them."""
     wish = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
     found = Console.of(context).controller.upkeep("quarantine/add", wish, list[Case])
-    present(listing([its for its in found if its.node == node], CASES, ""), Format.table)
+    present(listing([its for its in found if its.node == node], CASES, ""), output)
 
 
 @app.command("return")

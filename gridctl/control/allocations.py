@@ -1,6 +1,5 @@
 """Changes of Slurm's jobs: one-node jobs that hold spares, and nodes that are taken out of live jobs."""
 
-import contextlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -77,7 +76,7 @@ async def release(world: "Controller", slurm: Slurm, wish: SlurmWish, among: lis
 
 async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
     """Out of the allocations whose ranks have left it. It cannot be put back."""
-    name = _one(among).name
+    name = (node := _one(among)).name
     nodes, there = await world.survey({name}), await jobs_on(slurm, name)
     if not there:
         raise Refused("not-now", f"no job of Slurm has {name}")
@@ -88,7 +87,15 @@ async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list
     async def make() -> None:
         for job in there:
             await _vacate(world, name, job, wish)
-            await slurm.shrink(job.id, [its for its in job.nodes if its != name])
+            try:
+                await slurm.shrink(job.id, [its for its in job.nodes if its != name])
+            except Refused as refused:  # without slurmdbd 22.05 resizes a job once
+                fears = [why for its in there if (why := await _fears_down(slurm, its))]
+                if why := "".join(fears[:1]) or "its drain is not ours" * (not drains.is_ours(node)):
+                    text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
+                    raise Refused("not-possible", text) from None
+                await slurm.down(name, node.reason)
+                return
 
     return f"{name} leaves {', '.join(map(_called, there))} for good; what else that runs there ends", make
 
@@ -100,11 +107,8 @@ async def down(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[S
         raise Refused("not-now", f"{why}; nothing was changed")
     node, ended = (await world.survey({name})).get(name), {}
     for job in await jobs_on(slurm, name):
-        script = ""
-        with contextlib.suppress(Refused):  # salloc's has none
-            script = await slurm.script(job.id)
         works = in_use(node, job) if node and node.reachable else ""
-        if why := keeps(job, name) or works or fears_down(script) or _needs(world, job, name):
+        if why := keeps(job, name) or works or await _fears_down(slurm, job) or _needs(world, job, name):
             ended[job.id] = f"{_called(job)}: {why}"
     reason = drains.reason_of(wish.gate.who, wish.gate.reason, wish.incident) if wish.gate else ""
     which = "; ".join(ended.values())
@@ -124,6 +128,13 @@ async def pool_of(slurm: Slurm) -> dict[str, SlurmJob]:
 async def jobs_on(slurm: Slurm, name: str) -> list[SlurmJob]:
     """Those that have the node now."""
     return [job for job in await slurm.jobs() if job.live and name in job.nodes]
+
+
+async def _fears_down(slurm: Slurm, job: SlurmJob) -> str:
+    try:
+        return fears_down(await slurm.script(job.id))
+    except Refused:
+        return "it has no script, as salloc's"
 
 
 async def _vacate(world: "Controller", name: str, job: SlurmJob, wish: SlurmWish) -> None:

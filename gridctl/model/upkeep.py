@@ -16,7 +16,8 @@ ACTIVE = ("scheduled", "running", "paused", "ending")
 #: Kinds of the incidents that ask for a person, and that no finding or plan joins.
 TICKETS = ("quarantine", "quarantine_overdue", "maintenance")
 
-Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86400)]
+SECONDS_MAX = 366 * 86400
+Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 Limit = Annotated[int, msgspec.Meta(ge=1)]
 #: "chassis" or a device -> what tells it from all others.
 Hardware = dict[str, str]
@@ -46,6 +47,7 @@ class Visit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     node: str
     rack: str = ""
     work: Work = "command"
+    renews: bool = False  #: before a deferred reboot the site's command runs, which was asked for too
     jobs: list[str] = []
     incident: str = ""  #: whose deferred decision has brought it here
     at_unix_s: float = (
@@ -59,6 +61,7 @@ class Visit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     hardware: Hardware = {}
     parks: list[list[int]] = []  #: the GPUs of each process that its agent is to park anew
     allocations: list[str] = []  #: Slurm's jobs that had ranks or spares on it
+    pooled: bool = False  #: a job of its own held its spares
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True):

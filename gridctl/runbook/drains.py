@@ -16,6 +16,7 @@ RESERVED = "gridctl-"
 _OURS = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
 #: Slurm's own, which it takes back by itself.
 _NOBODYS = ("", "Not responding")
+_OF_A_CORDON = "gridctl: cordoned"
 _SOON_S = 3600.0
 
 
@@ -66,7 +67,10 @@ class Seen:
 
     def taken(self, name: str) -> str:
         """Somebody's word on a node, for which it is left alone; "": there is none."""
-        return objection("work", self.nodes[name]) if name in self.nodes else ""
+        if (node := self.nodes.get(name)) is None:
+            return ""
+        by_hand = is_ours(node) and not node.reason.startswith(_OF_A_CORDON)
+        return objection("work", node) or f"somebody has taken {name} out: {node.reason}" * by_hand
 
     def reserved(self, name: str, from_unix_s: float, until_unix_s: float) -> Reservation | None:
         """Somebody else's that has the node at some moment of that time."""
@@ -76,9 +80,7 @@ class Seen:
     def bar(self, name: str, now_unix_s: float) -> str:
         """Why no rank should move there. Any other reservation may well be the job's own."""
         node = self.nodes.get(name)
-        if (
-            node and is_out(node) and not node.reason.startswith("gridctl: cordoned")
-        ):  # the agent knows better
+        if node and is_out(node) and not node.reason.startswith(_OF_A_CORDON):  # the agent knows better
             return f"{name} is out in Slurm: {node.reason or 'no reason'}"
         for its in self._reserved.get(name, []):
             if "MAINT" in its.flags and its.start_unix_s - _SOON_S <= now_unix_s < its.end_unix_s:

@@ -71,8 +71,9 @@ def forbids(scene: Scene, visit: Visit) -> str:
         return ""
     if status.quarantined:
         return f"it is in quarantine: `gridctl quarantine return {node.name}`"
-    if visit.work in _COMMANDS and _COMMANDS[visit.work] not in status.resets:
-        return f"its agent.toml has no command `{_COMMANDS[visit.work]}`"
+    for command in (_COMMANDS.get(visit.work), "renew" * visit.renews):
+        if command and command not in status.resets:
+            return f"its agent.toml has no command `{command}`"
     return scene.slurm.taken(node.name)
 
 
@@ -84,15 +85,21 @@ def delays(scene: Scene, visit: Visit, terms: Terms, at_unix_s: float, end_unix_
     theirs = scene.slurm.reserved(node.name, at_unix_s, at_unix_s + terms.visit_s)
     if theirs and visit.work != "none":
         yield f"somebody's reservation {theirs.name} has it"
-    for job, why in staying(scene, visit):
-        if (job.end_unix_s or math.inf) + terms.visit_s > end_unix_s:
-            yield f"it drains at job end, which may be after the window: job {job.id}, {why}"
+    yield from _kept(scene, visit, end_unix_s - terms.visit_s)
     for name in sorted({rank.job for rank in at_work(node)}) if terms.checkpoint_age_s else ():
         last = scene.saved.get(name)
         usable = last and last.state in ("told", "written", "verified")
         if not (last and usable and scene.now_unix_s - last.t_unix_s <= terms.checkpoint_age_s):
             age_min = terms.checkpoint_age_s / 60
             yield f"{name} has no checkpoint of the last {age_min:g} min (--checkpoint-age)"
+
+
+def _kept(scene: Scene, visit: Visit, until_unix_s: float) -> list[str]:
+    return [
+        f"it drains at job end, which may be after the window: job {job.id}, {why}"
+        for job, why in staying(scene, visit)
+        if (job.end_unix_s or math.inf) > until_unix_s
+    ]
 
 
 def staying(scene: Scene, visit: Visit) -> Iterator[tuple[SlurmJob, str]]:
@@ -104,6 +111,15 @@ def staying(scene: Scene, visit: Visit) -> Iterator[tuple[SlurmJob, str]]:
             yield job, "which cannot be moved"
         elif visit.work in POWERS_OFF and (why := keeps(job, visit.node)):
             yield job, why
+
+
+def holds_again(scene: Scene, visit: Visit) -> bool:
+    """Whether a node that is open again joins the pool: it was of it, or has left a job that goes on."""
+    if not (visit.allocations and scene.holds) or scene.jobs_on[visit.node]:
+        return False
+    training = {rank.job for node in scene.nodes.values() for rank in at_work(node)}
+    live = {str(job.id) for job in scene.slurm_jobs if job.live}
+    return visit.pooled or bool(training.intersection(visit.jobs) or live.intersection(visit.allocations))
 
 
 def deferred(scene: Scene, terms: Terms) -> dict[str, tuple[float, Visit]]:
@@ -138,8 +154,11 @@ def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], repla
     sooner = pending(its for its in others if its.start_unix_s < end_unix_s)
     wanted = {node: its for node, its in deferred(scene, terms).items() if node not in sooner}
     for node in _named(terms.nodes, scene):
-        cost, visit = wanted.get(node) or (math.inf, Visit(node=node, rack=scene.nodes[node].rack))
-        wanted[node] = (cost, replace(visit, work=terms.work))
+        named = Visit(node=node, rack=scene.nodes[node].rack, work=terms.work)
+        cost, visit = wanted.get(node, (math.inf, named))
+        if terms.work in ("repair", "replace"):  # hands mend all; no other work stands in for a deferred one
+            visit = replace(visit, work=terms.work)
+        wanted[node] = (cost, replace(visit, renews=(visit.work, terms.work) == ("reboot", "command")))
     if not wanted:
         raise Refused("nothing-to-move", "no node is named (--nodes), and the watchdog has put nothing off")
     visits = list(_timed(wanted, terms, scene, max(start_unix_s, scene.now_unix_s), end_unix_s))
@@ -196,7 +215,7 @@ def _timed(
     parked = [its for its in parked if not scene.slurm.bar(its.node, start_unix_s)]
     on, racks, stops = Counter(its.node for its in parked), {its.rack for its in parked}, []
     for cost, visit in wanted.values():
-        if why := forbids(scene, visit):
+        if why := forbids(scene, visit) or "; ".join(_kept(scene, visit, end_unix_s - terms.visit_s)):
             yield replace(visit, why=why)
         else:
             stops.append(_stop(scene, visit, cost, on[visit.node]))
@@ -213,6 +232,8 @@ def _timed(
             at_unix_s, said = 0.0, [*said, "no time is left for it"]
         elif stop.ranks and stop.rack not in racks:
             said.append("no spare in its rack now: its ranks may go to another")
+        if at_unix_s and stop.ranks + stop.spares and not stop.parks:
+            said.append("no spare is parked on it afterwards: jobs have so much less cover")
         names = sorted({rank.job for rank in at_work(scene.nodes[stop.node])})
         yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, said)))
 
@@ -254,6 +275,8 @@ def _notes(made: Maintenance, scene: Scene) -> Iterator[str]:
         yield "only swaps that are bit-identical are made; the spares that they use cover no fault meanwhile"
     if any(its.work in POWERS_OFF and scene.jobs_on[its.node] for its in made.visits):
         yield "a node that its ranks have left is shrunk out of their job in Slurm, for good"
+        if scene.holds:
+            yield "while that job trains, it then joins the pool of spares, until `gridctl spares release`"
     if made.terms.deferred:
         yield "what the watchdog puts off until the window opens is taken along: rebooted, or quarantined"
     if not made.terms.soak_s:

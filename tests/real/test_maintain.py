@@ -18,6 +18,8 @@ from gridctl.cli.exits import Exit
 
 __all__ = ["library", "stub"]  # fixtures
 
+REMAPPED = "Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate."
+
 
 @pytest.fixture
 def site() -> Iterator[Site]:
@@ -54,6 +56,8 @@ def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> N
         wait_for("one of each rack is renewed", lambda: len(site.called("renew")) == 2)
         site.kill_controller()
         site.do("maintain", "pause", name)
+        site.do("uncordon", "n1", expect=Exit.REFUSED)
+        assert site.data("audit", "show", "--what", "uncordon") == []
         assert cordoned(site) == ["n1", "n3"]
     site.says(name, "n1", "renewed")
     site.says(name, "n3", "renewed")
@@ -111,16 +115,27 @@ def test_a_repair_that_is_overdue_is_told_again(site: Site, tickets: list[Any]) 
     wait_for("it is escalated", lambda: "after its deadline" in json.dumps(tickets))
     site.do("quarantine", "release", "n2")
     assert (site.data("incidents"), cordoned(site)) == ([], ["n2"])
+    assert not site.fleet.node(2).client().status().quarantined
 
 
 def test_work_by_hand_while_the_agent_is_away(site: Site) -> None:
-    name = site.begin("n1", "--work", "replace")
+    """Who has begun may finish, also when the rest is called off."""
+    name = site.begin("n[1-2]", "--work", "replace")
     site.says(name, "n1", "it is yours")
+    site.says(name, "n2", "after n1")
+    site.do("maintain", "cancel", name)
     assert "same machine" in site.do("maintain", "done", name, "n1", expect=Exit.REFUSED)
     site.reconfigure("n1", "SN-n1", "SN-new")
     site.do("maintain", "done", name, "n1")
-    assert site.until(name, "done") == {"n1": "renewed"}
+    assert site.until(name, "ended") == {"n1": "renewed", "n2": "waiting"}
     assert (site.called("load"), site.data("incidents")) == (["n1"], [])
+
+
+def test_a_node_that_leaves_the_fleet_holds_nobody_up(site: Site) -> None:
+    name = site.begin("n3", "--work", "repair")
+    site.says(name, "n3", "it is yours")
+    site.home.fleet_file.write_text(site.home.fleet_file.read_text().rpartition("[[node]]")[0])
+    assert site.until(name, "ended") == {"n3": "left"}
 
 
 def test_an_agent_that_dies_in_the_work_leaves_its_node_out(site: Site) -> None:
@@ -135,18 +150,23 @@ def test_an_agent_that_dies_in_the_work_leaves_its_node_out(site: Site) -> None:
     assert (site.called("renew"), cordoned(site)) == (["n1"], ["n1"])
 
 
-def test_a_reboot_is_seen_before_the_test(site: Site) -> None:
-    boot = site.root / "proc/sys/kernel/random/boot_id"
+def test_a_reset_that_was_put_off_lands_in_the_window_after_the_renewal(site: Site) -> None:
+    boot, log = site.root / "proc/sys/kernel/random/boot_id", site.root / "kern.log"
     boot.parent.mkdir(parents=True)
     boot.write_text("boot-1\n")
-    site.reconfigure("n1", "rack =", f'sysroot = "{site.root}"\nrack =')
-    name = site.begin("n1", "--work", "reboot")
+    log.touch()
+    site.reconfigure("n1", "rack =", f'sysroot = "{site.root}"\nsources = ["log:/kern.log?as=kmsg"]\nrack =')
+    wait_for("it reads", lambda: list((site.fleet.node(1).home / "cursors").glob("*")))
+    log.write_text(f"NVRM: Xid (PCI:0000:1a:00): 63, {REMAPPED}\n")
+    wait_for("it is put off", lambda: [its for its in site.data("incidents") if its["choice"].get("action")])
+    name = site.begin("n1")
     wait_for("it reboots", lambda: site.called("reboot"))
-    assert site.called("load") == []
+    assert (site.called("renew"), site.called("load")) == (["n1"], [])
     boot.write_text("boot-2\n")
     site.reconfigure("n1", "", "")
     assert site.until(name, "done") == {"n1": "renewed"}
-    assert site.called("reboot") == site.called("load") == ["n1"]
+    assert site.called("renew") == site.called("reboot") == site.called("load") == ["n1"]
+    assert site.data("incidents") == []
 
 
 def test_what_firmware_counts_in_the_last_moment_of_a_load_is_seen(site: Site, stub: Stub) -> None:

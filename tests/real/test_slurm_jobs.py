@@ -120,6 +120,16 @@ def test_what_people_do_in_slurm_meanwhile_stands(cluster: Cluster, site: Site) 
     assert [state(cluster, node) for node in ("n1", "n2")] == ["drained bad cable"] * 2
 
 
+def test_a_script_that_fails_at_its_start_ends_the_job_with_its_spare(cluster: Cluster, site: Site) -> None:
+    there = f"--home {site.root}/$SLURMD_NODENAME --job llm --spares 1"
+    cluster.hook("rank", f"{AGENT} exec {there} -- {sys.executable} -c 'exit(9)'")
+    number = cluster("sbatch", "--parsable", "-N3", "--wrap", "srun --wait=0 rank")
+    wait_for("it ends", lambda: "ExitCode=9:0" in cluster("scontrol", "show", "job", number))
+    assert "changes" not in (cluster.root / f"slurm-{number}.out").read_text(), (
+        "nobody waited for the silence"
+    )
+
+
 def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     cluster("scontrol", "update", "NodeName=n1", "State=DRAIN", "Reason=bad cable")
     assert "n[2-3]" in site.do("spares", "hold", "1", "--per-rack")
@@ -138,6 +148,7 @@ def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     wait_for("it is parked", lambda: parked(site) == ["n4"])
     assert "rank 1 of llm is training" in site.do("slurm", "shrink", "n2", expect=Exit.REFUSED)
     plan = site.data("swap", "plan", "n2")
+    assert plan["bit_identical"], plan["blockers"]
     assert "rack r1" in plan["ranking"][0]["reasons"]
     assert "drains at job end" in json.dumps(plan["notes"])
     site.do("swap", "apply", plan["id"])
@@ -146,6 +157,22 @@ def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     wait_for("it is drained", lambda: state(cluster, "n2").startswith("drained gridctl"))
     assert job.told("%T %N") == "RUNNING n[1,3]"
     job.run.wait_step(job.run.steps(0) + 5)
+    job.finish()
+
+
+@pytest.mark.matrix
+def test_one_node_after_the_other_leaves_a_live_job_for_repair(cluster: Cluster, site: Site) -> None:
+    """Each comes back as a job of the pool, and takes the next one's rank."""
+    job = Training(cluster, site, 4, "--spares 1")
+    wait_for("the spare is parked", lambda: parked(site) == ["n4"])
+    name = site.begin("n[2-4]", "--work", "repair")
+    for _ in range(3):
+        (visit,) = wait_for("one is ours", lambda: [v for v in site.show(name).visits if "yours" in v.why])
+        assert not cluster("squeue", "-htR", "-w", visit.node)
+        site.do("maintain", "done", name, visit.node)
+    site.until(name, "done")
+    assert job.told("%T %N") == "RUNNING n1"
+    site.do("spares", "release")
     job.finish()
 
 

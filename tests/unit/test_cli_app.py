@@ -42,10 +42,9 @@ def gridctl(*arguments: str, home: Path, **environ: str) -> subprocess.Completed
 def commands(command: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     for name, sub in getattr(command, "commands", {}).items():
         inner = f"{path} {name}".strip()
-        if getattr(sub, "commands", None):
-            yield from commands(sub, inner)
-        else:
+        if not getattr(sub, "commands", None) or sub.invoke_without_command:
             yield inner, sub
+        yield from commands(sub, inner)
 
 
 COMMANDS = dict(commands(typer.main.get_command(root)))

@@ -93,6 +93,7 @@ def test_every_refusal_has_an_exit_code_that_fits() -> None:
         "unknown-kind",
         "unknown-checkpoint",
         "unknown-tenant",
+        "unknown-maintenance",
     }
     assert {code for code, end in codes.items() if end is Exit.UNKNOWN} == {
         "node-unreachable",

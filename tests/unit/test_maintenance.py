@@ -20,9 +20,9 @@ from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.model.upkeep import Case, Maintenance, Terms
-from gridctl.runbook.drains import Seen
-from gridctl.runbook.maintenance import Scene, plan
+from gridctl.model.upkeep import Case, Maintenance, Terms, Visit
+from gridctl.runbook.drains import Seen, reason_of
+from gridctl.runbook.maintenance import Scene, holds_again, plan
 from gridctl.runbook.quarantine import not_replaced, renamed
 from gridctl.runbook.window import window
 
@@ -154,6 +154,22 @@ def test_what_people_have_and_what_cannot_be_moved_is_left_alone() -> None:
         assert part in said[name]
 
 
+def test_a_drain_by_our_own_command_is_somebodys_too() -> None:
+    def drained(name: str, why: str) -> SlurmNode:
+        return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
+
+    there = scene(slurm=Seen([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
+    assert list(whys(planned(there))) == ["n1"]
+
+
+def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
+    visit = Visit(node="n2", jobs=["lm"], allocations=["7"])
+    over = scene({name: {"ranks": []} for name in NAMES}, holds=True)
+    assert holds_again(scene(holds=True), visit)
+    assert not holds_again(over, visit)
+    assert holds_again(over, replace(visit, pooled=True))
+
+
 def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
     ways = [{"action": a, "cost": {"gpu_h": h}} for a, h in (("watch", saved_gpu_h + 1), ("swap_now", 1))]
     about = {"id": f"i-{node}", "kind": "ecc", "state": "open", "title": "ecc", "opened_unix_s": NOW}
@@ -174,6 +190,13 @@ def test_what_was_put_off_lands_in_the_next_window_by_cost_for_each_gpu_hour_sav
     assert [its.node for its in planned(there, nodes="n4", deferred=False).visits] == ["n4"]
     later = planned(there, replace(made, state="scheduled"), nodes="n2", window="2030-01-01 02:00-06:00 UTC")
     assert [its.node for its in later.visits] == ["n2"]
+
+
+def test_a_renewal_does_not_stand_in_for_what_was_put_off() -> None:
+    there = scene(incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n2", 1, "inspect_cable")])
+    works = [(its.node, its.work, its.renews) for its in planned(there, nodes="n[1-2]").visits]
+    assert works == [("n1", "reboot", True), ("n2", "evict", False)]
+    assert {its.work for its in planned(there, nodes="n[1-2]", work="repair").visits} == {"repair"}
 
 
 def test_windows_that_overlap_share_no_node() -> None:

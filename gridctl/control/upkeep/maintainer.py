@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from gridctl.control.ledger import POLICY
 from gridctl.control.upkeep.visit import Visitor
 from gridctl.errors import Refused
-from gridctl.model.fleet import at_work
+from gridctl.model.fleet import at_work, several
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.plans import Gate
 from gridctl.model.upkeep import ACTIVE, OUT, Maintenance, Terms, UpkeepWish, Visit
@@ -68,7 +68,9 @@ class Maintainer:
                 raise Refused("not-now", f"{its.id} is {its.state}: there is nothing to {verb}")
             self.note(its, _STEERS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
         its = self._all[wish.id]
-        return replace(its, visits=[self._shown(its, visit) for visit in its.visits])
+        active = (one for one in self._all.values() if one.state in ACTIVE)
+        out = several(visit.node for one in active for visit in one.visits if visit.phase in OUT)
+        return replace(its, visits=[self._shown(its, visit, out) for visit in its.visits])
 
     async def scene(self) -> Scene:
         """With Slurm as it is now: nothing is done to a node while nobody can say who else has it."""
@@ -232,9 +234,11 @@ class Maintainer:
             self._visitors[key] = Visitor(self._world, *key)
         return self._visitors[key]
 
-    def _shown(self, its: Maintenance, visit: Visit) -> Visit:
+    def _shown(self, its: Maintenance, visit: Visit, out: str) -> Visit:
         visitor = self._visitors.get((its.id, visit.node))
-        return replace(visit, why=visitor.why) if visitor and visitor.why else visit
+        queued = (its.state, visit.phase) == ("running", "waiting") and out
+        why = (visitor and visitor.why) or visit.why or (f"after {out}" if queued else "")
+        return replace(visit, why=why)
 
 
 def _open(its: Maintenance) -> set[str]:

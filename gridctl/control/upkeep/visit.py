@@ -32,7 +32,7 @@ from gridctl.ports.agents import AgentRefused
 from gridctl.runbook import drains, gates, preflight
 from gridctl.runbook.allocations import POOL
 from gridctl.runbook.calls import to_node
-from gridctl.runbook.maintenance import POWERS_OFF, Scene, delays, forbids, staying
+from gridctl.runbook.maintenance import POWERS_OFF, Scene, delays, forbids, holds_again, staying
 from gridctl.runbook.selection import refuse_if_fatal, select, status_of
 
 if TYPE_CHECKING:
@@ -72,7 +72,10 @@ class Visitor:
         try:
             while (phase := self._visit.phase) in phases:
                 try:
-                    following = await phases[phase]()
+                    there = self._name in self._world.nodes
+                    following = (
+                        await phases[phase]() if there else ("left", "it is not in the fleet any more")
+                    )
                 except GridctlError as error:
                     if not (instead := self._given_up(phase, error)):
                         raise
@@ -83,7 +86,8 @@ class Visitor:
             if not isinstance(error, GridctlError) and str(error) != self.why:
                 log.exception("the visit of %s has failed and is tried again", self._name)
             self.why, self.tries = str(error), self.tries + 1
-            self._stuck_s = self._stuck_s or time.monotonic()
+            frozen = isinstance(error, Refused) and error.code == "frozen"  # that says nothing of the node
+            self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
             self.again_s = time.monotonic() + min(self.tries / 2, _AGAIN_S_MAX)
 
     def go(self, phase: str, why: str) -> None:
@@ -167,26 +171,23 @@ class Visitor:
     async def _work(self) -> Next:
         work = self._visit.work
         if work in ("repair", "replace"):
-            if self._its.state == "ending":
-                return "quarantined", f"nobody has said that the work on it is done: {self._its.why}"
+            if time.time() > self._its.end_unix_s:
+                return "quarantined", "the window is over, and nobody has said that the work on it is done"
             raise Refused(
                 "not-confirmed", f"it is yours; afterwards `gridctl maintain done {self._id} {self._name}`"
             )
-        if not (self._runs(reset=True) or await self._was_ordered("renew")):
-            if (
-                self.tries
-                or time.time() - self._visit.at_unix_s > _AGAIN_S_MAX
-                or self._its.state != "running"
-            ):
+        if not self._runs(reset=True):
+            stale = self.tries or time.time() - self._visit.at_unix_s > _AGAIN_S_MAX
+            if (stale or self._its.state != "running") and not await self._was_ordered("renew"):
                 return "draining", "the work has not begun: all is looked at again"
-            if work == "reboot":
-                await self._run(Request(runbook="reset", node=self._name))
-        if work == "reboot":
-            failure = await self._follow(self._runs(reset=True))
-            return ("quarantined", failure) if failure else ("testing", "it has booted")
-        ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
-        said = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
-        return ("quarantined" if ran.status else "testing"), said
+            if work == "command" or self._visit.renews:
+                ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
+                said = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
+                if ran.status or work == "command":
+                    return ("quarantined" if ran.status else "testing"), said
+            await self._run(Request(runbook="reset", node=self._name))
+        failure = await self._follow(self._runs(reset=True))
+        return ("quarantined", failure) if failure else ("testing", "it has booted")
 
     async def _test(self) -> Next:
         world, status, soak_s = self._world, await self._status(), self._its.terms.soak_s
@@ -220,7 +221,7 @@ class Visitor:
 
     async def _reopen(self) -> Next:
         world, visit = self._world, self._visit
-        out = visit.cordoned or self._name in world.ledger.upkeep.cases or self._name not in world.nodes
+        out = visit.cordoned or self._name in world.ledger.upkeep.cases
         if out or world.sentinel.verdict(self._name) == "faulty":
             return "left", f"{visit.why}; its cordon stays as it is"
         return "left", visit.why + await self._open()
@@ -260,7 +261,7 @@ class Visitor:
                     had.remove(gpus)
                 else:
                     await self._order("spare.park", {"gpus": gpus}, f"park-{number}", 300.0)
-            if visit.allocations and scene.holds and not scene.jobs_on[self._name]:
+            if holds_again(scene, visit):
                 await self._slurm("hold")
         except Refused as error:
             if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to call it idle
@@ -284,9 +285,11 @@ class Visitor:
         plan = await world.plan(replace(request, who=gate.who))
         if world.ledger.incident(plan.incident).kind == "manual":
             acts.act(world.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
-        if plan.standing or self._its.state != "running":
+        if plan.standing or (plan.cuts and self._its.state != "running"):
             raise _not_yet(f"{plan.job} stands" if plan.standing else self._its.why)
         if why := gates.for_a_person(plan):
+            if (opened := world.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
+                close_incident(world.ledger, opened.id, f"{self._id} leaves {self._name} to a person")
             raise Refused("not-possible", f"its swap is for a person: {'; '.join(why)}")
         await world.apply(plan.id, replace(gate, digest=plan.digest))
 
@@ -338,6 +341,7 @@ class Visitor:
             hardware=self._world.warden.hardware(self._name),
             parks=[gpus for seat, gpus in seated if not seat.managed],
             allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
+            pooled=any(its.seat.allocation and not its.seat.slot_of for its in status_of(node).spares),
         )
 
     async def _order(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:

@@ -50,6 +50,7 @@ class Warden:
                 return await self._attempt(wish)
             else:
                 self.release(name, f"untested: {gate.reason}", gate.who)
+                await self._cordon(name, "released from quarantine, untested", quarantine=False)
         return list(self._book.cases.values())
 
     def hardware(self, name: str) -> Hardware:
@@ -141,11 +142,16 @@ class Warden:
         for name in names:
             node, case = self._world.nodes.get(name), self._book.cases.get(name)
             if node and case and state_of(node) in ("ready", "cordoned"):
-                args = {"reason": f"quarantine ({case.incidents[0]}): {case.reason}", "quarantine": True}
-                with contextlib.suppress(GridctlError):  # the next turn tries again
-                    self._world.may_begin("fleet")
-                    await order(self._world, to_node(node, "node.cordon", "", args), POLICY)
-                    await self._world.look({name})
+                await self._cordon(name, f"quarantine ({case.incidents[0]}): {case.reason}", quarantine=True)
+
+    async def _cordon(self, name: str, reason: str, *, quarantine: bool) -> None:
+        """As far as it can be told: a mark is tried again in the next turn, and ends with the cordon."""
+        if node := self._world.nodes.get(name):
+            with contextlib.suppress(GridctlError):
+                self._world.may_begin("fleet")
+                args = {"reason": reason, "quarantine": quarantine}
+                await order(self._world, to_node(node, "node.cordon", "", args), POLICY)
+                await self._world.look({name})
 
     def _ticket(self, kind: str, name: str, what: str) -> str:
         """An incident, so that notify.toml routes it, escalates it and tells its end."""

@@ -8,6 +8,7 @@ import msgspec
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_KEPT
 from gridctl.model.runs import StepRun
+from gridctl.model.upkeep import TICKETS
 
 #: Characters of an entry of the timeline.
 WORDS_MAX = 600
@@ -191,7 +192,8 @@ def _short(text: str) -> str:
 
 def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
     if not report.evidence:
-        yield Text("Detection found nothing: the incident was opened by a person.")
+        by = "a maintenance or a quarantine" if report.incident.kind in TICKETS else "a person"
+        yield Text(f"Detection found nothing: the incident was opened by {by}.")
     for found in report.evidence:
         by = ", ".join(filter(None, (found.layer, found.rule)))
         yield Text(

@@ -19,6 +19,7 @@ from gridctl.ports.slurm.shapes import SlurmAway
 
 #: Somebody's defaults would hide jobs, or narrow whom a signal reaches; our own are no job's business.
 _PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
+_TIMES = {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
 _AWAY = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
 _FIELD = re.compile(r"(\w+)=(.*?)(?= \w+=|\s*$)")
 _OF_A_RESERVATION = {
@@ -37,7 +38,6 @@ class Commands:
         self.access, self.user_id = access, os.getuid()
         self._timeout_s = access.timeout_s
         self._environment = {name: its for name, its in os.environ.items() if not name.startswith(_PERSONAL)}
-        self._environment |= {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
         if access.conf:
             self._environment["SLURM_CONF"] = access.conf
 
@@ -136,9 +136,10 @@ class Commands:
         return [{name: value for name, value in row if value != "(null)"} for row in rows]
 
     async def _run(self, *words: str, cwd: str | None = None) -> bytes:
+        environment = self._environment | ({} if words[0] == "sbatch" else _TIMES)  # a job would inherit them
         try:
             child = await asyncio.create_subprocess_exec(
-                *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=self._environment, cwd=cwd
+                *words, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, env=environment, cwd=cwd
             )
         except OSError as error:
             raise ConfigError(
