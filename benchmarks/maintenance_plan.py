@@ -41,7 +41,7 @@ def fleet(count: int) -> tuple[dict[str, Node], list[SlurmJob]]:
     jobs = []
     for first in range(0, len(training), JOB_NODES):
         its = training[first : first + JOB_NODES]
-        alike = {"job": f"j{first}", "world_size": len(its) * GPUS, "seat": Seat(str(first))}
+        alike = {"job": f"j{first}", "world_size": len(its) * GPUS, "seat": Seat(str(first), f"j{first}")}
         for at, number in enumerate(its):
             ranks = [rank(at * GPUS + g, session=f"r{number}-{g}", gpus=[g], **alike) for g in range(GPUS)]
             told[number] = {"ranks": ranks}

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from command_line import gridctl
+from fleet import Job
 from notices import config
 from nvml_stub import Stub, library, stub
 from swap_fleet import wait_for
@@ -17,8 +18,6 @@ from upkeep_site import BRIEF, Site, site_of
 from gridctl.cli.exits import Exit
 
 __all__ = ["library", "stub"]  # fixtures
-
-REMAPPED = "Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate."
 
 
 @pytest.fixture
@@ -109,6 +108,22 @@ def test_a_node_that_fails_in_its_own_window(site: Site, tickets: list[Any]) -> 
     assert len(tickets) == 2
 
 
+def kernel_says(site: Site, node: str, line: str) -> None:
+    """From now on its /proc and its kernel log lie in the site's folder."""
+    (site.root / "kern.log").touch()
+    site.reconfigure(node, "rack =", f'sysroot = "{site.root}"\nsources = ["log:/kern.log?as=kmsg"]\nrack =')
+    wait_for("it reads", lambda: list((site.fleet.agents[node].home / "cursors").glob("*")))
+    (site.root / "kern.log").write_text(f"NVRM: Xid (PCI:0000:1a:00): {line}\n")
+
+
+def test_a_repeat_offender_goes_into_quarantine(site: Site) -> None:
+    site.home.policy_file.write_text("auto = true\n[quarantine]\nfaults_30d = 1\n")
+    kernel_says(site, "n2", "79, GPU has fallen off the bus.")
+    (case,) = wait_for("it is in", lambda: site.data("quarantine", "list"))
+    assert (case["node"], case["reason"]) == ("n2", "1 faults in 30 days (gpu_lost)")
+    wait_for("its agent knows", lambda: site.fleet.node(2).client().status().quarantined)
+
+
 def test_a_repair_that_is_overdue_is_told_again(site: Site, tickets: list[Any]) -> None:
     site.home.policy_file.write_text("[quarantine]\nrepair_h = 0.0001\n")
     site.do("quarantine", "add", "n2")
@@ -151,13 +166,10 @@ def test_an_agent_that_dies_in_the_work_leaves_its_node_out(site: Site) -> None:
 
 
 def test_a_reset_that_was_put_off_lands_in_the_window_after_the_renewal(site: Site) -> None:
-    boot, log = site.root / "proc/sys/kernel/random/boot_id", site.root / "kern.log"
+    boot = site.root / "proc/sys/kernel/random/boot_id"
     boot.parent.mkdir(parents=True)
     boot.write_text("boot-1\n")
-    log.touch()
-    site.reconfigure("n1", "rack =", f'sysroot = "{site.root}"\nsources = ["log:/kern.log?as=kmsg"]\nrack =')
-    wait_for("it reads", lambda: list((site.fleet.node(1).home / "cursors").glob("*")))
-    log.write_text(f"NVRM: Xid (PCI:0000:1a:00): 63, {REMAPPED}\n")
+    kernel_says(site, "n1", "63, Row Remapper: New row (0x1a2b) marked for remapping, reset gpu to activate.")
     wait_for("it is put off", lambda: [its for its in site.data("incidents") if its["choice"].get("action")])
     name = site.begin("n1")
     wait_for("it reboots", lambda: site.called("reboot"))
@@ -179,6 +191,21 @@ def test_what_firmware_counts_in_the_last_moment_of_a_load_is_seen(site: Site, s
     name = site.begin("n[1-2]", "--work", "none", "--max-parallel", "2", "--per-rack", "2")
     site.says(name, "n1", "gpu:0: ecc_dram_ue went from 0 to 1")
     site.says(name, "n2", "renewed")
+
+
+@pytest.mark.matrix
+def test_the_job_file_of_slurm_runs_without_it(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two ranks and a spare, whose processes are started by hand."""
+    monkeypatch.chdir(site.root)
+    job = Job(world=3, steps=100_000, options=("--spares", "1"))
+    run = site.fleet.start(job, hold=None, execute=True)
+    run.pace(0.1)
+    wait_for("it trains beside its spare", lambda: run.steps(1) > 3 and site.data("spares"))
+    site.until(site.begin("n[1-3]"), "done")
+    run.limit(0)
+    run.write("stop", str(last := run.steps(0) + 5))
+    run.job = two = Job(world=2, steps=job.steps)
+    assert run.finish() == site.fleet.start_alone(two, stop=last).finish()
 
 
 def test_latency_and_topology(site: Site) -> None:
