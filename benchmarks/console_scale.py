@@ -48,7 +48,7 @@ SETTLE_S = 4.0
 ANSWER_S = 60.0
 LISTENERS = 4
 COMPARED_MAX = 2000  #: beyond that DataTable takes seconds for a key
-PLAIN = "from gridctl.cli import main; main()"
+CONSOLE = [sys.executable, "-c", "from gridctl.cli import main; main()", "tui"]
 DATATABLE = [sys.executable, str(Path(__file__).with_name("console_datatable.py"))]
 #: By what the name of a figure ends with.
 AIMS = {
@@ -196,9 +196,8 @@ def walk(screen: Terminal, count: int) -> Figures:
 
 
 def console(home: Path, nodes: int, seconds: float) -> Figures:
-    paints = [first_paint(home) for _ in range(7)]
-    found: Figures = {"first paint, ms": sorted(paints)[3]}
-    with terminal(home, [sys.executable, "-c", PLAIN, "tui"]) as screen:
+    found = first_paint(home, CONSOLE)
+    with terminal(home, CONSOLE) as screen:
         screen.sees(CURSOR)
         screen.drain(SETTLE_S)
         found |= keys("fleet, cursor down", [screen.press(DOWN) for _ in range(KEYS)])
@@ -233,18 +232,22 @@ def _filter(screen: Terminal, text: str) -> float:
     return screen.press(b"\r", re.compile(re.escape(f"| /{text}" if text else "desc | gridctl").encode()))
 
 
-def first_paint(home: Path) -> float:
-    """Milliseconds from the start of the process until the fleet stands there."""
-    with terminal(home, [sys.executable, "-c", PLAIN, "tui"]) as screen:
-        screen.sees(CURSOR)
-        return (time.perf_counter() - screen.begun_s) * 1000
+def first_paint(home: Path, command: list[str]) -> Figures:
+    """From the start of the process until the fleet stands there: the median of seven."""
+    times_ms = []
+    for _ in range(7):
+        with terminal(home, command) as screen:
+            screen.sees(CURSOR)
+            times_ms.append((time.perf_counter() - screen.begun_s) * 1000)
+    return {"first paint, ms": sorted(times_ms)[3]}
 
 
 def datatable(home: Path, seconds: float) -> Figures:
+    found = first_paint(home, DATATABLE)
     with terminal(home, DATATABLE) as screen:
         screen.sees(CURSOR)
         screen.drain(SETTLE_S)
-        found = steady("nodes", screen, seconds) | walk(screen, SLOW_KEYS)
+        found |= steady("nodes", screen, seconds) | walk(screen, SLOW_KEYS)
         found |= keys("sort", [screen.press(b"s", SORTED[at % 2]) for at in range(SLOW_KEYS)])
         told = [re.compile(rb"\| */" + text.encode()) for text in FILTERS[:2]]
         found |= keys("filter", [screen.press(b"f", told[at % 2]) for at in range(SLOW_KEYS)])
