@@ -1,16 +1,21 @@
 """The vault's process: HOME DESCRIPTOR, a socket that listens. It ends with its stdin, the agent's pipe."""
 
+import contextlib
 import os
 import socket
 import sys
 import threading
+from pathlib import Path
 
 from gridagent.checkpoint import line
 from gridagent.checkpoint.vault import Vault
 from gridagent.home import Home
 
 if __name__ == "__main__":
-    os.nice(10)  # training comes first
+    # Where the kernel shares the cores out among sessions first, nice counts only within one.
+    with contextlib.suppress(OSError):
+        os.setsid()
+        Path("/proc/self/autogroup").write_text(str(line.NICE))
     line.give_way()
     listener = socket.socket(fileno=int(sys.argv[2]))
     threading.Thread(target=Vault(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 import msgspec
 
 T = TypeVar("T")
+NICE = 10
 
 
 class CheckpointError(Exception):
@@ -50,8 +51,12 @@ class Line:
 
 
 def give_way() -> None:
-    """For both ends: this thread, and those that it starts, take no core from a training as they wake."""
+    """For both ends: this thread, and those that it starts, leave a core that a training wants to it.
+
+    Not SCHED_IDLE: where all cores are busy, a checkpoint must still come to its end.
+    """
     with contextlib.suppress(OSError):
+        os.setpriority(os.PRIO_PROCESS, 0, max(NICE, os.getpriority(os.PRIO_PROCESS, 0)))
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
