@@ -3,7 +3,7 @@
 import csv
 import io
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -56,6 +56,7 @@ ELSEWHERE = {
     *(f"recover {verb}" for verb in ("rank", "node", "device", "rollback", "fence", "apply")),
     *(f"checkpoint {verb}" for verb in "start stop advise ls show diff verify restore pin gc".split()),
     *(f"slurm {what}" for what in ("nodes", "jobs", "reservations")),
+    *("maintain apply", "maintain replan", "quarantine return", "degrade shares", "degrade power"),
     "standby add",
     "standby drop",
     "standby list",
@@ -93,6 +94,16 @@ def cordon_again(fleet: SwapFleet, name: str) -> None:
     agent.end()
     (agent.home / "node.json").write_bytes(msgspec.json.encode(CordonState("gridctl", "after a swap")))
     agent.start()
+
+
+def upkeep(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
+    fleet.home.policy_file.write_text("[slo]\nrack_latency_us = 1e7\n")
+    wanted = ("--nodes", "n[1-4]", "--window", "now+4h")
+    all_forms("maintain plan", *wanted)
+    all_forms("maintain show", data(fleet.root, "maintain", "plan", *wanted)["id"])
+    all_forms("quarantine add", "n2", *BECAUSE)
+    for command in ("maintain list", "quarantine list", "topology", "latency"):
+        all_forms(command)
 
 
 def test_every_command_prints_real_values_in_every_form(
@@ -153,5 +164,6 @@ def test_every_command_prints_real_values_in_every_form(
             assert not fleet.agents["n2"].client().status().cordoned
             cordon_again(fleet, "n2")
         done.add("uncordon")
+        upkeep(fleet, all_forms)
         client.stop()
     assert done | ELSEWHERE == set(commands(typer.main.get_command(root)))

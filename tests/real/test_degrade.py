@@ -31,7 +31,8 @@ def test_a_slow_rank_gets_less_and_the_gradient_stays_exact(crashing: CrashFleet
         assert shares(it)[-1] == [4, 4, 4]
         gridctl(*command, "--rank", "1", "--speed", "0.4", *YES)
         assert shares(it)[-1] == [5, 2, 5]
-        assert "rank 1 has 2 micro-batches" in gridctl(it.home.state, "jobs", it.run.name).stdout
+        shown = (it.home.state, "jobs", it.run.name)
+        wait_for("it is shown", lambda: "rank 1 has 2 micro-batches" in gridctl(*shown).stdout)
         it.do(node="n1")  # the rank that was told
         assert shares(it)[-1] == [5, 2, 5]
         it.hold()

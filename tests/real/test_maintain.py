@@ -181,6 +181,7 @@ def test_a_reset_that_was_put_off_lands_in_the_window_after_the_renewal(site: Si
     assert site.data("incidents") == []
 
 
+@pytest.mark.matrix
 def test_what_firmware_counts_in_the_last_moment_of_a_load_is_seen(site: Site, stub: Stub) -> None:
     """Meanwhile n2 passes under our own load."""
     for name in ("processes", "sram_parity", "remap_unc"):

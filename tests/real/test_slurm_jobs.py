@@ -140,6 +140,7 @@ def test_a_pool_is_held_and_released(cluster: Cluster, site: Site) -> None:
     wait_for("Slurm has them back", lambda: not cluster("squeue", "-h") and not parked(site))
 
 
+@pytest.mark.matrix
 def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     cluster: Cluster, site: Site
 ) -> None:

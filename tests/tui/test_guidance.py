@@ -121,9 +121,9 @@ def test_a_question_takes_what_is_typed_and_no_second_enter() -> None:
         await world.until(pilot, lambda: question.listens)
         assert question.focused is question.query_one("#cancel")
         await pilot.press(*"llm", "enter", *"hot", "enter", "enter")
+        await world.until(pilot, lambda: "Tab to the button" in painted(world))
         assert world.app.screen is question
         assert question.answers == {"typed": "llm", "reason": "hot"}
-        assert "Tab to the button" in painted(world)
         await pilot.press("tab", "enter")
         await world.until(pilot, lambda: "no controller answers" in world.text("foot"))
 
