@@ -130,7 +130,7 @@ class _Listener:
     def _begin(self, begun: "Future[Iterator[Live]]") -> None:
         lines = self._lines()
         try:
-            begun.set_result(chain(list(islice(lines, 1)), lines))
+            begun.set_result(chain(iter(list(islice(lines, 1))), lines))  # a list would be kept
         except Exception as error:
             begun.set_exception(error)
 
