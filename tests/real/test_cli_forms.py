@@ -96,6 +96,13 @@ def cordon_again(fleet: SwapFleet, name: str) -> None:
     agent.start()
 
 
+def uncordons(fleet: SwapFleet, capsys: pytest.CaptureFixture[str]) -> None:
+    for form in Format:
+        assert "n2" in printed(fleet, capsys, form, "uncordon", "n2", *BECAUSE)
+        assert not fleet.agents["n2"].client().status().cordoned
+        cordon_again(fleet, "n2")
+
+
 def upkeep(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
     fleet.home.policy_file.write_text("[slo]\nrack_latency_us = 1e7\n")
     wanted = ("--nodes", "n[1-4]", "--window", "now+4h")
@@ -159,10 +166,7 @@ def test_every_command_prints_real_values_in_every_form(
             all_forms(command, *arguments)
         assert [r["rank"] for r in data(fleet.root, "jobs", job, "--where", "rank>=1")["ranks"]] == [1, 2]
         assert data(fleet.root, "run", "list", "--where", "state!=done") == []
-        for form in Format:
-            assert "n2" in printed(fleet, capsys, form, "uncordon", "n2", *BECAUSE)
-            assert not fleet.agents["n2"].client().status().cordoned
-            cordon_again(fleet, "n2")
+        uncordons(fleet, capsys)
         done.add("uncordon")
         upkeep(fleet, all_forms)
         client.stop()
