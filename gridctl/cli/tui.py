@@ -116,12 +116,13 @@ class _Listener:
 
     def __init__(self, home: Home, *, ahead: bool) -> None:
         self._home = home
-        self._first: list[Future[Iterator[Live]]] = [Future()] * ahead
-        for begun in self._first:
-            threading.Thread(target=self._begin, args=(begun,), name="first picture", daemon=True).start()
+        self._first: Future[Iterator[Live]] | None = Future() if ahead else None
+        if self._first:
+            threading.Thread(target=self._begin, args=(self._first,), name="ahead", daemon=True).start()
 
     def __call__(self) -> "Iterator[Live]":
-        return self._first.pop().result() if self._first else self._lines()
+        first, self._first = self._first, None
+        return first.result() if first else self._lines()
 
     def _lines(self) -> "Iterator[Live]":
         with ensure(self._home) as controller:

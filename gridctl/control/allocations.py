@@ -97,7 +97,8 @@ async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list
                 await slurm.down(name, node.reason)
                 return
 
-    return f"{name} leaves {', '.join(map(_called, there))} for good; what else that runs there ends", make
+    text = f"{name} leaves {', '.join(map(_called, there))} for good; what else that runs there ends"
+    return f"{text}. Where Slurm will not resize, it is set DOWN if that ends no job", make
 
 
 async def down(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:

@@ -25,8 +25,9 @@ async def uncordon(world: World, name: str, gate: Gate, *, repaired: bool) -> No
         )
     node = await _cordoned(world, name)
     gates.check_alone(name, "", world.ledger.all_runs())
-    if node.status and node.status.running_op:
-        raise Refused("busy", f"{node.status.running_op} runs on {name}: wait for its end")
+    op = node.status.running_op if node.status else ""
+    if op.partition(".")[0] in world.ledger.upkeep.maintenances:  # as `check_alone`, for what is no run
+        raise Refused("busy", f"{op} runs on {name}: wait for its end")
     user = f"u-{secrets.token_hex(4)}"
     await world.take_lease(user)
     try:
