@@ -16,7 +16,8 @@ from textual.widgets import DataTable, Static
 
 from gridctl.control import connect
 from gridctl.home import Home
-from gridctl.model.live import Live, NodeRow
+from gridctl.model.live import Live
+from gridctl.model.picture import Picture
 from gridctl.tui.columns import NODES
 
 FILTER = "r003"
@@ -40,7 +41,7 @@ class Plain(App[None]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.rows: dict[str, NodeRow] = {}
+        self.picture = Picture()
         self.cells: dict[str, list[str]] = {}
         self.only, self.down = "", False
 
@@ -60,8 +61,8 @@ class Plain(App[None]):
                 self.post_message(Told(line))
 
     def on_told(self, told: Told) -> None:
-        for row in told.line.nodes:
-            self.rows[row.name] = row
+        self.picture = self.picture.told(told.line)
+        for row in [self.picture.nodes[it.name] for it in (*told.line.nodes, *told.line.figures)]:
             texts = [column.text(column.value(row)) for column in COLUMNS]
             before, self.cells[row.name] = self.cells.get(row.name), texts
             if before is None:
@@ -79,7 +80,7 @@ class Plain(App[None]):
 
     def foot(self, name: str) -> None:
         arrow = "▼" if self.down else "▲"
-        shown = f"{self.table.row_count} of {len(self.rows)}  |  /{self.only}"
+        shown = f"{self.table.row_count} of {len(self.cells)}  |  /{self.only}"
         self.query_one(Static).update(f"> {name}  {shown}  |  {arrow}")
 
     def action_first(self) -> None:

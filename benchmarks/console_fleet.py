@@ -205,6 +205,6 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
         shown = shown.told(decoded)
         spend("told", at_s)
         spent["bytes"] = spent.get("bytes", 0) + len(encoded)
-        spent["rows"] = spent.get("rows", 0) + len(line.nodes)
+        spent["rows"] = spent.get("rows", 0) + len(line.nodes) + len(line.figures)
         told = now
     return {name: value / times for name, value in spent.items()}

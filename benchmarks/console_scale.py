@@ -27,6 +27,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
+from statistics import median
 
 import console_fleet
 
@@ -50,6 +51,12 @@ LISTENERS = 4
 COMPARED_MAX = 2000  #: beyond that DataTable takes seconds for a key
 CONSOLE = [sys.executable, "-c", "from gridctl.cli import main; main()", "tui"]
 DATATABLE = [sys.executable, str(Path(__file__).with_name("console_datatable.py"))]
+ONE_LINE = [
+    sys.executable,
+    "-c",
+    "from textual.app import App; from textual.widgets import Static\n"
+    "class One(App):\n def compose(self): yield Static('> r000-n00')\nOne().run()",
+]
 #: By what the name of a figure ends with.
 AIMS = {
     1250: {"CPU % of a core": 5, "kB/s": 8, "first paint, ms": 800, "resident, MiB": 160, "p95 ms": 50},
@@ -87,9 +94,9 @@ class Terminal:
             if time.monotonic() > end_s:
                 sys.exit(f"{pattern.pattern!r} was never painted: {seen[-400:]!r}")
 
-    def press(self, key: bytes, pattern: re.Pattern[bytes] | None = None) -> float:
+    def press(self, key: bytes, pattern: re.Pattern[bytes] | None = None, after_s: float = 0.05) -> float:
         """Milliseconds from a key until what it leads to was painted: the cursor elsewhere, or `pattern`."""
-        self.drain(0.05)
+        self.drain(after_s)
         begun_s = time.perf_counter()
         os.write(self.fd, key)
         if pattern:
@@ -233,13 +240,22 @@ def _filter(screen: Terminal, text: str) -> float:
 
 
 def first_paint(home: Path, command: list[str]) -> Figures:
-    """From the start of the process until the fleet stands there: the median of seven."""
-    times_ms = []
-    for _ in range(7):
+    """From the start of the process until the fleet stands there, and until a key that is pressed at that
+    moment has moved the cursor; and until a Textual app of one line has painted it. Medians of nine."""
+    painted_ms, answered_ms, floor_ms = [], [], []
+    for _ in range(9):
         with terminal(home, command) as screen:
             screen.sees(CURSOR)
-            times_ms.append((time.perf_counter() - screen.begun_s) * 1000)
-    return {"first paint, ms": sorted(times_ms)[3]}
+            painted_ms.append((time.perf_counter() - screen.begun_s) * 1000)
+            answered_ms.append(painted_ms[-1] + screen.press(DOWN, after_s=0.0))
+        with terminal(home, ONE_LINE) as screen:
+            screen.sees(CURSOR)
+            floor_ms.append((time.perf_counter() - screen.begun_s) * 1000)
+    return {
+        "first paint, ms": median(painted_ms),
+        "first key answered, ms": median(answered_ms),
+        "floor: a Textual app of one line, ms": median(floor_ms),
+    }
 
 
 def datatable(home: Path, seconds: float) -> Figures:

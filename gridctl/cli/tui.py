@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 _PR_SET_PDEATHSIG = 1
 #: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting.
 _GC_OBJECTS = 50_000
+#: Threads read keys and write to the terminal. With Python's 5 ms each waits so long, several times a key.
+_SWITCH_S = 0.0005
 
 
 def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii: bool) -> None:  # noqa: A002
@@ -139,7 +141,8 @@ class _Listener:
 def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
     os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
-    gc.set_threshold(_GC_OBJECTS)
+    gc.disable()  # imports make no garbage
+    sys.setswitchinterval(_SWITCH_S)
     listen = _Listener(console.home, ahead=not replay)
     from gridctl.tui.app import ConsoleApp
     from gridctl.tui.kept import Kept
@@ -171,5 +174,7 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
         listen, partial(ensure, console.home), known, seat, seat.play(replay) if replay else None
     )
     gc.freeze()  # what was imported stays: no collection need look at it while a key waits
+    gc.set_threshold(_GC_OBJECTS)
+    gc.enable()
     app.run(mouse=mouse)
     return app.return_code or 0

@@ -5,6 +5,8 @@ changes with every second and is known without being told (how old an answer is)
 costs an empty line.
 """
 
+from operator import attrgetter
+
 import msgspec
 
 from gridctl.model.fleet import Spare
@@ -39,6 +41,22 @@ class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     skew_s: float = 0.0  #: of its clock, rounded to 0.1
     silent_since_unix_s: float = 0.0  #: since when it does not answer; 0: it does
     stale_since_unix_s: float = 0.0  #: since when its GPUs tell nothing; 0: they do
+
+
+class Figures(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What changes of a node at work with every second, as in `NodeRow`: a quarter of its bytes."""
+
+    name: str
+    temp_c: list[int | None]
+    power_w: list[int | None]
+    util_pct: list[int | None]
+    step_s: float
+
+
+#: All of a row but its figures.
+steady = attrgetter(
+    "name", *(name for name in NodeRow.__struct_fields__ if name not in Figures.__struct_fields__)
+)
 
 
 class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -107,6 +125,7 @@ class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     whole: bool = False  #: all that was told before is void
     health: Health | None = None
     nodes: list[NodeRow] = []  #: new or changed
+    figures: list[Figures] = []  #: of nodes of which nothing else has changed
     gone: list[str] = []  #: nodes that the fleet has no more
     jobs: list[JobRow] | None = None
     spares: list[Spare] | None = None

@@ -1,9 +1,10 @@
 """The whole that lines of `gridctl.model.live` make, and the line that leads from one whole to the next."""
 
 import msgspec
+from msgspec.structs import replace
 
 from gridctl.model.fleet import Spare
-from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
+from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow, steady
 from gridctl.model.runs import Run
 
 
@@ -24,6 +25,13 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         gone = set(line.gone)
         changed = {row.name: row for row in line.nodes}
         nodes = before.nodes
+        changed |= {
+            it.name: replace(
+                row, temp_c=it.temp_c, power_w=it.power_w, util_pct=it.util_pct, step_s=it.step_s
+            )
+            for it in line.figures
+            if (row := nodes.get(it.name)) is not None
+        }
         if gone or changed:
             nodes = nodes | changed
             for name in gone - changed.keys():
@@ -42,11 +50,18 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
 def line_between(before: Picture | None, now: Picture) -> Live:
     """What has to be told to somebody who knows `before`; None: who knows nothing."""
     known = before or Picture()
+    rows, figures = [], []
+    for name, row in now.nodes.items():
+        if (was := known.nodes.get(name)) is None or (was is not row and steady(was) != steady(row)):
+            rows.append(row)
+        elif was != row:
+            figures.append(Figures(name, row.temp_c, row.power_w, row.util_pct, row.step_s))
     return Live(
         t_unix_s=now.t_unix_s,
         whole=before is None,
         health=None if now.health == known.health else now.health,
-        nodes=[row for name, row in now.nodes.items() if row != known.nodes.get(name)],
+        nodes=rows,
+        figures=figures,
         gone=[name for name in known.nodes if name not in now.nodes],
         jobs=None if now.jobs == known.jobs else now.jobs,
         spares=None if now.spares == known.spares else now.spares,

@@ -1,22 +1,21 @@
 """The console: views of what the controller tells, how old all of it is, a line to type in."""
 
 import asyncio
-import contextlib
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
+from textual import events
 from textual.app import ComposeResult
 from textual.binding import BindingType
 from textual.command import Provider
 from textual.filter import LineFilter
 from textual.screen import ModalScreen
 from textual.theme import Theme
-from textual.widgets import ContentSwitcher, Input, Static
+from textual.widgets import Input, Static
 
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.live import Live
@@ -27,12 +26,11 @@ from gridctl.tui.chooser import Chooser
 from gridctl.tui.clipboard import copy
 from gridctl.tui.colourless import Colourless, Letters
 from gridctl.tui.commands import Commands
-from gridctl.tui.edges import counted, hints, last_lines
-from gridctl.tui.feed import Feed, Lost, Told
+from gridctl.tui.edges import COUNTED, counted, hints, last_lines
+from gridctl.tui.feed import Feed, Lost, Lull, Told, in_thread
 from gridctl.tui.fitting import short
 from gridctl.tui.fleet import FleetView
 from gridctl.tui.glass import GlassApp
-from gridctl.tui.heat import Heat
 from gridctl.tui.help import HelpView
 from gridctl.tui.line import Line
 from gridctl.tui.lists import ListView, NodesView
@@ -40,7 +38,6 @@ from gridctl.tui.palette import Ours
 from gridctl.tui.replay import Player
 from gridctl.tui.seat import Seat
 from gridctl.tui.sheet import CoveredScreen, CoveredSwitcher
-from gridctl.tui.table import Table
 from gridctl.tui.themes import DEFAULT, MONO
 from gridctl.tui.trail import Trail
 from gridctl.tui.view import Change, View
@@ -93,8 +90,8 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self.acting = Acting(self, self.seat.who, self.seat.why_not)
         self.client = client
         self._told_s, self._counted = 0.0, ""
-        self._listen = listen
-        self._feed = Feed(self, player.listen if player else listen)
+        self._listen, self._lull = listen, Lull()
+        self._feed = self._new_feed()
         # Held, and not looked up: they are written to until the very end.
         self._top = Static("", id="top", markup=False)
         self._foot = Static("", id="foot", markup=False)
@@ -108,6 +105,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
             self.register_theme(each)
         self.theme = self.seat.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
         self.views: dict[str, View] = {kind.name: kind() for kind in (*BY_NUMBER, *ABOUT, *OTHERS)}
+        self._switcher = CoveredSwitcher(*self.views.values())
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
         """What our widgets need before a theme of ours is chosen."""
@@ -126,8 +124,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
     def compose(self) -> ComposeResult:
         yield self._top
         yield self._nothing
-        with CoveredSwitcher(initial=self._trail.at[0]):
-            yield from self.views.values()
+        yield self._switcher
         yield self._line
         yield self._foot
 
@@ -140,10 +137,21 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self._hints = {view.name: hints(self.seat.keys, view.hints) for view in self.views.values()}
         self._hints["replay"] = hints(self.seat.keys, REPLAY_HINTS)
         self.draw_ascii(self.seat.ascii)
+        self.call_after_refresh(self._switcher.complete)
         self._feed.start()
         self.set_interval(1.0, self.show_age)
         self.seen.point()
         self.show_age()
+
+    async def on_event(self, event: events.Event) -> None:
+        """A key that was typed ahead may lead to any view."""
+        if isinstance(event, events.InputEvent):
+            self._lull.pressed()
+            await self._switcher.complete()
+        await super().on_event(event)
+
+    def post_display_hook(self) -> None:
+        self._lull.painted()
 
     def on_unmount(self) -> None:
         self._feed.end()
@@ -162,7 +170,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         if not what:
             raise UsageError("replay: of what? A file, or an incident")
         self.say(f"opening {what} ...")
-        self._in_thread(lambda: self.seat.play(what), self._follow, None)
+        in_thread(self, lambda: self.seat.play(what), self._follow, self._say_error)
 
     def live(self) -> None:
         """Shows the fleet again."""
@@ -181,20 +189,24 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         if self.player:
             self.player.end()
         self.player, self.picture, self.lost = player, Picture(), ""
-        self._feed = Feed(self, player.listen if player else self._listen)
+        self._feed = self._new_feed()
         self._feed.start()
         self.acting.disarm()
         self.go(BY_NUMBER[0].name)
 
+    def _new_feed(self) -> Feed:
+        """What a player tells is itself the answer to a key."""
+        return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._lull)
+
     def on_told(self, told: Told) -> None:
         if told.feed is not self._feed:
             return
-        before, self.picture = self.picture, self.picture.told(told.line)
-        whole = bool(self.lost) or told.line.whole
-        self.lost, self._told_s, self._counted = "", self.clock(), counted(self.picture)
-        nodes = None if whole else {row.name for row in told.line.nodes} | set(told.line.gone)
+        change = Change.by(told.line, self.picture, anew=bool(self.lost))
+        self.picture, self.lost, self._told_s = change.now, "", self.clock()
+        if change.touches(*COUNTED) or told.line.incidents is not None:
+            self._counted = counted(self.picture)
         for view in self.views.values():
-            view.told(Change(before, self.picture, nodes, whole))
+            view.told(change)
         self.show_age()
 
     def on_lost(self, lost: Lost) -> None:
@@ -212,36 +224,17 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         no: Callable[[GridctlError], None] | None = None,
     ) -> None:
         """Asks the controller in a thread. `then` gets the answer, `no` a refusal; None: it is said."""
-
+        no = no or self._say_error
         if self.replaying:
             error = Refused("read-only", "this is a replay: the controller is not asked about what is over")
-            self.call_later(partial(no, error) if no else partial(self.say, str(error)))
+            self.call_later(no, error)
             return
 
         def asked() -> T:
             with self.client() as client:
                 return call(client)
 
-        self._in_thread(asked, then, no)
-
-    def _in_thread(
-        self, call: Callable[[], T], then: Callable[[T], None], no: Callable[[GridctlError], None] | None
-    ) -> None:
-        def work() -> None:
-            try:
-                answer = call()
-            except GridctlError as error:
-                self._from_thread(partial(no, error) if no else partial(self.say, str(error)))
-            else:
-                self._from_thread(partial(then, answer))
-
-        # A daemon: an act that takes minutes does not keep the terminal; the controller goes on with it.
-        threading.Thread(target=work, name="ask", daemon=True).start()
-
-    def _from_thread(self, call: Callable[[], None]) -> None:
-        """Nobody is told any more once the console has ended."""
-        with contextlib.suppress(RuntimeError):
-            self.call_later(call)
+        in_thread(self, asked, then, no)
 
     @property
     def age_s(self) -> float:
@@ -295,6 +288,9 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self._said = text
         self.show_foot()
 
+    def _say_error(self, error: GridctlError) -> None:
+        self.say(str(error))
+
     # Where one is
 
     @property
@@ -310,7 +306,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
     def _open(self) -> None:
         self._said = ""
         name, about = self._trail.at
-        self.query_one(ContentSwitcher).current = name
+        self._switcher.current = name
         self.seen.open(about)
         self.seen.point()
         self.show_foot()
@@ -478,8 +474,8 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
     def draw_ascii(self, only: bool) -> None:
         """Letters alone from now on, or blocks and dots as well."""
         View.ascii = only
-        for widget in (*self.query(Table), *self.query(Heat)):
-            widget.ascii = only
+        for view in self.views.values():
+            view.draw_ascii(only)
         for widget in self.query("*"):
             widget.refresh()  # nothing that was painted holds
         self.seen.open(self._trail.at[1])

@@ -27,11 +27,12 @@ TONES = {
     "bad": {"faulty", "unreachable", "lost", "failed", "held", "open", "rolled-back", "interrupted"},
     "blind": {"blind", "unknown"},
 }
+_TONE_OF = {word: name for name, words in TONES.items() for word in words}
 
 
 def tone(word: str) -> str:
     """The tone of a word of state."""
-    return next((name for name, words in TONES.items() if word in words), "")
+    return _TONE_OF.get(word, "")
 
 
 def share(value: Any) -> str:
@@ -50,8 +51,10 @@ def several(value: Sequence[str]) -> str:
 
 
 def _hottest_c(row: NodeRow) -> int | None:
-    known = [temp_c for temp_c in row.temp_c if temp_c is not None]
-    return max(known) if known else None
+    try:
+        return max(row.temp_c)  # type: ignore[type-var]  # it is asked of every node in every second
+    except (TypeError, ValueError):
+        return max((temp_c for temp_c in row.temp_c if temp_c is not None), default=None)
 
 
 NODES: tuple[Column[NodeRow], ...] = (
@@ -65,14 +68,8 @@ NODES: tuple[Column[NodeRow], ...] = (
     Column("why", "WHY", lambda n: n.why, lambda text: text or "-", room=16, share=3),
     Column("ranks", "RANKS", lambda n: n.ranks, several, room=12),
     Column("spare", "SPARE", lambda n: n.spare, lambda text: text or "-", room=7),
-    Column(
-        "temp_c",
-        "MAX °C",
-        _hottest_c,
-        room=6,
-        right=True,
-    ),
-    Column("step_s", "STEP", lambda n: n.step_s or None, seconds, room=8, right=True, wide=True),
+    Column("temp_c", "MAX °C", _hottest_c, room=6, right=True, figure=True),
+    Column("step_s", "STEP", lambda n: n.step_s or None, seconds, room=8, right=True, wide=True, figure=True),
     Column("driver", "DRIVER", lambda n: n.driver, lambda text: text or "-", room=11, wide=True),
     Column("incident", "INCIDENT", lambda n: n.incident, lambda text: text or "-", room=10),
 )

@@ -17,6 +17,8 @@ from gridctl.visible import visible
 #: A long answer takes more lines than one, and no more than these.
 _SAID_LINES_MAX = 5
 _SCOPES_CELLS = 20
+#: What `counted` reads of a node.
+COUNTED = ("verdict", "devices", "frozen")
 
 
 def counted(picture: Picture) -> str:

@@ -2,7 +2,6 @@
 
 from textual.app import ComposeResult
 
-from gridctl.model.live import NodeRow
 from gridctl.tui.heat import Heat
 from gridctl.tui.heatmap import MODES, colours, groups, legend
 from gridctl.tui.lists import NodesView
@@ -33,16 +32,16 @@ class FleetView(View):
         return Subject("node", self.heat.cursor) if self.heat.cursor else None
 
     def told(self, change: Change) -> None:
-        was, now = change.before.nodes, change.now.nodes
-        if change.nodes is None or any(
-            _place(was.get(name)) != _place(now.get(name)) for name in change.nodes
-        ):
+        if change.touches("rack", "gpus"):
             self._placed = False
         if self.in_sight and (change.nodes != set() or change.now.jobs is not change.before.jobs):
             self._show()
 
     def open(self, about: str) -> None:
         self._show()
+
+    def draw_ascii(self, only: bool) -> None:
+        self.heat.ascii = only
 
     def nothing(self) -> str:
         return "" if self.picture.nodes else NodesView.none
@@ -70,8 +69,3 @@ class FleetView(View):
         else:
             self._placed = True
             self.heat.place(groups(rows), max([1, *(row.gpus for row in rows)]), cells)
-
-
-def _place(row: NodeRow | None) -> tuple[str, int] | None:
-    """What the layout hangs on."""
-    return None if row is None else (row.rack, row.gpus)

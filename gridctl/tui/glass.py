@@ -8,6 +8,8 @@ This file reaches behind Textual's public names; tests/tui/test_glass.py holds i
 
 import re
 from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from operator import itemgetter
 
 from rich.cells import cell_len
 from rich.console import Console, RenderableType
@@ -23,51 +25,57 @@ Piece = tuple[int, int, Strip]
 
 #: Letters of whose width a terminal may think otherwise than we do: all but Latin ones and our own signs.
 _UNSURE = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
+_TEXT = itemgetter(0)
 
 
 class Glass:
-    """The cells of a terminal as they were sent last. A segment is sent whole or not at all."""
+    """The segments on a terminal as they were sent last. One is sent whole or not at all."""
 
     def __init__(self) -> None:
-        self._lines: dict[int, tuple[str, list[int]]] = {}  # letters; hashes of their styles
+        self._lines: dict[int, dict[int, Segment]] = {}  # by line and first column
+        self._newest: dict[int, tuple[int, Strip]] = {}  # of each line: after a layout all come again
 
     def forget(self) -> None:
         """Anything may stand there now."""
         self._lines.clear()
+        self._newest.clear()
 
     def send(self, pieces: Iterable[Piece], console: Console) -> str:
         """Escapes that make the terminal show these pieces, which do not overlap. Each style is said once."""
-        by_style: dict[int, tuple[Style | None, list[str]]] = {}  # by hash: Rich compares styles by that
+        by_style: dict[Style | None, list[str]] = {}
+        by_id: dict[int, list[str]] = {}  # a style's hash is worked out in Python
         in_order: list[Segment] = []
-        for y, begin, strip in pieces:
-            if _UNSURE.search(strip.text):
+        for y, begin, strip in list(pieces):  # while they live, no id is another style's
+            newest, self._newest[y] = self._newest.get(y), (begin, strip)
+            if newest and newest[1] is strip and newest[0] == begin:
+                continue
+            if _UNSURE.search("".join(map(_TEXT, strip))):
                 self._lines.pop(y, None)
                 in_order += _placed(y, begin, strip)
                 continue
-            before = None
-            for x, text, style, look in self._changed(y, begin, strip):
-                if look not in by_style:
-                    by_style[look] = (style, [])
-                by_style[look][1].append(text if before == (x, look) else _to(y, x) + text)
-                before = (x + len(text), look)
-        together = [Segment("".join(texts), style) for style, texts in by_style.values()]
+            before, end = None, -1
+            for x, (text, style, _) in self._changed(y, begin, strip):
+                if (texts := by_id.get(id(style))) is None:
+                    texts = by_id[id(style)] = by_style.setdefault(style, [])
+                texts.append(text if texts is before and x == end else f"\x1b[{y + 1};{x + 1}H{text}")
+                before, end = texts, x + len(text)
+        together = [Segment("".join(texts), style) for style, texts in by_style.items()]
         return Strip(in_order + together, 0).render(console)
 
-    def _changed(self, y: int, x: int, strip: Strip) -> Iterator[tuple[int, str, Style | None, int]]:
-        """Column, text, style and its hash."""
-        letters, styles = self._lines.get(y, ("", []))
-        begin, lacking = x, x + strip.cell_length - len(letters)
-        letters, styles = letters + "\0" * lacking, styles + [0] * lacking
-        last, look = None, hash(None)
-        for text, style, _ in strip:
-            if style is not last:
-                last, look = style, hash(style)
-            end, looks = x + len(text), [look] * len(text)
-            if not letters.startswith(text, x) or styles[x:end] != looks:
-                styles[x:end] = looks
-                yield x, text, style, look
-            x = end
-        self._lines[y] = (letters[:begin] + strip.text + letters[x:], styles)
+    def _changed(self, y: int, begin: int, strip: Strip) -> list[tuple[int, Segment]]:
+        """Those that do not stand there, by their columns."""
+        segments = [segment for segment in strip if segment.text]
+        columns = list(accumulate(map(len, map(_TEXT, segments)), initial=begin))
+        stood, now = self._lines.get(y, {}), dict(zip(columns, segments, strict=False))
+        beside = {x: its for x, its in stood.items() if x >= columns[-1] or x < begin >= x + len(its.text)}
+        self._lines[y] = now | beside
+        return [
+            (x, its) for x, its in now.items() if (was := stood.get(x)) is not its and not _same(was, its)
+        ]
+
+
+def _same(was: Segment | None, now: Segment) -> bool:
+    return was is not None and was.text == now.text and (was.style is now.style or was.style == now.style)
 
 
 def _placed(y: int, x: int, strip: Strip) -> Iterator[Segment]:
@@ -96,12 +104,17 @@ class _Difference(CompositorUpdate):
 
 def _whole(update: LayoutUpdate) -> Iterator[Piece]:
     for y, strips in enumerate(update.strips, update.region.y):
-        yield y, update.region.x, Strip.join(strips)
+        x = update.region.x
+        for strip in filter(None, strips):
+            yield y, x, strip
+            x += strip.cell_length
 
 
 def _parts(update: ChopsUpdate) -> Iterator[Piece]:
-    for y in dict.fromkeys(y for y, _, _ in update.spans):
-        spans = [(begin, end) for line, begin, end in update.spans if line == y]
+    by_line: dict[int, list[tuple[int, int]]] = {}
+    for y, begin, end in update.spans:
+        by_line.setdefault(y, []).append((begin, end))
+    for y, spans in by_line.items():
         for x, strip in update.chops[y].items():
             if strip and any(begin < x + strip.cell_length and x < end for begin, end in spans):
                 yield y, x, strip

@@ -6,7 +6,6 @@ $heat-7 (calm to worst) and $blind. Everything else ($foreground, $background) i
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import groupby
 from typing import ClassVar, NamedTuple
 
@@ -16,13 +15,11 @@ from rich.segment import Segment
 from rich.style import Style
 from textual import events
 from textual.binding import Binding, BindingType
-from textual.geometry import Size
 from textual.message import Message
 from textual.reactive import var
-from textual.strip import Strip
 
 from gridctl.tui.fitting import fitted
-from gridctl.tui.sheet import Sheet
+from gridctl.tui.sheet import Sheet, exactly
 
 #: How hot, 0 (calm) to 7, and the letter that says it; "." is fine.
 Cell = tuple[int, str]
@@ -34,6 +31,7 @@ FINE, BLIND = ".", "?"
 NAME_CELLS = 20  #: longer names of nodes are cut
 PIECE_ROWS = 32  #: a group with more nodes goes on in the next column
 GAP = 2
+_PIECES_MAX = 8192  #: so many painted names and rows of cells are kept
 
 
 @dataclass(frozen=True)
@@ -59,7 +57,6 @@ class Heat(Sheet, inherit_bindings=False):
     """
 
     DEFAULT_CSS = """
-    Heat { overflow-x: hidden; overflow-y: auto; scrollbar-size-vertical: 1; background: $background; }
     Heat > .heat--title { color: $foreground; text-style: bold; }
     Heat > .heat--0 { color: $heat-0; }
     Heat > .heat--1 { color: $heat-1; }
@@ -118,11 +115,11 @@ class Heat(Sheet, inherit_bindings=False):
         self._groups: Sequence[Group] = ()
         self._in_order: list[str] = []
         self._cells: Callable[[str], Sequence[Cell]] = lambda _: ()
-        self._width = -1  # of the layout below
         self._name_room = self._cells_room = 0
         self._lines: list[list[Spot]] = []
         self._where: dict[str, tuple[int, int]] = {}  # line and column of a node
-        self._strips: dict[int, tuple[list[Sequence[Cell]], Strip]] = {}  # and what they were made of
+        self._painted: dict[int, tuple[list[Sequence[Cell]], list[Segment]]] = {}  # and what of
+        self._pieces: dict[object, list[Segment]] = {}  # by name, or by cells: most nodes have the same
         self._styles: dict[tuple[str, ...], Style] = {}
 
     # Contents
@@ -132,6 +129,7 @@ class Heat(Sheet, inherit_bindings=False):
         self._groups, self._cells_room, self._cells = groups, gpus, cells
         self._in_order = [node for group in groups for node in group.nodes]
         self._lay(self.room)
+        self.slide(self.top, len(self._lines))
         if self.cursor not in self._where:
             self._set_cursor(next(iter(self._in_order), ""))
         self.refresh()
@@ -139,21 +137,20 @@ class Heat(Sheet, inherit_bindings=False):
     def colour(self, cells: Callable[[str], Sequence[Cell]]) -> None:
         """`cells` gives those of a node, and is asked only for what is in sight. What changed is painted."""
         self._cells = cells
-        seen = range(self.scroll_offset.y, min(len(self._lines), self.scroll_offset.y + self.size.height))
-        self._strips = {
+        seen = range(self.top, min(len(self._lines), self.top + self.height))
+        self._painted = {
             line: painted
-            for line, painted in self._strips.items()
+            for line, painted in self._painted.items()
             if line in seen and painted[0] == self._cells_in(line)
         }
-        self._repaint(set(seen) - self._strips.keys())
+        self._repaint(set(seen) - self._painted.keys())
 
     def _cells_in(self, line: int) -> list[Sequence[Cell]]:
         return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
 
     def _lay(self, width: int) -> None:
         """Pour groups, in pieces, into as many columns as the width has, a band of columns under another."""
-        self._width = width
-        self._strips.clear()
+        self._forget()
         longest = max(map(cell_len, (*self._in_order, *(group.title for group in self._groups))), default=0)
         self._name_room = max(1, min(longest, NAME_CELLS, width - self._cells_room - 2))
         columns = max(1, (width + GAP) // (self._piece_room + GAP))
@@ -170,8 +167,6 @@ class Heat(Sheet, inherit_bindings=False):
             for x, spot in enumerate(line)
             if spot.node
         }
-        if self.virtual_size.height != len(self._lines):
-            self.virtual_size = Size(0, len(self._lines))
 
     @property
     def _piece_room(self) -> int:
@@ -195,14 +190,14 @@ class Heat(Sheet, inherit_bindings=False):
         self.post_message(self.Moved(self, node))
 
     def _into_sight(self) -> None:
-        if self.cursor not in self._where or not self.size.height:
+        if self.cursor not in self._where or not self.height:
             return
-        line, top = self._where[self.cursor][0], self.scroll_offset.y
+        line, top = self._where[self.cursor][0], self.top
         if line <= top:
             # The rack's title comes into sight with its first node.
-            self.scroll_to(y=max(0, line - 1), animate=False, immediate=True)
-        elif line >= top + self.size.height:
-            self.scroll_to(y=line - self.size.height + 1, animate=False, immediate=True)
+            self.slide(line - 1)
+        elif line >= top + self.height:
+            self.slide(line - self.height + 1)
 
     def action_down(self, by: int) -> None:
         """To the next node below (or above) in this column."""
@@ -210,7 +205,7 @@ class Heat(Sheet, inherit_bindings=False):
 
     def action_page(self, pages: int) -> None:
         """As far as a screen is high, in this column."""
-        self._seek(pages, max(1, self.size.height - 2))
+        self._seek(pages, max(1, self.height - 2))
 
     def _seek(self, direction: int, lines: int) -> None:
         """To the first node that is at least so many lines away, else the last there is in that direction."""
@@ -249,7 +244,9 @@ class Heat(Sheet, inherit_bindings=False):
 
     def on_click(self, event: events.Click) -> None:
         """The cursor to the node that was clicked."""
-        y, x = self.scroll_offset.y + event.y, event.x // (self._piece_room + GAP)
+        y, x = self.top + event.y, event.x // (self._piece_room + GAP)
+        if self.slide_by_bar(event):
+            return
         if y < len(self._lines) and x < len(self._lines[y]) and self._lines[y][x].node:
             self._set_cursor(self._lines[y][x].node)
 
@@ -259,43 +256,53 @@ class Heat(Sheet, inherit_bindings=False):
         """Theme or style changed: nothing that was painted holds."""
         super().notify_style_update()
         self._styles.clear()
-        self._strips.clear()
+        self._forget()
 
     def watch_ascii(self) -> None:
-        self._strips.clear()
+        self._forget()
         self.refresh()
 
-    def on_resize(self) -> None:
+    def resized(self) -> None:
         """Flow the groups anew, the cursor in sight."""
-        if self.size.width and self.room != self._width:
-            self._lay(self.room)
-            self.refresh()
+        self._lay(self.room)
+        self.slide(self.top, len(self._lines))
         self._into_sight()
 
-    def watch_show_vertical_scrollbar(self) -> None:
-        """It takes a cell of every line."""
-        self.on_resize()
+    def _forget(self) -> None:
+        self._painted.clear()
+        self._pieces.clear()
 
     def _repaint(self, lines: set[int]) -> None:
         for line in lines:
-            self._strips.pop(line, None)
+            self._painted.pop(line, None)
         self.repaint(lines)
 
-    def _parts(self, line: int) -> list[Part]:
-        parts: list[Part] = []
-        letters = self.ascii
-        for at, (title, node) in enumerate(self._lines[line]):
-            gap = " " * GAP * (at > 0)
-            if not node:
-                parts.append((gap + fitted(f" {title}", self._piece_room), ("title",)))
-                continue
-            name = fitted(node, self._name_room, cut=">" if letters else "…")
-            if node == self.cursor:
-                parts += [(gap, ()), (f">{name}", ("cursor",)), (" ", ())]
-            else:
-                parts.append((f"{gap} {name} ", ()))
-            parts += _runs(tuple(self._cells(node)), self._cells_room, letters)
-        return parts
+    def _line(self, line: int) -> list[Segment]:
+        """Racks side by side; every column has as many cells."""
+        if len(self._pieces) > _PIECES_MAX:
+            self._pieces.clear()
+        segments: list[Segment] = []
+        pieces, cursor = self._pieces, self.cursor
+        for at, spot in enumerate(self._lines[line]):
+            if (name := (spot, at > 0, spot.node == cursor)) not in pieces:
+                pieces[name] = self._styled(self._named(spot, " " * GAP * (at > 0)))
+            segments += pieces[name]
+            if spot.node:
+                if (cells := tuple(self._cells(spot.node))) not in pieces:
+                    pieces[cells] = self._styled(_runs(cells, self._cells_room, self.ascii))
+                segments += pieces[cells]
+        return segments
+
+    def _named(self, spot: Spot, gap: str) -> list[Part]:
+        if not spot.node:
+            return [(gap + fitted(f" {spot.title}", self._piece_room), ("title",))]
+        name = fitted(spot.node, self._name_room, cut=">" if self.ascii else "…")
+        if spot.node == self.cursor:
+            return [(gap, ()), (f">{name}", ("cursor",)), (" ", ())]
+        return [(f"{gap} {name} ", ())]
+
+    def _styled(self, parts: Sequence[Part]) -> list[Segment]:
+        return [Segment(text, self._style(names)) for text, names in parts if text]
 
     def _style(self, names: tuple[str, ...]) -> Style:
         if names not in self._styles:
@@ -304,32 +311,32 @@ class Heat(Sheet, inherit_bindings=False):
                 style += self.get_component_rich_style(f"heat--{name}", partial=True)
             if "found" in names and style.color:  # reversed: what is behind is what is written with
                 style += Style(bgcolor=_readable_on(style.color.get_truecolor()))
-            self._styles[names] = style
+            self._styles[names] = self.final(style)
         return self._styles[names]
 
-    def render_line(self, y: int) -> Strip:
-        """One line of racks side by side."""
-        width, line = self.room, self.scroll_offset.y + y
+    def segments(self, y: int) -> list[Segment]:
+        """One line of racks, or nothing."""
+        line = self.top + y
         if line >= len(self._lines):
-            return Strip.blank(width, self._style(()))
-        if line not in self._strips:
-            strip = Strip([Segment(text, self._style(names)) for text, names in self._parts(line) if text])
-            self._strips[line] = (self._cells_in(line), strip.adjust_cell_length(width, self._style(())))
-        return self._strips[line][1]
+            return [Segment(" " * self.room, self._style(()))]
+        if line not in self._painted:
+            cells = max(0, len(self._lines[line]) * (self._piece_room + GAP) - GAP)
+            segments = exactly(self._line(line), cells, self.room, self._style(()))
+            self._painted[line] = (self._cells_in(line), segments)
+        return self._painted[line][1]
 
     def lines(self, width: int, height: int) -> list[str]:
         """The plain text of what is in sight, were the widget of this size."""
-        top = self.scroll_offset.y
+        top = self.top
         self._lay(width)
         texts = [
-            "".join(text for text, _ in self._parts(line))
+            "".join(segment.text for segment in self._line(line))
             for line in range(top, min(top + height, len(self._lines)))
         ]
         self._lay(self.room)
         return [fitted(text, width, cut="").rstrip() for text in texts]
 
 
-@lru_cache(maxsize=4096)
 def _runs(cells: tuple[Cell, ...], room: int, letters: bool) -> tuple[Part, ...]:
     """A node's cells in exactly so much room, equal neighbours together."""
     parts: list[Part] = []

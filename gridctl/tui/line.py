@@ -7,7 +7,7 @@ from textual.binding import Binding, BindingType
 from textual.suggester import Suggester
 from textual.widgets import Input
 
-_AHEAD_S = 0.025
+_AHEAD_S = 0.006
 
 
 class Line(Input):
@@ -27,6 +27,9 @@ class Line(Input):
 
     def on_mount(self) -> None:
         self._ahead = self.set_interval(_AHEAD_S, self._typing, pause=True)
+
+    def watch_has_focus(self, _has_focus: bool) -> None:
+        """It is in sight only with the focus. Textual would work out all its styles anew."""
 
     def on_focus(self) -> None:
         self._ahead.resume()

@@ -1,12 +1,13 @@
 """The lists: nodes, jobs, incidents, spares, runs."""
 
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 from textual.app import ComposeResult
 
 from gridctl.errors import UsageError
-from gridctl.model.live import IncidentRow, NodeRow
+from gridctl.model.live import IncidentRow, NodeRow, steady
 from gridctl.model.picture import Picture
 from gridctl.model.runs import ENDS, Run
 from gridctl.model.where import Where, parse
@@ -22,6 +23,7 @@ class ListView(View):
 
     BLANK = True  # the table covers it
     key: Callable[[Any], str]
+    steady: Callable[[Any], object] = staticmethod(lambda row: row)  #: all of a row but its figures
     shown: tuple[Any, ...]
     command = ""  #: its twin
     none = ""  #: why there may be no row at all, and what makes one
@@ -33,7 +35,7 @@ class ListView(View):
         self.faults = False
         self._due = False  #: more was told than it shows
         self.table: Table[Any] = Table(self.shown, type(self).key, stale=self._old)
-        self._search = Search(self.shown, type(self).key)
+        self._search = Search(self.shown, type(self).key, type(self).steady)
 
     def compose(self) -> ComposeResult:
         yield self.table
@@ -98,6 +100,9 @@ class ListView(View):
         """Shows only what fits. Raises `UsageError` for a filter that is none; then the one before stays."""
         self.where = parse(text, [column.key for column in self.shown])
         self._keep()
+
+    def draw_ascii(self, only: bool) -> None:
+        self.table.ascii = only
 
     def read_ahead(self) -> None:
         self._search.read_ahead(self.table.rows, self.picture)
@@ -176,7 +181,7 @@ class NodesView(ListView):
     name, command, shown = "nodes", "gridctl nodes", columns.NODES
     hints = {**ListView.hints, "console.faults": "faults"}
     none = "The fleet has no node yet: `gridctl enroll NAME` prints what lets one join."
-    key = staticmethod(lambda node: node.name)
+    key, steady = attrgetter("name"), steady
 
     def subject(self) -> Subject | None:
         return Subject("node", self.table.cursor) if self.table.cursor else None

@@ -12,15 +12,12 @@ from rich.segment import Segment
 from rich.style import Style
 from textual import events
 from textual.binding import Binding, BindingType
-from textual.cache import LRUCache
-from textual.geometry import Size
 from textual.message import Message
 from textual.reactive import var
-from textual.strip import Strip
 
 from gridctl.tui.fitting import fitted
 from gridctl.tui.order import Order
-from gridctl.tui.sheet import Sheet
+from gridctl.tui.sheet import Sheet, exactly
 
 T = TypeVar("T")
 
@@ -29,6 +26,7 @@ TONES = ("", "good", "warn", "bad", "blind", "dim", "accent")
 
 GUTTER = 2  #: cells before a row: cursor, mark
 TRAIL = 2  #: cells after it: a space; stale or gone
+_CELLS_MAX = 8192  #: so many painted cells are kept
 
 
 def shown_value(value: Any) -> str:
@@ -49,6 +47,7 @@ class Column(Generic[T]):
     right: bool = False  #: numbers end at the right
     wide: bool = False  #: shown only in wide mode
     pinned: bool = False  #: stays when the columns move to the side
+    figure: bool = False  #: may differ between two rows that are alike but for their figures
     tone: Callable[[T], str] | None = None  #: one of `TONES`
 
 
@@ -60,7 +59,6 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     """
 
     DEFAULT_CSS = """
-    Table { overflow-x: hidden; overflow-y: auto; scrollbar-size-vertical: 1; background: $background; }
     Table > .table--heading { color: $foreground; background: $panel; text-style: bold; }
     Table > .table--good { color: $good; }
     Table > .table--warn { color: $warn; }
@@ -137,8 +135,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._left = 0  # as many columns are moved out at the left
         self._anchor = ""
         self._layout: tuple[int, list[tuple[Column[T], int]]] = (-1, [])
-        self._rows_painted: LRUCache[tuple[str, bool], Strip] = LRUCache(1024)
-        self._tones: dict[str, Style] = {}
+        self._rows_painted: dict[str, list[Segment]] = {}  # of those that were in sight of late
+        self._cells: dict[tuple[int, str, str, tuple[str, ...]], Segment] = {}  # most rows have the same
+        self._styles: dict[tuple[str, tuple[str, ...]], Style] = {}
 
     # Contents
 
@@ -215,7 +214,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         arrange()
         self._arranged(before, was_at, set())
-        if hidden := self.marked - self._order.at.keys():  # nothing is done to what one does not see
+        if hidden := self.marked and self.marked.difference(
+            self._order.keys
+        ):  # nothing is done to what one does not see
             self.marked -= hidden
             self._marks_changed(hidden)
         self.refresh()
@@ -228,11 +229,10 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         """The order may be another one now: count, keep the cursor on its row, paint what differs."""
         keys = self._order.keys
         self.counts = (len(keys) - len(self._order.gone), len(self._order.rows))
-        if self.virtual_size.height != len(keys) + 1:
-            self.virtual_size = Size(0, len(keys) + 1)
+        self.slide(self.top, len(keys) + 1)
         if self.cursor not in self._order.at and (keys or self.cursor):
-            self.cursor = keys[min(was_at, len(keys) - 1)] if keys else ""
-            touched = touched | {self.cursor}
+            left, self.cursor = self.cursor, keys[min(was_at, len(keys) - 1)] if keys else ""
+            touched = touched | {left, self.cursor}
             self.post_message(self.Moved(self, self.cursor))
         self._repaint(before, touched)
         if was_at != self._order.at.get(self.cursor):
@@ -256,17 +256,19 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         at = self._order.at[key]
         if key == self.cursor:
             return
+        self._rows_painted.pop(self.cursor, None)
+        self._rows_painted.pop(key, None)
         before, self.cursor = self._order.at.get(self.cursor, at), key
         self._refresh_rows({before, at})
         self._into_sight()
         self.post_message(self.Moved(self, key))
 
     def _into_sight(self) -> None:
-        if self.cursor not in self._order.at or not self.size.height:
+        if self.cursor not in self._order.at or not self.height:
             return
-        at, top, body = self._order.at[self.cursor], self.scroll_offset.y, max(1, self.size.height - 1)
-        if not top <= at < top + body:  # by force: the scroll bar may have yet to come
-            self.scroll_to(y=at if at < top else at - body + 1, animate=False, force=True, immediate=True)
+        at, top, body = self._order.at[self.cursor], self.top, max(1, self.height - 1)
+        if not top <= at < top + body:
+            self.slide(at if at < top else at - body + 1)
 
     def action_by(self, rows: int) -> None:
         """Move the cursor by so many rows."""
@@ -281,7 +283,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
 
     def action_page(self, pages: int) -> None:
         """Move the cursor by as many rows as are in sight."""
-        self.action_by(pages * max(1, self.size.height - 2))
+        self.action_by(pages * max(1, self.height - 2))
 
     def action_columns(self, by: int) -> None:
         """Move the columns that are not pinned to the side."""
@@ -314,7 +316,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._marks_changed(keys)
 
     def _marks_changed(self, keys: set[str] | None = None) -> None:
-        touched = set(self._order.at) if keys is None else keys
+        touched = set(self._order.keys) if keys is None else keys
         if self.marked:
             self._repaint(self._window(), touched)
         else:
@@ -323,8 +325,8 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
 
     def on_click(self, event: events.Click) -> None:
         """The cursor to the row that was clicked."""
-        at = self.scroll_offset.y + event.y - 1
-        if event.y > 0 and at < len(self._order.keys):
+        at = self.top + event.y - 1
+        if not self.slide_by_bar(event) and event.y > 0 and at < len(self._order.keys):
             self.move_to(self._order.keys[at])
 
     # Painting
@@ -332,11 +334,12 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def notify_style_update(self) -> None:
         """Theme or style changed: nothing that was painted holds."""
         super().notify_style_update()
-        self._tones.clear()
-        self._rows_painted.clear()
+        self._styles.clear()
+        self._restyle()
 
-    def on_resize(self) -> None:
+    def resized(self) -> None:
         """Keep the cursor in sight."""
+        self._restyle()
         self._into_sight()
 
     def _restyle(self) -> None:
@@ -345,20 +348,19 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self.refresh()
 
     def _window(self) -> list[str]:
-        top = self.scroll_offset.y
-        return self._order.keys[top : top + max(0, self.size.height - 1)]
+        top = self.top
+        return self._order.keys[top : top + max(0, self.height - 1)]
 
     def _repaint(self, before: list[str], touched: set[str]) -> None:
         """Paint rows in sight that were in other places `before`, and what has changed of those touched."""
-        top, now = self.scroll_offset.y, self._window()
+        top, now = self.top, self._window()
         before = before + [""] * (len(now) - len(before))
-        painted = [self._rows_painted.get((key, key == self.cursor)) for key in now]
-        for cached in [cached for cached in self._rows_painted.keys() if cached[0] in touched]:  # noqa: SIM118
-            self._rows_painted.discard(cached)
+        painted = self._rows_painted
+        self._rows_painted = {key: painted[key] for key in now if key in painted and key not in touched}
         other = {
             top + y
             for y, key in enumerate(now)
-            if before[y] != key or (key in touched and painted[y] != self._strip(key))
+            if before[y] != key or (key in touched and painted.get(key) != self._painted(key))
         }
         self._refresh_rows(other | set(range(top + len(now), top + len(before))))
 
@@ -394,6 +396,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
                 more = left * column.share // shares
                 laid[at], left, shares = (column, room + more), left - more, shares - column.share
         self._layout = (width, laid)
+        self._cells.clear()
         return laid
 
     def _heading(self, width: int) -> str:
@@ -408,80 +411,57 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         line = ("< " if self._left else "  ") + " ".join(cells)
         return fitted(line, width - 1, cut="") + (">" if self._hidden_right(width) else " ")
 
-    def _parts(self, key: str, width: int) -> list[tuple[str, str]]:
-        """The row `key` as text and tone, one a cell."""
-        cut = ">" if self.ascii else "…"
-        row = self._order.row(key)
-        parts = [((">" if key == self.cursor else " ") + ("*" if key in self.marked else " "), "")]
-        used = GUTTER
-        for column, room in self._laid(width):
-            gap = " " * (used > GUTTER)
-            text = gap + fitted(column.text(column.value(row)), room, right=column.right, cut=cut)
-            parts.append((text, column.tone(row) if column.tone else ""))
-            used += len(gap) + room
-        return [*parts, (" " * (width - TRAIL - used), ""), (self._trail(key, row), "")]
+    def _row(self, key: str, width: int) -> list[Segment]:
+        """A segment for each cell, not merged: one that is as it was is not sent."""
+        row, cells = self._order.row(key), self._cells
+        at_cursor, marked, trail = key == self.cursor, key in self.marked, self._trail(key, row)
+        over = ("stale",) * (trail != "  ") + ("marked",) * marked + ("cursor",) * at_cursor
+        plain, used = self._style("", over), GUTTER
+        segments = [Segment(" >"[at_cursor] + " *"[marked], plain)]
+        for at, (column, room) in enumerate(self._laid(width)):
+            cell = (at, column.text(column.value(row)), column.tone(row) if column.tone else "", over)
+            if cell not in cells:
+                text = fitted(cell[1], room, right=column.right, cut=">" if self.ascii else "…")
+                cells[cell] = Segment(" " * (at > 0) + text, self._style(cell[2], over))
+            segments.append(cells[cell])
+            used += room + (at > 0)
+        end = Segment(" " * (width - TRAIL - used) + trail, plain)
+        return exactly([*segments, end], used + len(end.text), width, plain)
 
     def _trail(self, key: str, row: T) -> str:
         if key in self._order.gone:
             return " x"
         return " ~" if self._stale is not None and self._stale(row) else "  "
 
-    def _tone(self, name: str) -> Style:
-        """The style of a tone or of the heading; of an overlay only what it adds."""
-        if name not in self._tones:
-            if f"table--{name}" in self.COMPONENT_CLASSES:
-                partial = name in OVERLAYS
-                self._tones[name] = self.get_component_rich_style(f"table--{name}", partial=partial)
-            else:
-                self._tones[name] = self.rich_style
-        return self._tones[name]
+    def _style(self, tone: str, over: tuple[str, ...] = ()) -> Style:
+        """Of a tone or of the heading, with some of `OVERLAYS` on it."""
+        if (tone, over) not in self._styles:
+            style = self.get_component_rich_style(f"table--{tone}") if tone else self.rich_style
+            for name in over:
+                if (name, tone) != ("stale", "blind"):  # which is as loud as a fault
+                    style += self.get_component_rich_style(f"table--{name}", partial=True)
+            self._styles[tone, over] = self.final(style)
+        return self._styles[tone, over]
 
-    def _row_painted(self, key: str, width: int) -> Strip:
-        parts = self._parts(key, width)
-        stale = parts[-1][0].strip()
-        segments = []
-        for text, tone in parts:
-            style = self._tone(tone)
-            if stale and tone != "blind":  # which is as loud as a fault
-                style += self._tone("stale")
-            if key in self.marked:
-                style += self._tone("marked")
-            if key == self.cursor:
-                style += self._tone("cursor")
-            segments.append(Segment(text, style))
-        return Strip(segments).crop(0, width)  # not merged: a cell that is as it was is not sent
-
-    def render_line(self, y: int) -> Strip:
-        """One line: the heading, a row, or nothing."""
-        width = self.room
-        if width != self._layout[0]:
-            self._restyle_for(width)
+    def segments(self, y: int) -> list[Segment]:
+        """The heading, a row, or nothing."""
         if y == 0:
-            return Strip([Segment(self._heading(width), self._tone("heading"))]).crop(0, width)
-        at = self.scroll_offset.y + y - 1
-        if at >= len(self._order.keys):
-            return Strip.blank(width, self._tone(""))
-        return self._strip(self._order.keys[at])
+            return [Segment(self._heading(self.room)[: self.room], self._style("heading"))]
+        if self.top + y > len(self._order.keys):
+            return [Segment(" " * self.room, self._style(""))]
+        return self._painted(self._order.keys[self.top + y - 1])
 
-    def _strip(self, key: str) -> Strip:
-        width = self.room
-        if width != self._layout[0]:
-            self._restyle_for(width)
-        if (strip := self._rows_painted.get((key, key == self.cursor))) is None:
-            strip = self._rows_painted[key, key == self.cursor] = self._row_painted(key, width)
-        return strip
-
-    def _restyle_for(self, width: int) -> None:
-        self._rows_painted.clear()
-        self._laid(width)
+    def _painted(self, key: str) -> list[Segment]:
+        if key not in self._rows_painted:
+            if len(self._cells) > _CELLS_MAX:
+                self._cells.clear()
+                self._rows_painted.clear()
+            self._rows_painted[key] = self._row(key, self.room)
+        return self._rows_painted[key]
 
     def lines(self, width: int, height: int) -> list[str]:
         """The plain text of what is in sight, were the table of this size."""
-        top = self.scroll_offset.y
+        top = self.top
         rows = self._order.keys[top : top + max(0, height - 1)]
-        texts = [
-            self._heading(width),
-            *("".join(text for text, _ in self._parts(key, width)) for key in rows),
-        ]
-        self._restyle_for(self.room)
+        texts = [self._heading(width), *("".join(it.text for it in self._row(key, width)) for key in rows)]
         return [fitted(text, width, cut="").rstrip() for text in texts[:height]]

@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from textual.containers import Vertical
 
 from gridctl.errors import GridctlError
+from gridctl.model.live import Live
 from gridctl.model.picture import Picture
 
 if TYPE_CHECKING:
@@ -37,6 +39,21 @@ class Change:
     now: Picture
     nodes: set[str] | None  #: names of those that changed; None: any may have
     whole: bool  #: nothing that was shown before holds any more
+    rows: set[str]  #: those of `nodes` of which more than figures changed
+
+    @classmethod
+    def by(cls, line: Live, before: Picture, *, anew: bool) -> "Change":
+        """What a line makes of a picture. `anew`: what was shown of that was marked as old."""
+        whole, rows = anew or line.whole, {row.name for row in line.nodes} | set(line.gone)
+        nodes = None if whole else rows.union(map(attrgetter("name"), line.figures))
+        return cls(before, before.told(line), nodes, whole, rows)
+
+    def touches(self, *fields: str) -> bool:
+        """Whether a node came or went, or has changed in one of these fields, which are no figures."""
+        of, was, now = attrgetter(*fields), self.before.nodes, self.now.nodes
+        return self.whole or any(
+            name not in was or name not in now or of(was[name]) != of(now[name]) for name in self.rows
+        )
 
 
 class View(Vertical):
@@ -93,6 +110,9 @@ class View(Vertical):
 
     def lost(self) -> None:
         """Nothing is told any more: all that is shown is old."""
+
+    def draw_ascii(self, only: bool) -> None:
+        """`ascii` is this now."""
 
     def read_ahead(self) -> None:
         """A filter is being typed."""

@@ -12,7 +12,7 @@ from textual.widgets import Input, Static
 
 from gridctl.control.client import Client
 from gridctl.errors import ConfigError, Unanswered
-from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
+from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.kept import Kept
 from gridctl.tui.page import PageView
@@ -263,3 +263,17 @@ def test_a_theme_that_is_none_names_its_file(tmp_path: Path) -> None:
         own.write_text(wrong)
         with pytest.raises(ConfigError, match=r"mine\.toml"):
             themes(tmp_path)
+
+
+def test_new_figures_are_shown_and_sorted_by_while_somebody_types() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", *":sort temp_c desc", "enter")
+        last = WHOLE.nodes[-1].name
+        world.lines.put(Live(t_unix_s=WHOLE.t_unix_s + 1, figures=[Figures(last, [123], [1], [1], 0.0)]))
+        while " 123" not in world.lines_of("nodes"):
+            await pilot.press("j")
+        assert last in world.lines_of("nodes").splitlines()[1]
+
+    play(world, test, (160, 30))

@@ -36,6 +36,19 @@ def test_like_sending_everything(frames: list[dict[int, Strip]]) -> None:
         assert shown(little) == shown(everything)
 
 
+@given(st.lists(LINES, min_size=1, max_size=3), st.data())
+def test_pieces_of_lines_come_and_come_again(lines: list[Strip], data: st.DataObject) -> None:
+    """As where a question lies over a table, and is gone again."""
+    plain = [line for line in lines if line.text.isascii()] or [Strip.blank(WIDTH)]
+    pieces = st.tuples(st.sampled_from(plain), st.integers(0, WIDTH - 1), st.integers(1, WIDTH))
+    glass, little, everything = Glass(), "", ""
+    for line, x, cells in data.draw(st.lists(pieces, max_size=8)):
+        strip = line.crop(0, min(cells, WIDTH - x))  # the same object for the same cells
+        little += glass.send([(0, x, strip)], CONSOLE)
+        everything += f"\x1b[1;{x + 1}H{strip.render(CONSOLE)}"
+        assert shown(little) == shown(everything)
+
+
 def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
     def line(first: str, last: str) -> str:
         return glass.send(

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 from bare_app import BareApp
 from rich.cells import cell_len
+from rich.segment import Segment
 from test_fitting import HOSTILE
 from textual.pilot import Pilot
 from textual.strip import Strip
@@ -34,13 +35,13 @@ class Counted(Heat):
 
     painted = made = 0
 
-    def render_line(self, y: int) -> Strip:
+    def segments(self, y: int) -> list[Segment]:
         self.painted += 1
-        return super().render_line(y)
+        return super().segments(y)
 
-    def _parts(self, line: int) -> list[tuple[str, tuple[str, ...]]]:
+    def _line(self, line: int) -> list[Segment]:
         self.made += 1
-        return super()._parts(line)
+        return super()._line(line)
 
 
 class HeatApp(BareApp):
@@ -58,7 +59,7 @@ def run(drive: Drive, groups: list[Rack], size: tuple[int, int]) -> None:
     async def play() -> None:
         heat = Counted()
         app = HeatApp(heat)
-        async with app.run_test(size=size) as pilot:
+        async with app.run_test(size=(size[0] + 1, size[1])) as pilot:  # and the bar
             show(heat, groups)
             await pilot.pause()
             await drive(app, heat, pilot)
@@ -74,7 +75,7 @@ def rack(name: str, nodes: int, cells: tuple[Cell, ...] = CALM) -> Rack:
 
 
 def screen(heat: Heat) -> list[str]:
-    return [heat.render_line(y).text for y in range(heat.size.height)]
+    return [Strip(heat.segments(y)).text for y in range(heat.size.height)]
 
 
 MIXED = [
@@ -107,7 +108,7 @@ def test_golden(width: int, letters: bool) -> None:
         heat.ascii = letters
         golden = GOLDEN[width, letters]
         assert heat.lines(width, 6)[: len(golden)] == golden
-        await pilot.resize_terminal(width, 20)
+        await pilot.resize_terminal(width + 1, 20)
         await pilot.pause()
         assert [line.rstrip() for line in screen(heat)][: len(golden)] == golden
 
@@ -116,9 +117,9 @@ def test_golden(width: int, letters: bool) -> None:
 
 def test_equal_neighbours_are_one_segment_and_what_is_found_stands_out() -> None:
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
-        segments = {segment.text: str(segment.style) for segment in heat.render_line(2)}
+        segments = {segment.text: str(segment.style) for segment in Strip(heat.segments(2))}
         assert "reverse" in segments["ffff"]
-        segments = {segment.text: str(segment.style) for segment in heat.render_line(1)}
+        segments = {segment.text: str(segment.style) for segment in Strip(heat.segments(1))}
         assert "reverse" in segments["????"]
         assert "reverse" not in segments["▁"]
         assert "reverse" in segments[">r1n1"]  # the cursor
@@ -137,7 +138,7 @@ def test_hostile_names_and_every_size() -> None:
             await pilot.pause()
             await pilot.press("G", "k", "h", "l", "pageup", "g", "pagedown")
             for line in screen(heat):
-                assert cell_len(line) == heat.scrollable_content_region.width
+                assert cell_len(line) == heat.room
                 assert line.isprintable()
         show(heat, [])
         await pilot.pause()
@@ -193,12 +194,12 @@ def test_every_node_of_a_large_rack_is_reached() -> None:
     async def drive(app: HeatApp, heat: Counted, pilot: Pilot[None]) -> None:
         seen: set[str] = set()
         await pilot.press("g")
-        for top in range(0, heat.virtual_size.height, heat.size.height):
-            heat.scroll_to(y=top, animate=False)
+        for top in range(0, heat.length, heat.size.height):
+            heat.slide(top)
             await pilot.pause()
             seen |= {word for line in screen(heat) for word in line.split() if word.startswith(("an", ">an"))}
         assert {word.lstrip(">") for word in seen} == {f"an{at:02}" for at in range(1250)}
-        assert " a +32 " in heat.lines(160, 1)[0] or heat.scroll_offset.y
+        assert " a +32 " in heat.lines(160, 1)[0] or heat.top
 
     run(drive, [rack("a", 1250, ((0, "."),) * 8)], (160, 50))
 

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import pytest
 from bare_app import BareApp
 from rich.cells import cell_len
+from rich.segment import Segment
 from test_fitting import HOSTILE
 from textual.pilot import Pilot
 from textual.strip import Strip
@@ -33,17 +34,17 @@ COLUMNS = (
 
 
 class Counted(Table[Row]):
-    """Counts the lines it is asked for and the strips it builds."""
+    """Counts the lines it is asked for and the rows it builds."""
 
     painted = built = 0
 
-    def render_line(self, y: int) -> Strip:
+    def segments(self, y: int) -> list[Segment]:
         self.painted += 1
-        return super().render_line(y)
+        return super().segments(y)
 
-    def _row_painted(self, key: str, width: int) -> Strip:
+    def _row(self, key: str, width: int) -> list[Segment]:
         self.built += 1
-        return super()._row_painted(key, width)
+        return super()._row(key, width)
 
 
 class TableApp(BareApp):
@@ -65,7 +66,7 @@ def run(
     async def play() -> None:
         table = Counted(COLUMNS, lambda row: row.name, stale=lambda row: row.stale)
         app = TableApp(table)
-        async with app.run_test(size=size) as pilot:
+        async with app.run_test(size=(size[0] + 1, size[1])) as pilot:  # and the bar
             table.show(rows)
             await pilot.pause()
             await drive(app, table, pilot)
@@ -78,7 +79,7 @@ def fleet(count: int) -> list[Row]:
 
 
 def screen(table: Table[Any]) -> list[str]:
-    return [table.render_line(y).text for y in range(table.size.height)]
+    return [Strip(table.segments(y)).text for y in range(table.size.height)]
 
 
 SHOWN = [
@@ -115,7 +116,7 @@ def test_golden(width: int) -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
         await pilot.press("j", "space", "k")
         assert table.lines(width, 4) == GOLDEN[width]
-        await pilot.resize_terminal(width, 6)
+        await pilot.resize_terminal(width + 1, 6)
         await pilot.pause()
         assert [line.rstrip() for line in screen(table)] == [*GOLDEN[width], "", ""]
 
@@ -125,13 +126,13 @@ def test_golden(width: int) -> None:
 def test_state_is_never_colour_alone() -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
         styles = {
-            segment.text.strip(): str(segment.style) for y in (1, 2) for segment in table.render_line(y)
+            segment.text.strip(): str(segment.style) for y in (1, 2) for segment in Strip(table.segments(y))
         }
         assert "bold" in styles["faulty"]
         assert "bold" in styles["blind"]
         assert "dim" not in styles["blind"]  # as loud as a fault, however old
         assert "dim" in styles["n2"]
-        assert table.render_line(2).text.endswith("~")
+        assert Strip(table.segments(2)).text.endswith("~")
         table.ascii = True
         table.sort_by("temp")
         assert all(line.isascii() for line in table.lines(20, 4)[1:])
@@ -148,7 +149,7 @@ def test_hostile_text_in_every_cell_is_shown_and_never_obeyed() -> None:
             await pilot.resize_terminal(*size)
             await pilot.pause()
             for line in screen(table):
-                assert cell_len(line) == table.scrollable_content_region.width
+                assert cell_len(line) == table.room
                 assert line.isprintable()
         assert table.counts == (len(hostile), len(hostile))
 
@@ -162,7 +163,7 @@ def test_every_size() -> None:
             await pilot.pause()
             await pilot.press("G", "pageup", "space", "space", "l", "h")
             for line in screen(table):
-                assert cell_len(line) == table.scrollable_content_region.width
+                assert cell_len(line) == table.room
             table.show(fleet(100), {"n003"})
             await pilot.pause()
         assert table.lines(0, 0) == []
@@ -305,7 +306,7 @@ def test_columns_chosen_wide_and_moved() -> None:
         table.wide = True
         assert table.lines(60, 1) == ["  node   state     °C driver  why"]
         assert screen(table)[0] == "  node   state     °C driver  why           "
-        await pilot.resize_terminal(22, 8)
+        await pilot.resize_terminal(23, 8)
         await pilot.pause()
         seen = []
         for _ in range(5):
@@ -361,13 +362,34 @@ def test_only_changed_lines_are_painted() -> None:
     run(drive, fleet(10_000), size=(160, 50))
 
 
+def test_the_bar_says_where_one_is_and_the_mouse_moves_it() -> None:
+    def thumb(table: Counted) -> list[int]:
+        strips = table.render_lines(table.size.region)
+        return [y for y, strip in enumerate(strips) if "reverse" in str(list(strip)[-1].style)]
+
+    async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
+        assert thumb(table) == [0]
+        await pilot.press("pagedown", "pagedown")
+        assert thumb(table) == [1], "it has left the top"
+        await pilot.press("G")
+        assert thumb(table) == [7]
+        table.on_mouse_scroll_up()
+        assert (thumb(table), screen(table)[-1][2:6]) == ([6], "n097")
+        await pilot.click(table, (table.room, 0))
+        assert (table.top, table.cursor) == (0, "n099"), "the bar moves no cursor"
+        table.show(fleet(3))
+        assert (thumb(table), table.top) == ([], 0)
+
+    run(drive, fleet(100))
+
+
 def test_a_theme_repaints_everything() -> None:
     async def drive(app: TableApp, table: Counted, pilot: Pilot[None]) -> None:
-        before = table.render_line(0)
+        before = Strip(table.segments(0))
         app.theme = "textual-light"
         await pilot.pause()
         table.built = 0
-        after = table.render_line(0)
+        after = Strip(table.segments(0))
         assert before.text == after.text
         assert next(iter(before)).style != next(iter(after)).style
 

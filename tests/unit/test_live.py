@@ -104,7 +104,13 @@ def test_an_incident_is_as_bad_as_its_worst_finding() -> None:
     assert (found.severity, found.run, found.plan, len(found.title)) == ("fatal", "r-1", "", 200)
 
 
-rows = st.builds(NodeRow, name=st.sampled_from("abc"), risk=st.none() | st.integers(0, 2))
+rows = st.builds(
+    NodeRow,
+    name=st.sampled_from("abc"),
+    risk=st.none() | st.integers(0, 1),
+    power_w=st.lists(st.none() | st.integers(0, 1), max_size=1),
+    step_s=st.sampled_from([0.0, 2.0]),
+)
 pictures = st.builds(
     Picture,
     t_unix_s=st.floats(0, 10),
@@ -132,3 +138,10 @@ def test_lines_lead_from_picture_to_picture(worlds: list[Picture]) -> None:
         assert seen == world
         assert line_between(world, world) == Live(t_unix_s=world.t_unix_s)
         known = world
+
+
+def test_of_a_node_at_work_only_its_figures_are_told() -> None:
+    was = NodeRow(name="n1", ranks=["j/0"], temp_c=[60], power_w=[600], util_pct=[97])
+    now = msgspec.structs.replace(was, power_w=[610])
+    line = line_between(Picture(nodes={"n1": was}), Picture(nodes={"n1": now}))
+    assert msgspec.json.encode(line) == b'{"t_unix_s":0.0,"figures":[["n1",[60],[610],[97],0.0]]}'

@@ -1,0 +1,32 @@
+"""A filter that keeps rows in words finds what one finds that words them anew."""
+
+from operator import attrgetter
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from gridctl.model.live import NodeRow, steady
+from gridctl.model.where import parse
+from gridctl.tui.columns import NODES
+from gridctl.tui.searching import Search
+
+FIGURES = st.lists(st.sampled_from([None, 7, 77]), max_size=2)
+ROWS = st.builds(
+    NodeRow,
+    name=st.sampled_from("ab"),
+    why=st.sampled_from(["", "77"]),
+    temp_c=FIGURES,
+    power_w=FIGURES,
+    util_pct=FIGURES,
+    step_s=st.sampled_from([0.0, 0.77]),
+)
+
+
+@given(st.lists(st.tuples(ROWS, st.booleans())))
+def test_like_wording_every_row_anew(rows: list[tuple[NodeRow, bool]]) -> None:
+    search = Search(NODES, attrgetter("name"), steady)
+    fits = search.test(parse("77", [column.key for column in NODES]), float)
+    for row, ahead in rows:
+        if ahead:
+            search.read_ahead([row], object())
+        assert fits(row) == any("77" in column.text(column.value(row)) for column in NODES)
