@@ -27,8 +27,9 @@ if TYPE_CHECKING:
     from gridctl.model.policy import Policy
 
 _PR_SET_PDEATHSIG = 1
-#: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting.
-_GC_OBJECTS = 50_000
+#: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting;
+#: with 50,000 it takes longer than a key may.
+_GC_OBJECTS = 10_000
 #: Threads read keys and write to the terminal. With Python's 5 ms each waits so long, several times a key.
 _SWITCH_S = 0.0005
 

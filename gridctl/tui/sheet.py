@@ -4,6 +4,7 @@ A sheet scrolls by itself and draws its own bar. With Textual's, every page and 
 of the screen, and the bar as much as all lines beside it.
 """
 
+from collections.abc import Iterable, Sequence
 from typing import Self
 
 from rich.segment import Segment
@@ -19,6 +20,14 @@ from textual.widgets import ContentSwitcher
 #: Beyond this share of changed lines one whole repaint costs less than many small ones.
 WHOLE_REPAINT_SHARE = 0.3
 WHEEL_LINES = 2
+
+
+class _Line(Strip):
+    """Textual's keeps itself as its only piece: garbage that is collected while some key waits."""
+
+    def divide(self, cuts: Iterable[int]) -> Sequence[Strip]:
+        cuts = list(cuts)
+        return [self] if cuts == [self.cell_length] else super().divide(cuts)
 
 
 class Sheet(Widget, can_focus=True, inherit_bindings=False):
@@ -115,7 +124,7 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
                 segments = [*self.segments(y), bar[y in thumb]]
                 for each in filters:
                     segments = each.apply(segments, self.background_colors[1])
-                rendered[y] = Strip(segments, width)
+                rendered[y] = _Line(segments, width)
         strips = [rendered[y] for y in crop.line_range]
         return strips if crop.column_span == (0, width) else [each.crop(*crop.column_span) for each in strips]
 
