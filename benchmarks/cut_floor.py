@@ -2,11 +2,11 @@
 
 Two processes, one connection, everything below in one run, taking turns:
 
-  floor     AES-256-GCM frames, SHA-256 at both ends, out of one large block of memory into another, no torch
+  floor     AES-256-GCM frames, the product's hash at both ends, out of one large block of memory into another, no torch
             objects; once with one thread an end, once with hashing in a thread of its own
   product   `send_state` and `receive_state` of gridagent.train, on the demo's model with AdamW
   TCP       the bytes, neither sealed nor hashed
-  TLS       Python's TLS 1.3, AES-256-GCM; without hashes, and with SHA-256 at both ends
+  TLS       Python's TLS 1.3, AES-256-GCM; without hashes, and with that at both ends
 
 The clock runs from the source's start until the source knows that the target has verified everything. Prints,
 asserts no speed.
@@ -15,7 +15,6 @@ usage: python benchmarks/cut_floor.py [--repetitions 7] [--megabytes 60 250 1000
 """
 
 import argparse
-import hashlib
 import multiprocessing
 import os
 import queue
@@ -34,6 +33,8 @@ from typing import Any
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from gridagent.train.hashes import hasher as hasher_by
+from gridagent.train.hashes import known_hashes
 from gridagent.train.sealed import KeyPair, Listener, SealedSocket, connect
 from gridagent.train.transfer import receive_state, send_state
 
@@ -41,11 +42,16 @@ CHUNK_BYTES = 4 << 20
 TAG_BYTES = 16
 KEY = bytes(range(32))  #: of the floor; the product makes its own keys
 HANDOVER = "ho-benchmark"
+HASH = known_hashes()[0]
 #: (width, layers) of the demo's model whose parameters and AdamW moments come closest to so many megabytes.
 MODELS = {60: (256, 6), 250: (536, 6), 1000: (1072, 6)}
 
 
 # ------------------------------------------------------------------------------------------ the peers
+
+
+def new_hash() -> Any:
+    return hasher_by(HASH)
 
 
 class Tcp:
@@ -61,17 +67,17 @@ class Tcp:
 
 
 class HashedTcp(Tcp):
-    """SHA-256 at both ends; over a TLS socket this is what a hand-over over TLS would cost."""
+    """Hashed at both ends; over a TLS socket this is what a hand-over over TLS would cost."""
 
     def send(self, sock: socket.socket, block: memoryview) -> None:
-        digest = hashlib.sha256()
+        digest = new_hash()
         for start in range(0, len(block), CHUNK_BYTES):
             digest.update(block[start : start + CHUNK_BYTES])
             sock.sendall(block[start : start + CHUNK_BYTES])
         sock.sendall(digest.digest())
 
     def receive(self, sock: socket.socket, block: memoryview) -> None:
-        digest = hashlib.sha256()
+        digest = new_hash()
         for start in range(0, len(block), CHUNK_BYTES):
             fill(sock, block[start : start + CHUNK_BYTES])
             digest.update(block[start : start + CHUNK_BYTES])
@@ -115,7 +121,7 @@ def nonce(counter: int) -> bytes:
 
 def hasher(threads: int) -> tuple[Any, Callable[[memoryview], None], Callable[[], None]]:
     """(the hash, feed it, wait until all that was fed is in): at once, or in a thread beside."""
-    digest = hashlib.sha256()
+    digest = new_hash()
     if threads == 1:
         return digest, digest.update, lambda: None
     fed: queue.SimpleQueue[memoryview | None] = queue.SimpleQueue()
@@ -151,9 +157,9 @@ def check(sock: socket.socket, digest: Any) -> None:
 
 PEERS: dict[str, Any] = {
     "TCP": Tcp(),
-    "TCP + SHA-256": HashedTcp(),
+    f"TCP + {HASH}": HashedTcp(),
     "TLS": Tcp(),
-    "TLS + SHA-256": HashedTcp(),
+    f"TLS + {HASH}": HashedTcp(),
     "floor, one thread": Floor(1),
     "floor, two threads": Floor(2),
 }

@@ -13,6 +13,8 @@ from gridctl.runbook.selection import Selection
 
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
+#: While a job stands no more than DDP needs to find its buckets: every other is waited for by all.
+WARMUP_STEPS_STANDING = 2
 #: Two durable records, five rounds of messages, a gathering over the new groups.
 SWITCH_S = 0.1
 

@@ -24,7 +24,7 @@ from gridctl.model.plans import NOT_TAKEN, ROLLBACK, Call, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook import checkpointing, replication
 from gridctl.runbook.calls import ENDING, LEFT, to_node, to_session
-from gridctl.runbook.price import LEAD_STEPS, WARMUP_STEPS
+from gridctl.runbook.price import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STANDING
 from gridctl.runbook.references import Other, launch_reference, result_reference
 from gridctl.runbook.selection import Selection, status_of
 
@@ -169,7 +169,7 @@ class Steps:
                     launch=launch,
                     epoch=self.epoch,
                     step=report.step,
-                    warmup_steps=WARMUP_STEPS,
+                    warmup_steps=WARMUP_STEPS_STANDING if self.selection.standing else WARMUP_STEPS,
                     buckets=report.buckets,
                 )
             )

@@ -20,6 +20,7 @@ from gridagent.train.damage import Damage
 from gridagent.train.sealed import SealedError, SealedSocket
 from gridagent.train.state import RankState, StateError, digests
 from gridagent.train.transfer import Piece, TransferError, chunks, receive_state, send_state
+from gridagent.wire import Hash
 
 KEY = bytes(range(39))
 OTHER = bytes(range(1, 40))
@@ -111,10 +112,27 @@ def test_a_state_arrives_whole(name: str, warm: int) -> None:
     if warm:
         target.poison()
     source = rank(1, 5, MAKE[name])
-    expected = digests(source.inventory())
+    expected = digests(source.inventory(), "blake3")
     sent, received = move(source, target)
     assert sent.digests == received.digests == expected
-    assert digests(target.inventory()) == expected
+    assert digests(target.inventory(), "blake3") == expected
+
+
+@pytest.mark.parametrize("lacking", ["source", "target"])
+@pytest.mark.parametrize("left", ["sha256", "blake2b"])
+def test_two_ends_take_a_hash_that_both_have(
+    lacking: str, left: Hash, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def known() -> tuple[Hash, ...]:
+        here = "target" if threading.current_thread() is receiver else "source"
+        return (left,) if here == lacking else ("blake3", "sha256", "blake2b")
+
+    receiver = threading.current_thread()
+    monkeypatch.setattr(transfer, "known_hashes", known)
+    source, target = rank(1, 3, MAKE["adamw"]), rank(2, 2, MAKE["adamw"])
+    expected = digests(source.inventory(), left)
+    sent, received = move(source, target)
+    assert sent.digests == received.digests == expected
 
 
 @pytest.mark.parametrize("at", range(12))

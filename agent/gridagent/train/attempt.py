@@ -74,7 +74,7 @@ class Attempts:
         self._again: dict[int, deque[Any]] = {}  #: loader -> batches to be given out once more
         self._rngs: deque[Rng] = deque()  #: random states to be set with them
         self._positions: dict[str, Packed] = {}  #: where other loaders were as the window began
-        self._contents: list[str] = []  #: of a void step: of what is not put back, as it was void
+        self._contents = ""  #: of a void step: of what is not put back, as it was void
         self._looks = _LOOKS
 
     # -------------------------------------------------------------------- what is asked of it
@@ -323,7 +323,7 @@ class Attempts:
                 "the script changes parameters or the optimizers' state between two attempts, which cannot be"
                 " undone: do that within session.attempt()",
             )
-        self._contents = []
+        self._contents = ""
 
     def _unrepeatable(self) -> str:
         """Why the window's batches cannot be given out once more; "" if they can, as far as is known."""
@@ -433,13 +433,13 @@ class Attempts:
         if not tolerance.terminal(hold_s()):
             requeue(session, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
         _log.warning("step %d is void, rank %d stands: %s", session.step, session.rank, why)
-        if self._open and self._window is not None:
-            self._contents = self._window.contents()
         forget_step(session.state)
         for replica in filter(can_disarm, session.state.replicas if midway else []):
             disarm(replica)
         self.void = True
         session.stand(True)
+        if self._open and self._window is not None:  # only now: meanwhile the recovery is planned
+            self._contents = self._window.contents()
         while True:
             try:
                 job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))

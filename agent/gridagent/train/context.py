@@ -1,6 +1,5 @@
 """What this training process is: alone, a live rank with an agent, or a spare on its way to a rank."""
 
-import functools
 import os
 import threading
 import uuid
@@ -71,17 +70,6 @@ class Context:
             self.link = Link(path, self.say_hello)
             self.link.start()
         return self.link
-
-
-@functools.cache
-def quick_hash() -> wire.Hash:
-    """SHA-256 is twice as quick as BLAKE2b where the processor has instructions for it, else a third as."""
-    try:
-        with open("/proc/cpuinfo") as file:
-            flags = next((line.split() for line in file if line.startswith(("flags", "Features"))), [])
-    except OSError:
-        flags = []
-    return "blake2b" if flags and not {"sha_ni", "sha2"}.intersection(flags) else "sha256"
 
 
 def numeric_facts() -> dict[str, str]:

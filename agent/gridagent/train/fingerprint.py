@@ -45,6 +45,24 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
     return digest.hexdigest()
 
 
+def checksum_of_all(tensors: Iterable[Tensor]) -> str:
+    """As `checksum`, of many at once: most of a model's are so small that a call costs more than their bytes,
+    and each look at a GPU's memory waits for it."""
+    alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+    for tensor in tensors:
+        flat, row = tensor.reshape(-1), _ROW_BYTES // tensor.element_size()
+        if (rows := flat.numel() // row) >= 4:
+            whole, flat = flat[: rows * row].contiguous(), flat[rows * row :]
+            whole = whole.clone() if whole.storage_offset() * whole.element_size() % 8 else whole
+            lanes = whole.view(torch.uint8).view(torch.int64).view(rows, _LANES).sum(0)
+            alike.setdefault((lanes.device, lanes.dtype), []).append(lanes)
+        alike.setdefault((flat.device, flat.dtype), []).append(flat)
+    digest = hashlib.sha256()
+    for parts in alike.values():
+        digest.update(memory_of(torch.cat(parts).cpu()))
+    return digest.hexdigest()
+
+
 def fingerprint(layout: bytes, rng: bytes, buffers: Iterable[Tensor], objects: Iterable[object]) -> str:
     """Over tensors (by content), packed random states, and what registered objects hold, in their order."""
     digest = hashlib.sha256(layout)

@@ -33,12 +33,13 @@ from gridagent.names import job_flaw
 from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
-from gridagent.train.context import CONTEXT, quick_hash
+from gridagent.train.context import CONTEXT
 from gridagent.train.deputy import CALLED_BEFORE, objection
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
+from gridagent.train.hashes import known_hashes
 from gridagent.train.portions import Portioning
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
@@ -355,6 +356,9 @@ class Session:
 
     def _rebuilt(self) -> bool:
         """Does DDP tell its rebuilt buckets by now? With a static graph that takes a step more."""
+        for module in self._ddp:
+            if module._has_rebuilt_buckets:  # else it would tell with the next forward pass
+                module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
     def take_over(self, step: int) -> None:
@@ -467,7 +471,7 @@ class Session:
             environment=CONTEXT.environment,
             blockers=blockers,
             portions=self.portioning.counts,
-            quick_hash=quick_hash(),
+            quick_hash=known_hashes()[0],
             micro_batch_s=self.portioning.micro_batch_s,
             step_s_median=statistics.median(self._step_s) if self._step_s else 0.0,
         )

@@ -20,9 +20,11 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import Attributes, derived, has_extra_state, unwrap
+from gridagent.train.hashes import hash_of
 from gridagent.train.optimizers import further, indexed, kept_elsewhere, set_further
 from gridagent.train.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.rng import Rng, scramble
+from gridagent.wire import Hash
 
 CATEGORIES = ("parameters", "optimizer", "buffers", "rng", "other")
 
@@ -473,16 +475,16 @@ def entry_bytes(entry: Entry) -> memoryview:
 
 
 def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
-    """Category -> SHA-256, from (entry, hex SHA-256 of its bytes)."""
+    """Category -> SHA-256, from (entry, hash of its bytes)."""
     sums = {category: hashlib.sha256() for category in CATEGORIES}
     for entry, digest in sorted(hashed, key=lambda pair: pair[0].name):
         sums[entry.category].update(f"{entry.name} {entry.dtype} {entry.shape} {digest}\n".encode())
     return {category: total.hexdigest() for category, total in sums.items()}
 
 
-def digests(entries: list[Entry]) -> dict[str, str]:
-    """Category -> SHA-256 of the state as it is now."""
-    return category_digests((entry, hashlib.sha256(entry_bytes(entry)).hexdigest()) for entry in entries)
+def digests(entries: list[Entry], by: Hash = "sha256") -> dict[str, str]:
+    """Category -> digest of the state as it is now."""
+    return category_digests((entry, hash_of(entry_bytes(entry), by)) for entry in entries)
 
 
 def inventory_digest(entries: list[Entry]) -> str:

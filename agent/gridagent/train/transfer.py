@@ -1,16 +1,15 @@
 """A rank's state on its way from source to target, in large sealed frames.
 
-Source: manifest (name, category, dtype, shape, bytes of every entry), then all bytes as one virtual
-stream cut into chunks, then the trailer (SHA-256 of every entry, digest of every category). Chunks are
-sealed from where the tensors lie. Target: opens each chunk right into the tensors that it is for,
-hashes what landed, checks completeness, hashes, finiteness. At both ends hashing, which costs the
-most, runs beside in threads of its own.
+The target says which hashes it has. Source: the quickest of both and the manifest (name, category, dtype,
+shape, bytes of every entry), then all bytes as one virtual stream cut into chunks, then the trailer (hash of
+every entry, digest of every category). Chunks are sealed from where the tensors lie. Target: opens each chunk
+right into the tensors that it is for, hashes what landed, checks completeness, hashes, finiteness. At both
+ends hashing runs beside in threads of its own.
 
 Both ends hold one sealed chunk beside the state itself, whatever its size (tensors that are not
 contiguous CPU memory pass through host copies of a chunk).
 """
 
-import hashlib
 import queue
 import threading
 import time
@@ -22,10 +21,12 @@ import msgspec
 import torch
 from torch import Tensor
 
+from gridagent.train.hashes import hasher, known_hashes
 from gridagent.train.packing import memory_of
 from gridagent.train.sealed import GATHER_BYTES, SealedSocket
 from gridagent.train.state import Entry, RankState, category_digests, flat_bytes
 from gridagent.train.state import digests as state_digests
+from gridagent.wire import Hash
 
 CHUNK_BYTES = 4 << 20
 _HASH_THREADS = 2
@@ -56,7 +57,7 @@ class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
 class Trailer(msgspec.Struct, frozen=True):
     """What ends a stream: what its bytes must hash to."""
 
-    hashes: list[str]  #: SHA-256 of each entry, in manifest order
+    hashes: list[str]  #: of each entry, in manifest order
     digests: dict[str, str]  #: category -> digest, over the live state of the source
 
 
@@ -98,16 +99,16 @@ def chunks(sizes: list[int], chunk_bytes: int = CHUNK_BYTES) -> Iterator[list[Pi
 
 
 class _Hashes:
-    """SHA-256 of every entry, computed beside the thread that moves the bytes.
+    """The hash of every entry, computed beside the thread that moves the bytes.
 
     All pieces of an entry go to one thread, in order; `done(index)` runs there after the last. Use as a
     context; leaving it ends the threads.
     """
 
-    def __init__(self, sizes: list[int], done: Callable[[int], None] = lambda _index: None) -> None:
+    def __init__(self, sizes: list[int], by: Hash, done: Callable[[int], None] = lambda _index: None) -> None:
         self._sizes = sizes
         self._done = done
-        self._hashes: list[Any] = [hashlib.sha256() for _ in sizes]
+        self._hashes = [hasher(by) for _ in sizes]
         self._lanes = [queue.Queue[list[tuple[Piece, memoryview]]](_WAITING) for _ in range(_HASH_THREADS)]
         self._given = [0] * _HASH_THREADS
         self._lane_of: dict[int, int] = {}
@@ -209,11 +210,13 @@ def send_state(
     started_s = time.perf_counter()
     entries = sorted(entries, key=lambda entry: entry.nbytes >= GATHER_BYTES)  # small ones side by side
     manifest = [ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes) for e in entries]
-    channel.send(msgspec.msgpack.encode(damage("manifest", manifest)))
+    theirs = _decode(channel.receive(), list[str], "list of hashes")
+    by: Hash = next((its for its in known_hashes() if its in theirs), "sha256")
+    channel.send(msgspec.msgpack.encode((by, damage("manifest", manifest))))
     sizes = [entry.nbytes for entry in manifest]
     reader = Reader(entries)
     transport_s = 0.0
-    with _Hashes(sizes) as running:
+    with _Hashes(sizes, by) as running:
         for pieces in chunks(sizes):
             views = [reader.view(piece) for piece in pieces]
             running.feed(list(zip(pieces, views, strict=True)))
@@ -222,7 +225,7 @@ def send_state(
             transport_s += time.perf_counter() - begun_s
         hashes = running.results()
     digests = category_digests(zip(entries, hashes, strict=True))
-    digests["rng"] = state_digests(live_rng())["rng"]
+    digests["rng"] = state_digests(live_rng(), by)["rng"]
     channel.send(msgspec.msgpack.encode(damage("trailer", Trailer(hashes, digests))), last=True)
     total_s = time.perf_counter() - started_s
     parts_s = {"capture": total_s - transport_s, "transport": transport_s, "send_total": total_s}
@@ -312,13 +315,14 @@ def receive_state(
     `before_rng` runs when all but the random states is in place (a loader is re-opened there, because
     that may draw random numbers). Raises `TransferError` with every defect found, `SealedError`.
     """
+    channel.send(msgspec.msgpack.encode(known_hashes()))
     live = {entry.name: entry for entry in state.inventory(loaders=False)}  # while the source comes
     sent, _ = channel.receive_frame()
     started_s = time.perf_counter()
-    manifest = _decode(sent, list[ManifestEntry], "manifest")
+    by, manifest = _decode(sent, tuple[Hash, list[ManifestEntry]], "manifest")
     _check_manifest(manifest, live, set(state.loaders))
     landings = [Landing(wanted, live.get(wanted.name)) for wanted in manifest]
-    hashes = _land_all(channel, landings)
+    hashes = _land_all(channel, landings, by)
     sent, last = channel.receive_frame()
     landed_s = time.perf_counter()
     trailer = _decode(sent, Trailer, "trailer")
@@ -389,7 +393,7 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
         raise TransferError(found)
 
 
-def _land_all(channel: SealedSocket, landings: list[Landing]) -> list[str]:
+def _land_all(channel: SealedSocket, landings: list[Landing], by: Hash) -> list[str]:
     """Receives every chunk to where it belongs. Returns the hash of every entry, of what landed."""
     sizes = [landing.wanted.nbytes for landing in landings]
 
@@ -397,7 +401,7 @@ def _land_all(channel: SealedSocket, landings: list[Landing]) -> list[str]:
         if sizes[index] >= GATHER_BYTES:
             landings[index].check_finite()
 
-    with _Hashes(sizes, hashed) as running:
+    with _Hashes(sizes, by, hashed) as running:
         for pieces in chunks(sizes):
             views = [landings[piece.index].view(piece) for piece in pieces]
             size = channel.receive_pieces(views)

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import unwrap
-from gridagent.train.fingerprint import checksum
+from gridagent.train.fingerprint import checksum_of_all
 from gridagent.train.optimizers import OF_THE_SCALER, plain_groups, put_back_groups
 from gridagent.train.packing import PackError, memory_of, put_back, unpack
 from gridagent.train.rng import Rng
@@ -298,15 +298,15 @@ class Window:
                 return f"{name} changed a large tensor between end_step and the next batch"
         return ""
 
-    def contents(self) -> list[str]:
-        """Checksums of all that `rewind` does not put back, by content: reads every byte of it."""
+    def contents(self) -> str:
+        """A checksum of all that `rewind` does not put back, by content: reads every byte of it."""
         tensors = [*self._parameters]
         for optimizer in self._state.optimizers.values():
             tensors += [v for its in optimizer.state.values() for v in its.values() if isinstance(v, Tensor)]
         for kept in self._trees.values():
             pairs = zip(kept.tensors, kept.copies, strict=True)
             tensors += [tensor for tensor, copy in pairs if copy is None]
-        return [checksum(local(tensor)) for tensor in tensors]
+        return checksum_of_all(map(local, tensors))
 
     def _keep(self) -> None:
         state = self._state

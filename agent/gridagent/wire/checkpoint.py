@@ -18,7 +18,7 @@ Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Positive = Annotated[int, msgspec.Meta(ge=1)]
 #: Of 256 bits each.
-Hash = Literal["sha256", "blake2b"]
+Hash = Literal["sha256", "blake2b", "blake3"]
 
 
 class Schedule(Message):

@@ -169,7 +169,7 @@ class SessionReport(Message):
     step_s_median: float = 0.0
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
     micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
-    quick_hash: Hash = "sha256"  #: on its processor
+    quick_hash: Hash = "sha256"  #: of those that it has, on its processor
 
 
 class LaunchSpec(Message):

@@ -16,6 +16,7 @@ from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, Wri
 from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
 from gridagent.train.attributes import unwrap
+from gridagent.train.hashes import hash_of
 from gridagent.train.optimizers import indexed
 from gridagent.train.state import Entry, RankState, is_sharded
 from gridagent.wire import Hash, Item
@@ -59,13 +60,6 @@ def dtype_of(item: Item) -> torch.dtype:
     """Packed values are bytes."""
     found: torch.dtype = torch.uint8 if item.dtype == "packed" else getattr(torch, item.dtype)
     return found
-
-
-def hash_of(content: bytes | memoryview, by: Hash) -> str:
-    """64 hexadecimal digits."""
-    return (
-        hashlib.sha256(content) if by == "sha256" else hashlib.blake2b(content, digest_size=32)
-    ).hexdigest()
 
 
 def hashes_of(content: memoryview, by: Hash) -> Iterator[str]:

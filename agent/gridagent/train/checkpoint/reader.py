@@ -11,7 +11,8 @@ from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
 from gridagent.checkpoint.line import CheckpointError, Line
-from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, hash_of, whole_of
+from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, whole_of
+from gridagent.train.hashes import hash_of
 from gridagent.train.packing import memory_of
 from gridagent.wire import Item, Manifest
 

@@ -1,0 +1,62 @@
+"""Hashes and checksums of state: against published values, without the package, and bit by bit."""
+
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from gridagent.train.fingerprint import checksum_of_all
+from gridagent.train.hashes import HashMissing, hash_of, known_hashes
+from gridagent.wire import Hash
+
+OF_ABC: dict[Hash, str] = {
+    "sha256": "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad",
+    "blake2b": "bddd813c634239723171ef3fee98579b94964e3bb1cb3e427262c8c068d52319",
+    "blake3": "6437b3ac38465133ffb63b75273a8db548c558465d79db03fd359c6cd5bd9d85",
+}
+
+
+@pytest.fixture
+def without_blake3(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setitem(sys.modules, "blake3", None)
+    known_hashes.cache_clear()
+    yield
+    known_hashes.cache_clear()
+
+
+def test_each_is_what_its_name_says() -> None:
+    assert known_hashes()[0] == "blake3"
+    assert {by: hash_of(memoryview(b"abc"), by) for by in known_hashes()} == OF_ABC
+
+
+@pytest.mark.usefixtures("without_blake3")
+def test_a_training_process_does_without_blake3_and_says_where_it_cannot() -> None:
+    assert sorted(known_hashes()) == ["blake2b", "sha256"]
+    with pytest.raises(HashMissing, match="pip install blake3"):
+        hash_of(b"abc", "blake3")
+
+
+KINDS = st.sampled_from([torch.float32, torch.bfloat16, torch.int64, torch.uint8])
+SIZES = st.sampled_from([1, 7, 2036, 4072, 9001, 20_000])
+
+
+@settings(deadline=None)
+@given(st.lists(st.tuples(KINDS, SIZES, st.integers(0, 3)), min_size=1, max_size=4), st.data())
+def test_any_bit_of_any_tensor_changes_the_checksum_of_all(shapes: list[Any], data: Any) -> None:
+    tensors = [torch.ones(offset + size, dtype=kind)[offset:] for kind, size, offset in shapes]
+    odd = [
+        torch.ones(200, 100).t(),
+        torch.ones(40_000)[::2],
+        torch.ones(()),
+        torch.ones(0),
+        torch.ones(3) > 0,
+    ]
+    before = checksum_of_all([*tensors, *odd])
+    assert before == checksum_of_all([its.clone() for its in (*tensors, *odd)])
+    content = data.draw(st.sampled_from(tensors)).view(torch.uint8)
+    content[data.draw(st.integers(0, len(content) - 1))] ^= 1 << data.draw(st.integers(0, 7))
+    assert checksum_of_all([*tensors, *odd]) != before
