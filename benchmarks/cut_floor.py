@@ -2,8 +2,8 @@
 
 Two processes, one connection, everything below in one run, taking turns:
 
-  floor     AES-256-GCM frames, the product's hash at both ends, out of one large block of memory into another, no torch
-            objects; once with one thread an end, once with hashing in a thread of its own
+  floor     AES-256-GCM frames, the product's hash at both ends, out of one block of memory into another,
+            no torch objects; once with one thread an end, once with hashing in a thread of its own
   product   `send_state` and `receive_state` of gridagent.train, on the demo's model with AdamW
   TCP       the bytes, neither sealed nor hashed
   TLS       Python's TLS 1.3, AES-256-GCM; without hashes, and with that at both ends

@@ -17,9 +17,9 @@ from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
-#: So many chunks are in memory at a time, for each further tier and for the disk, which idles
-#: while a few of them wait for their fsync.
-THREADS, DISK_THREADS = 4, 12
+#: So many chunks are in memory at a time, for each tier. With two the disk idles while they wait for their
+#: fsync; twelve are sealed in one burst, which the step beside it feels.
+THREADS = 4
 #: Under a new key all is written anew: in no tier a chunk lies unread for ever.
 KEY_S = 86_400.0
 #: How long a rank is held up for a tier that has not taken the one before.
@@ -33,7 +33,7 @@ class Writer:
 
     def __init__(self, places: Places) -> None:
         self._places, self._disk = places, places.own["disk"]
-        self._pool, self._room = ThreadPoolExecutor(DISK_THREADS), threading.Semaphore(DISK_THREADS + 1)
+        self._pool, self._room = ThreadPoolExecutor(THREADS), threading.Semaphore(THREADS + 1)
         self._shard: Shard | None = None
         self._key, self._key_until_s = b"", 0.0
         self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
