@@ -74,7 +74,8 @@ def main() -> None:
     options = parser.parse_args()
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} at the start", flush=True)
     for megabytes in options.megabytes:
-        measure(megabytes, options.rows, options.rounds, options.peers_rounds or options.rounds)
+        peers_rounds = options.rounds if options.peers_rounds is None else options.peers_rounds
+        measure(megabytes, options.rows, options.rounds, peers_rounds)
 
 
 if __name__ == "__main__":

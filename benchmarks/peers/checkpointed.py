@@ -124,11 +124,11 @@ while session.saver.status is None:
     time.sleep(0.1)
 step()
 step()
-results: dict[str, list[dict[str, float]]] = {name: [] for name in SAVES}
+results: dict[str, list[dict[str, float]]] = {}
 for number in range(ROUNDS):
     for name, save in SAVES.items():
         if number < PEERS_ROUNDS or name in ("write and fsync", "gridctl"):
-            results[name].append(measure(save))
+            results.setdefault(name, []).append(measure(save))
 step(learn=False)
 alone_s(gridctl)
 (FOLDER / "results.json").write_text(json.dumps(results))

@@ -152,6 +152,9 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     from gridctl.tui.seat import Seat
     from gridctl.tui.themes import themes
 
+    gc.freeze()  # what was imported stays: no collection need look at it while a key waits
+    gc.set_threshold(_GC_OBJECTS)
+    gc.enable()
     known = themes(console.home.config / "themes")
     if theme and theme not in known:
         raise UsageError(f"there is no theme {theme!a}: {', '.join(known)}")
@@ -174,8 +177,5 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     app = ConsoleApp(
         listen, partial(ensure, console.home), known, seat, seat.play(replay) if replay else None
     )
-    gc.freeze()  # what was imported stays: no collection need look at it while a key waits
-    gc.set_threshold(_GC_OBJECTS)
-    gc.enable()
     app.run(mouse=mouse)
     return app.return_code or 0

@@ -110,6 +110,23 @@ def test_a_job_is_verified_dies_with_a_nodes_disk_and_goes_on_elsewhere_to_the_b
         assert all("not_attested" in act["text"] for act in releases)
 
 
+def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job(env=(("RECORD_WITHOUT", "blake3"),)), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        plain = taken(it)
+        assert plain.shards[0].order.hash in ("sha256", "blake2b")
+        assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
+        for process in it.run.processes():
+            process.kill()
+        it.run = fleet.start(Job())
+        it.run.wait_sessions()
+        it.release()
+        do(it, "start", "--every", "10", *YES)
+        quick = taken(it)
+        assert quick.shards[0].order.hash == "blake3"
+        assert "different hashes" in refused(it, "diff", quick.id, name=plain.id)
+
+
 KINDS = [
     Job("hsdp", world=4),
     *map(Job, ("ddp", "mixed", "ema", "attributes", "held", "static", "unused", "two_ddp")),

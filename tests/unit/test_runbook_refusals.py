@@ -67,7 +67,7 @@ def skewed(nodes: dict[str, Node], name: str, skew_s: float) -> dict[str, Node]:
             "frozen",
             "job lm is frozen on n1 by bob (smoke): `gridctl thaw`",
         ),
-        (fleet(n4={"wire": 99}), {}, "version-skew", "speaks version 99 of the messages, this controller 1"),
+        (fleet(n4={"wire": 99}), {}, "version-skew", "speaks version 99 of the messages, this controller 2"),
         (fleet(), {"require_attestation": True}, "not-attested", "n2 is not_attested"),
         (blind(fleet(), "n2"), {}, "node-unreachable", "unknown, which is not the same as failed"),
         (blind(fleet(), "n1"), {}, "node-unreachable", "rank 0 of lm is on n1, which does not answer"),

@@ -17,9 +17,10 @@ from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
-#: So many chunks are in memory at a time, for each tier. With two the disk idles while they wait for their
-#: fsync; twelve are sealed in one burst, which the step beside it feels.
+#: So many chunks are in memory at a time, for each tier. More are sealed in a burst that a short step feels.
 THREADS = 4
+#: But the disk idles while all of them wait for their fsync, and the steps of a large state are long.
+LARGE_THREADS, LARGE_BYTES = 8, 1 << 30
 #: Under a new key all is written anew: in no tier a chunk lies unread for ever.
 KEY_S = 86_400.0
 #: How long a rank is held up for a tier that has not taken the one before.
@@ -33,7 +34,7 @@ class Writer:
 
     def __init__(self, places: Places) -> None:
         self._places, self._disk = places, places.own["disk"]
-        self._pool, self._room = ThreadPoolExecutor(THREADS), threading.Semaphore(THREADS + 1)
+        self._pool = ThreadPoolExecutor(LARGE_THREADS)
         self._shard: Shard | None = None
         self._key, self._key_until_s = b"", 0.0
         self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
@@ -54,19 +55,20 @@ class Writer:
             shard, self._born, self._troubles = replace(shard, key_id=secrets.token_hex(8)), {}, {}
         wrapped = keys.wrap(shard.order.escrow, self._key, keys.purpose_of(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
+        self._room = threading.Semaphore(LARGE_THREADS if len(memory) > LARGE_BYTES else THREADS)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
         """Returns once there is room for the next: a rank hashes at the disk's pace, not in one burst."""
-        shard = self._shard
+        shard, room = self._shard, self._room
         assert shard is not None
         for told in chunks:
             chunk = replace(told, born=self._born.get(told.digest, shard.number))
             self._chunks.append(chunk)
             path = path_of(shard, chunk, "disk", shard.node)
             if path not in self._puts:
-                self._room.acquire()
+                room.acquire()
                 self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
-                put.add_done_callback(lambda _: self._room.release())
+                put.add_done_callback(lambda _: room.release())
 
     def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
         """Returns once it is on the disk: what went wrong when other tiers had their turn last."""

@@ -14,6 +14,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.driver import Driver
 from gridagent.train.ending import end_process, end_soon
 from gridagent.train.errors import HandoverError
+from gridagent.train.hashes import known_hashes
 from gridagent.train.link import LinkError
 from gridagent.train.sealed import KeyPair, SealedError
 from gridagent.train.state import StateError
@@ -45,7 +46,8 @@ class Handovers:
     def __init__(self, session: "Session") -> None:
         self._session = session
         self._driver: Driver | None = None
-        KeyPair()  # the first of a process costs 15 ms: not while a job stands
+        KeyPair()  # the first time these cost 20 ms: not while a job stands
+        known_hashes()
         self._changed = threading.Condition()
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.handlers: dict[str, Callable[[dict[str, Any]], Any]] = {

@@ -5,7 +5,6 @@ BLAKE3 is used where its package is there, which comes with gridctl-agent. A tra
 
 import functools
 import hashlib
-import importlib.util
 from typing import Protocol
 
 from gridagent.checkpoint.line import CheckpointError
@@ -37,7 +36,11 @@ def known_hashes() -> tuple[Hash, ...]:
         flags = []
     slow = flags and not {"sha_ni", "sha2"}.intersection(flags)
     ours: tuple[Hash, ...] = ("blake2b", "sha256") if slow else ("sha256", "blake2b")
-    return ("blake3", *ours) if importlib.util.find_spec("blake3") else ours
+    try:
+        hasher("blake3")
+    except HashMissing:
+        return ours
+    return ("blake3", *ours)
 
 
 def hasher(by: Hash) -> Hasher:

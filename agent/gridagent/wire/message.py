@@ -4,7 +4,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-WIRE_VERSION = 1
+WIRE_VERSION = 2
 #: Names the snapshots, or checkpoints, of one run of a job, and their folder: the next run has its name, too.
 Series = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{8,32}\Z")]
 Count = Annotated[int, msgspec.Meta(ge=0)]

@@ -7,6 +7,7 @@ many seconds more.
 """
 
 import json
+import os
 import random
 import sys
 import time
@@ -20,6 +21,8 @@ from gridagent.train import Session
 FOLDER = Path(sys.argv[1])
 STEPS = int(sys.argv[2])
 MORE = sys.argv[3:]
+if "RECORD_WITHOUT" in os.environ:  # a package that this job is not to find
+    sys.modules[os.environ["RECORD_WITHOUT"]] = None  # type: ignore[assignment]
 
 
 def seed(number: int) -> None:
