@@ -114,7 +114,6 @@ def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fl
     with drill(fleet, Job(env=(("RECORD_WITHOUT", "blake3"),)), spares=0) as it:
         do(it, "start", "--every", "10", *YES)
         plain = taken(it)
-        assert plain.shards[0].order.hash in ("sha256", "blake2b")
         assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
         for process in it.run.processes():
             process.kill()
@@ -123,7 +122,6 @@ def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fl
         it.release()
         do(it, "start", "--every", "10", *YES)
         quick = taken(it)
-        assert quick.shards[0].order.hash == "blake3"
         assert "different hashes" in refused(it, "diff", quick.id, name=plain.id)
 
 

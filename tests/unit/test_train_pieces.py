@@ -88,7 +88,7 @@ def test_a_frame_of_another_size_is_not_written() -> None:
 def test_hashes_beside_are_the_hashes(parts: list[bytes], chunk_bytes: int) -> None:
     ended: list[int] = []
     sizes = [len(part) for part in parts]
-    with _Hashes(sizes, ended.append) as running:
+    with _Hashes(sizes, "sha256", ended.append) as running:
         for chunk in chunks(sizes, chunk_bytes):
             running.feed([(p, memoryview(parts[p.index])[p.start : p.stop]) for p in chunk])
         assert running.results() == [hashlib.sha256(part).hexdigest() for part in parts]
@@ -99,7 +99,7 @@ def test_what_fails_beside_is_raised() -> None:
     def fail(_index: int) -> None:
         raise ArithmeticError("broken")
 
-    with _Hashes([1, 1], fail) as running:
+    with _Hashes([1, 1], "sha256", fail) as running:
         running.feed([(Piece(0, 0, 1), memoryview(b"a")), (Piece(1, 0, 1), memoryview(b"b"))])
         with pytest.raises(ArithmeticError, match="broken"):
             running.results()

@@ -357,7 +357,7 @@ class Session:
     def _rebuilt(self) -> bool:
         """Does DDP tell its rebuilt buckets by now? With a static graph that takes a step more."""
         for module in self._ddp:
-            if module._has_rebuilt_buckets:  # else it would tell with the next forward pass
+            if module._has_rebuilt_buckets and module.logger:  # else it would tell a forward pass later
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
