@@ -57,7 +57,7 @@ class Glass:
             for x, (text, style, _) in self._changed(y, begin, strip):
                 if (texts := by_id.get(id(style))) is None:
                     texts = by_id[id(style)] = by_style.setdefault(style, [])
-                texts.append(text if texts is before and x == end else f"\x1b[{y + 1};{x + 1}H{text}")
+                texts.append(text if texts is before and x == end else _to(y, x) + text)
                 before, end = texts, x + len(text)
         together = [Segment("".join(texts), style) for style, texts in by_style.items()]
         return Strip(in_order + together, 0).render(console)

@@ -214,9 +214,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         arrange()
         self._arranged(before, was_at, set())
-        if hidden := self.marked and self.marked.difference(
-            self._order.keys
-        ):  # nothing is done to what one does not see
+        if hidden := self.marked.difference(self._order.keys):  # nothing is done to what one does not see
             self.marked -= hidden
             self._marks_changed(hidden)
         self.refresh()

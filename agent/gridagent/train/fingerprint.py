@@ -34,15 +34,19 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
     Changes that cancel within every lane do not show. `whole`: SHA-256 of every byte, as of a small one.
     """
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    if whole or tensor.nbytes < 4 * _ROW_BYTES:
-        digest.update(memory_of(tensor.cpu().contiguous()))
-        return digest.hexdigest()
+    for part in (tensor,) if whole else _condensed(tensor):
+        digest.update(memory_of(part.cpu().contiguous()))
+    return digest.hexdigest()
+
+
+def _condensed(tensor: Tensor) -> tuple[Tensor, ...]:
+    """The sums of its lanes and the bytes that fill no row; a small one as it is."""
+    if tensor.nbytes < 4 * _ROW_BYTES:
+        return (tensor,)
     flat = tensor.contiguous().view(-1).view(torch.uint8)
     flat = flat.clone() if flat.storage_offset() % 8 else flat
     rows_bytes = tensor.nbytes - tensor.nbytes % _ROW_BYTES
-    digest.update(memory_of(flat[:rows_bytes].view(torch.int64).view(-1, _LANES).sum(0).cpu()))
-    digest.update(memory_of(flat[rows_bytes:].cpu()))
-    return digest.hexdigest()
+    return flat[:rows_bytes].view(torch.int64).view(-1, _LANES).sum(0), flat[rows_bytes:]
 
 
 def checksum_of_all(tensors: Iterable[Tensor]) -> str:
@@ -50,13 +54,8 @@ def checksum_of_all(tensors: Iterable[Tensor]) -> str:
     and each look at a GPU's memory waits for it."""
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for tensor in tensors:
-        flat, row = tensor.reshape(-1), _ROW_BYTES // tensor.element_size()
-        if (rows := flat.numel() // row) >= 4:
-            whole, flat = flat[: rows * row].contiguous(), flat[rows * row :]
-            whole = whole.clone() if whole.storage_offset() * whole.element_size() % 8 else whole
-            lanes = whole.view(torch.uint8).view(torch.int64).view(rows, _LANES).sum(0)
-            alike.setdefault((lanes.device, lanes.dtype), []).append(lanes)
-        alike.setdefault((flat.device, flat.dtype), []).append(flat)
+        for part in _condensed(tensor):
+            alike.setdefault((part.device, part.dtype), []).append(part.reshape(-1))
     digest = hashlib.sha256()
     for parts in alike.values():
         digest.update(memory_of(torch.cat(parts).cpu()))
