@@ -127,7 +127,9 @@ class Link:
             try:
                 sock.settimeout(_SEND_S)
                 sock.connect(self._path)
-                sock.sendall(framing.frame(self._hello()))
+                with self._send_lock:  # what changes while the hello is made is sent after it, not lost
+                    sock.sendall(framing.frame(self._hello()))
+                    self._sock = sock
                 wait_s = 0.05
                 self._serve(sock)
             except OSError:
@@ -140,8 +142,6 @@ class Link:
             wait_s = min(wait_s * 2, 1.0)
 
     def _serve(self, sock: socket.socket) -> None:
-        with self._send_lock:
-            self._sock = sock
         self.connected.set()
         try:
             self._read(sock)
