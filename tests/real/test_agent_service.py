@@ -14,6 +14,7 @@ from agents import DEADLINE_S, Agent, Client, Fleet, Refused, fleet, wait_for
 from trust_parties import Loop, connected, forge
 
 from gridagent import __version__, identity
+from gridagent.wire import WIRE_VERSION
 from gridctl.trust.join_server import serve_join
 
 
@@ -33,7 +34,7 @@ def test_status_tells_what_lives_here(world: Fleet, agent: Agent) -> None:
     peer.send("progress", job="j", rank=1, epoch=0, entries=[[7, 1000.0, 0.25, 2.5, None]])
     wait_for("the step is known", lambda: world.known(agent, peer.session).step == 7)
     status = agent.client().status()
-    assert (status.node, status.url, status.wire) == ("n1", agent.url, 1)
+    assert (status.node, status.url, status.wire) == ("n1", agent.url, WIRE_VERSION)
     rank = status.ranks[0]
     assert (rank.job, rank.rank, rank.world_size, rank.state, rank.loss) == ("j", 1, 3, "training", 2.5)
     assert rank.pid == peer.process.pid
