@@ -16,7 +16,7 @@ from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.journal import JournalError
 from gridagent.launch import Launches
 from gridagent.lease import Lease
-from gridagent.meet import meet_there
+from gridagent.meet import Meetings
 from gridagent.ops import Effect, checkpoints, upkeep
 from gridagent.ops.desk import Desk
 from gridagent.ops.evidence import CollectEvidence
@@ -92,6 +92,7 @@ class Daemon:
         self._caps = PowerCaps(home.caps_file, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
+        self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
         self.snapshots = Snapshots(Shelf(home, config), config.node, self.spool, self._client_tls, home.trust)
         self.checkpoints = checkpoints.Checkpoints(home, config, self.sessions)
         self.desk = Desk(
@@ -187,6 +188,7 @@ class Daemon:
         await self._service.stop()
         await runner.cleanup()
         await self.sessions.stop()
+        await self.meetings.close()
         self.checkpoints.close()
         ends: list[object] = []
         writer = tasks.pop(1)
@@ -268,9 +270,7 @@ class Daemon:
     async def _on_ask(self, session: Session, ask: Ask) -> Any:
         match ask.kind:
             case "meet":
-                return await meet_there(
-                    self._client_tls, self.home.trust, self.handovers, session.id, ask.args
-                )
+                return await self.meetings.meet(session.id, ask.args)
             case "shelf" | "snapshot":
                 return await self.snapshots.asked(session, ask)
             case "vault":

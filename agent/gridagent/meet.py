@@ -1,8 +1,10 @@
 """Carries a session's request for a sealed channel to the agent of the node where its peer lives."""
 
 import asyncio
+import contextlib
 import ssl
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +14,7 @@ import msgspec
 from gridagent import identity
 from gridagent.errors import OpFailed
 from gridagent.ops.handover import MEET_DEADLINE_S, Handovers
-from gridagent.wire import MeetCall, MeetReply, MeetRequest, Refusal, plain
+from gridagent.wire import INTRODUCED_S, MeetCall, MeetReply, MeetRequest, Refusal, plain
 
 if TYPE_CHECKING:
     from aiohttp.client import ClientTimeout
@@ -22,13 +24,14 @@ if TYPE_CHECKING:
 
 _TIMEOUT = aiohttp.ClientTimeout(total=MEET_DEADLINE_S)
 _RETRY_S = 0.2
+_FAILURES = (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError)
 
 
 class OnlyTo(aiohttp.TCPConnector):
     """Says nothing to a server before its certificate has shown that it is the expected node."""
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, node: str) -> None:
-        super().__init__(ssl=tls, force_close=True)
+        super().__init__(ssl=tls, keepalive_timeout=INTRODUCED_S)
         self._trust, self._node = trust, node
 
     async def connect(
@@ -49,24 +52,62 @@ class _NotYet(OpFailed):
     """The other agent is on its way: just started again, or not told of this hand-over yet."""
 
 
-async def meet_there(
-    tls: ssl.SSLContext, trust: Path, handovers: Handovers, session: str, args: dict[str, Any]
-) -> dict[str, Any]:
-    """`args`: the fields of `MeetRequest`, and `url`. Returns a `MeetReply` as a dict. Raises `OpFailed`."""
-    try:
-        request, url = msgspec.convert(args, MeetRequest), msgspec.convert(args.get("url"), str)
-    except msgspec.ValidationError as error:
-        raise OpFailed(f"meet: {error}") from None
-    node = handovers.check_outgoing(request, url, session).node
-    until_s = time.monotonic() + MEET_DEADLINE_S
-    while True:
+class Meetings:
+    """This node's calls of others. Close it on the loop that used it.
+
+    A handshake costs both ends more than all else of a meeting, and the chair's agent makes one for each
+    member. So connections to the nodes that this one was introduced to are made before, and kept.
+    """
+
+    def __init__(self, tls: ssl.SSLContext, trust: Path, handovers: Handovers) -> None:
+        self._tls, self._trust, self._handovers = tls, trust, handovers
+        self._kept: dict[str, aiohttp.ClientSession] = {}
+
+    async def introduce(self, urls: Mapping[str, str]) -> list[str]:
+        """Connects to these nodes, or stays connected, for `INTRODUCED_S`. Returns those that answer."""
+        await asyncio.gather(*(self._greet(node, url) for node, url in urls.items()))
+        return sorted(urls.keys() & self._kept.keys())
+
+    async def meet(self, session: str, args: dict[str, Any]) -> dict[str, Any]:
+        """`args`: the fields of `MeetRequest`, and `url`. Returns a `MeetReply`'s. Raises `OpFailed`."""
         try:
-            async with aiohttp.ClientSession(connector=OnlyTo(tls, trust, node), timeout=_TIMEOUT) as client:
-                return await _call(client, f"{url.rstrip('/')}/v1/meet", node, request)
-        except _NotYet:
-            if time.monotonic() >= until_s:
-                raise
-        await asyncio.sleep(_RETRY_S)
+            request, url = msgspec.convert(args, MeetRequest), msgspec.convert(args.get("url"), str)
+        except msgspec.ValidationError as error:
+            raise OpFailed(f"meet: {error}") from None
+        node = self._handovers.check_outgoing(request, url, session).node
+        url = f"{url.rstrip('/')}/v1/meet"
+        if kept := self._kept.get(node):
+            with contextlib.suppress(OpFailed):  # an old connection proves nothing: its certificates age
+                return await _call(kept, url, node, request)
+        until_s = time.monotonic() + MEET_DEADLINE_S
+        while True:
+            try:
+                async with self._client(node) as client:
+                    return await _call(client, url, node, request)
+            except _NotYet:
+                if time.monotonic() >= until_s:
+                    raise
+            await asyncio.sleep(_RETRY_S)
+
+    async def close(self) -> None:
+        while self._kept:
+            await self._kept.popitem()[1].close()
+
+    def _client(self, node: str) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(connector=OnlyTo(self._tls, self._trust, node), timeout=_TIMEOUT)
+
+    async def _greet(self, node: str, url: str) -> None:
+        if node not in self._kept:
+            self._kept[node] = self._client(node)
+        client = self._kept[node]
+        try:
+            async with client.get(f"{url.rstrip('/')}/v1/status", allow_redirects=False) as response:
+                await response.read()
+                response.raise_for_status()
+        except _FAILURES:
+            if self._kept.get(node) is client:
+                del self._kept[node]
+            await client.close()
 
 
 async def _call(client: aiohttp.ClientSession, url: str, node: str, request: MeetRequest) -> dict[str, Any]:
@@ -79,7 +120,7 @@ async def _call(client: aiohttp.ClientSession, url: str, node: str, request: Mee
                 kind = _NotYet if refusal.code == "starting" else OpFailed
                 raise kind(f"node {node} refused to meet: {refusal.text}")
             return plain(msgspec.json.decode(content, type=MeetReply))
-    except (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError) as error:
+    except _FAILURES as error:
         nobody = isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
             error, aiohttp.ClientSSLError
         )

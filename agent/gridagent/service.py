@@ -17,6 +17,7 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.launch import LaunchError, Launches
 from gridagent.lease import Lease
+from gridagent.meet import Meetings
 from gridagent.names import job_flaw
 from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.desk import Desk
@@ -32,6 +33,7 @@ from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
     FreezeReply,
     FreezeRequest,
+    Introduction,
     LeaseRequest,
     MeetCall,
     NodeStatus,
@@ -62,6 +64,7 @@ class Node(Protocol):
     lease: Lease
     freezes: Freezes
     handovers: Handovers
+    meetings: Meetings
     log: OpLog
     desk: Desk
     evidence: CollectEvidence
@@ -97,6 +100,7 @@ class Service:
                 web.get("/v1/ops/{id}", self._for(OPERATOR, self._op)),
                 web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
                 web.post("/v1/meet", self._for(NODE, self._meet)),
+                web.post("/v1/introduce", self._for(OPERATOR, self._introduce)),
                 web.put("/v1/snapshot/{as:kept|wanted}", self._for(NODE, self._snapshot)),
                 web.get("/v1/checkpoints/{where:node|object}", self._for(READERS, self._holdings)),
                 web.get(
@@ -199,6 +203,9 @@ class Service:
         call = await _body(request, MeetCall)
         self._node.handovers.check_incoming(call.request, peer)
         return _json(await meet_here(self._node.sessions, call.request))
+
+    async def _introduce(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.meetings.introduce((await _body(request, Introduction)).urls))
 
     async def _snapshot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         try:

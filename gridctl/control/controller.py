@@ -24,6 +24,7 @@ from gridctl.control.facts import journal_facts
 from gridctl.control.followers import Followers
 from gridctl.control.freezes import relay_missed, spread
 from gridctl.control.herald import Herald
+from gridctl.control.introducer import Introducer
 from gridctl.control.keeper import Keeper
 from gridctl.control.lease import FleetLease
 from gridctl.control.ledger import Ledger
@@ -84,6 +85,7 @@ class Controller:
         self.poll = Poll(self.agents)
         self.alarm = Alarm(self.poll, lambda: self.sentinel.nodes_changed(self.nodes.values()))
         self.witnesses = Witnesses(self.agents, self.sentinel.unheard_s)
+        self.introducer = Introducer(self.agents)
         self.taps = Taps(self._heard)
         self.keeper = Keeper(home, self.taps)
         self.followers = Followers(self.agents, self.taps.feed)
@@ -161,6 +163,7 @@ class Controller:
         await self.scheduler.close()
         await self.poll.close()
         await self.witnesses.close()
+        await self.introducer.close()
         await self.followers.close()
         await self.alarm.close()
         await self.keeper.close()
@@ -200,6 +203,8 @@ class Controller:
         self.refresh()
         self.sentinel.nodes_changed(self.nodes.values())
         self.followers.keep(self.nodes)
+        if not self.read_only:
+            self.introducer.turn(self.nodes)
         journal_facts(self.ledger, self.devices, self.nodes.values())
 
     async def _tend_trust(self) -> None:

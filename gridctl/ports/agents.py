@@ -13,6 +13,7 @@ from gridagent.wire import (
     FreezeReply,
     FreezeRequest,
     Holdings,
+    Introduction,
     Item,
     LaunchSpec,
     LeaseReply,
@@ -103,6 +104,12 @@ class Agents:
         asked = {"node": node, "host": there.hostname, "port": there.port or 443}
         return number(
             (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=asked)).get("rtt_us")
+        )
+
+    async def introduce(self, url: str, others: dict[str, str]) -> list[str]:
+        """Has the agent keep connections to other nodes, given with their URLs. Returns those that answer."""
+        return await self._call(
+            "POST", f"{url}/v1/introduce", list[str], body=Introduction(urls=others), read_s=2 * READ_S
         )
 
     async def freeze(self, url: str, request: FreezeRequest) -> FreezeReply:

@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Node, Rank, spares
+from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Request, Step
 from gridctl.runbook.calls import GONE, to_node, to_session
 from gridctl.runbook.errand import Errand
@@ -18,6 +18,23 @@ def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
     """The ranks that a job misses, if each of them has a standby; else none."""
     missing = [rank for rank in job.ranks if rank.state in ("lost", "unknown")]
     return missing if missing and len(standbys_of(missing, nodes)) == len(missing) else []
+
+
+def callees(nodes: Mapping[str, Node]) -> dict[str, set[str]]:
+    """Node -> those that it calls when a standby takes over.
+
+    The dead rank's buddy takes the chair (`selection.py`): all members call it, and it calls the standby.
+    """
+    following = [(spare, its) for spare in spares(nodes.values()) if (its := spare.following) and its.standby]
+    known = {job.name: job for job in jobs(nodes.values())} if following else {}
+    found: dict[str, set[str]] = {}
+    for spare, its in following:
+        ranks = {rank.rank: rank for rank in known[its.job].ranks} if its.job in known else {}
+        if its.rank in ranks and (chair := ranks.get(ranks[its.rank].protection.buddy)):
+            for node in {spare.node, *(rank.node for rank in ranks.values() if rank.rank != its.rank)}:
+                found.setdefault(node, set()).add(chair.node)
+            found.setdefault(chair.node, set()).add(spare.node)
+    return found
 
 
 def drop(request: Request, nodes: Mapping[str, Node]) -> Errand:

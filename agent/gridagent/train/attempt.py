@@ -433,13 +433,13 @@ class Attempts:
         if not tolerance.terminal(hold_s()):
             requeue(session, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
         _log.warning("step %d is void, rank %d stands: %s", session.step, session.rank, why)
+        self.void = True
+        session.stand(True)  # what is posted from now on waits for what follows
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         forget_step(session.state)
         for replica in filter(can_disarm, session.state.replicas if midway else []):
             disarm(replica)
-        self.void = True
-        session.stand(True)
         while True:
             try:
                 job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))

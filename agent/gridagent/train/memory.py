@@ -299,6 +299,11 @@ class Memory:
         self._marks: MarkFile | None = None
 
     @property
+    def buddy(self) -> int:
+        """The rank that keeps this one's memory."""
+        return (self._session.rank + self.shift) % self._session.world_size
+
+    @property
     def ward(self) -> int:
         """The rank whose memory this one keeps; -1 while it has none."""
         if self.keeper is None or not self.keeper.wards:
@@ -358,8 +363,7 @@ class Memory:
     def _swap(self, letter: bytes) -> bytes:
         """Sends `letter` to the buddy and returns the ward's. One message where the room suffices."""
         session = self._session
-        buddy = (session.rank + self.shift) % session.world_size
-        ward = (session.rank - self.shift) % session.world_size
+        buddy, ward = self.buddy, (session.rank - self.shift) % session.world_size
         out, came = (torch.empty(_HEAD_BYTES + room, dtype=torch.uint8) for room in self._room)
         first = letter[: self._room[0]]
         memory_of(out)[: _HEAD_BYTES + len(first)] = len(letter).to_bytes(_HEAD_BYTES, "little") + first

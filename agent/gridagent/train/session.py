@@ -286,9 +286,9 @@ class Session:
         """The training thread stands in a void step, or goes on from there."""
         with self.lock:
             self.standing = standing
+            while standing and not self._boundary_jobs.empty():
+                self.jobs.put(self._boundary_jobs.get())
         self.greet()
-        while standing and not self._boundary_jobs.empty():
-            self._boundary_jobs.get()()
 
     def leave(self) -> None:
         """Lets the training thread go from where it stands, unless it has been told to already."""
@@ -413,6 +413,7 @@ class Session:
             ward=attempts.memory.ward if stands else -1,
             protection=wire.Protection(
                 attempts=attempts.on,
+                buddy=attempts.memory.buddy,
                 sharded=attempts.memory.sharded,
                 shrinks=self.sharing.possible,
                 absent=self.sharing.absent,

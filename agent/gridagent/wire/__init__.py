@@ -32,10 +32,12 @@ from gridagent.wire.checkpoint import (
 )
 from gridagent.wire.message import WIRE_VERSION, Message, Series, plain
 from gridagent.wire.node import (
+    INTRODUCED_S,
     Evidence,
     EvidenceItem,
     FreezeReply,
     FreezeRequest,
+    Introduction,
     LeaseReply,
     LeaseRequest,
     MeetCall,
@@ -80,6 +82,7 @@ from gridagent.wire.upkeep import MICRO_BATCHES_MAX, LoadReport, Portions, Power
 __all__ = [
     "CHECKPOINT_TIERS",
     "DEFAULT_TENANT",
+    "INTRODUCED_S",
     "MEMORY_KEPT",
     "MICRO_BATCHES_MAX",
     "PARTS",
@@ -109,6 +112,7 @@ __all__ = [
     "Hello",
     "Holder",
     "Holdings",
+    "Introduction",
     "Item",
     "LaunchSpec",
     "LeaseReply",

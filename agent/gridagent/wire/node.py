@@ -197,6 +197,16 @@ class MeetCall(Message):
     request: MeetRequest
 
 
+#: For so long an agent keeps a connection that it does not use; its server does for longer.
+INTRODUCED_S = 180.0
+
+
+class Introduction(Message):
+    """POST /v1/introduce: nodes that this one may have to meet in a hurry."""
+
+    urls: dict[str, str]  #: by node
+
+
 # ---- HTTPS: agent -> controller, GET /v1/stream?after=SEQ
 
 

@@ -46,6 +46,7 @@ class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
     attempts: bool = False  #: it stands then, and keeps its process
+    buddy: int = -1  #: the rank that keeps its memory, and speaks for it when it is dead
     sharded: bool = False  #: its parameters and optimizer are not those of its ward
     shrinks: bool = False  #: its script can take a dead rank's batches on
     absent: list[int] = []  #: ranks without which the job goes on
