@@ -1,6 +1,7 @@
 """The daemon: puts the rooms together, starts them, and ends them in the right order."""
 
 import asyncio
+import gc
 import signal
 import ssl
 import sys
@@ -182,6 +183,7 @@ class Daemon:
         ]
         parts += [self._play(text, source) for text, source in self.sources.items()]
         tasks = [asyncio.ensure_future(part) for part in (stop.wait(), *parts)]
+        gc.freeze()  # what was imported stays: no collection need look at it while a job stands
         print(f"gridagent: node {self._config.node} serves {self._url}", file=sys.stderr, flush=True)
         await self._until_one_ends(stop, tasks)
         await self.desk.stop(PATIENCE_S)

@@ -40,7 +40,7 @@ class World(Protocol):
         """Raises `Refused`."""
         ...
 
-    async def apply(self, plan_id: str, gate: Gate) -> Run:
+    async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
         """Raises `Refused`."""
         ...
 
@@ -111,7 +111,8 @@ class Autopilot:
                 if plan.cuts and not _by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
-                await world.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+                gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
+                await world.apply(plan.id, gate, just_made=plan.cuts and not plan.assume_dead)
             except Refused as error:
                 self._no_plan(incident, decision, error)
                 return False

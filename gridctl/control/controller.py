@@ -265,10 +265,14 @@ class Controller:
         taken = [] if run in self._drivers else leases(self.urls)
         return taken + dry_rest(plan, state.progress, self.urls, back=verb != "resume")
 
-    async def apply(self, plan_id: str, gate: Gate) -> Run:
-        """Starts the run of a plan. Raises `Refused`; then nothing was changed."""
+    async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
+        """Starts the run of a plan. Raises `Refused`; then nothing was changed.
+
+        `just_made`: the caller has made the plan this moment, for which all nodes were asked.
+        """
         self.may_act()
         self._refuse_unsound()
+        just_made = just_made and not self._applying.locked()
         async with self._applying:
             plan = self.ledger.plan(plan_id)
             if used := [run for run, (its, _) in self.ledger.runs.items() if its == plan_id]:
@@ -276,7 +280,8 @@ class Controller:
             gates.check_gate(plan, gate)
             gates.check_alone(plan.node, plan.job, self.ledger.all_runs())
             gates.check_nodes(plan, self.ledger.claims(time.time()))
-            nodes = await self.look(plan.nodes)
+            known = {name: self.nodes[name] for name in plan.nodes & self.nodes.keys()}
+            nodes = known if just_made else await self.look(plan.nodes)
             self._refuse_frozen(plan.job)
             gates.check_unsteered(self.lease.holder, nodes.values())
             refuse_if_fatal(

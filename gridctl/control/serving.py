@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import resource
@@ -66,6 +67,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
         finally:
             os.umask(before)
         logging.getLogger("gridctl.control").info("controller %s serves %s", os.getpid(), home.socket)
+        gc.freeze()  # what was imported stays: no collection need look at it while a job stands
         watching = asyncio.create_task(_until_homeless(home, lock, stop))
         await controller.until(stop)
         watching.cancel()

@@ -323,7 +323,7 @@ class Steps:
             name="cut",
             text=f"arm, {how}, verify, commit: epoch {self.epoch + 1}",
             calls=[self._call(self.selection.chair, "handover.cut", plain(self.cut), self.cut_s)],
-            precheck="all-training",
+            precheck="" if self.selection.standing else "all-training",  # the join has seen all stand
             verify="committed",
             deadline_s=self.cut_s + 15.0,
             commits=True,

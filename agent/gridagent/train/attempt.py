@@ -25,7 +25,7 @@ from gridagent.train.ending import hold_s, requeue
 from gridagent.train.errors import SessionError
 from gridagent.train.fitness import all_fit, unfit
 from gridagent.train.memory import Memory, Packed, read_loaders
-from gridagent.train.reducer import can_disarm, disarm
+from gridagent.train.reducer import add_exits, can_disarm, disarm
 from gridagent.train.rng import Rng
 from gridagent.train.sharding import forget_step
 from gridagent.train.state import StateError
@@ -263,8 +263,7 @@ class Attempts:
         self._window = Window(session.state)
         for optimizer in session.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
-        for replica in session.state.replicas:
-            replica.register_forward_hook(_after_forward)
+        add_exits(session.state, self._tolerance)
         for tree in session.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
                 # It passes over the optimizer, and so over the vote, where it finds an infinity.
@@ -438,6 +437,7 @@ class Attempts:
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         forget_step(session.state)
+        tolerance.patience_s = _VOTE_PATIENCE_S  # nothing is in vain any more
         for replica in filter(can_disarm, session.state.replicas if midway else []):
             disarm(replica)
         while True:
@@ -456,12 +456,6 @@ class Attempts:
                 session.stand(True)
         self.void = False
         session.stand(False)
-
-
-def _after_forward(replica: Any, *_: Any) -> None:
-    """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
-    if not torch.compiler.is_compiling() and (tolerance := CONTEXT.registry.tolerance):
-        tolerance.cut_short(lambda: can_disarm(replica))
 
 
 def _passes(error: BaseException | None) -> bool:

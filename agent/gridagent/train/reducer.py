@@ -1,12 +1,56 @@
-"""What a step that is left between a forward and a backward pass leaves behind in DDP.
+"""Leaves a void step of DDP early, after its forward pass or within its backward pass: the job waits for it.
 
 Its reducer then waits for gradients, and would reduce those of the next backward pass, also under `no_sync`:
 one collective more than the other ranks make. torch's own way out, `_reset_state`, changes the buckets.
 """
 
+import functools
+import math
+import sys
+import threading
+from collections.abc import Sequence
 from typing import Any
 
 import torch
+
+from gridagent.train.context import CONTEXT
+from gridagent.train.sharding import fully_sharded
+from gridagent.train.state import RankState
+from gridagent.train.tolerance import StepAborted, Tolerance, called_by_script
+
+#: Places in a replica's backward pass where it may be left. Each costs every step some ten microseconds.
+_EXITS = 16
+
+
+def add_exits(state: RankState, tolerance: Tolerance) -> None:
+    """From now on a step that is void raises `StepAborted` soon, where `disarm` can follow."""
+    for replica in state.replicas:
+        replica.register_forward_hook(_after_forward)
+    if list(fully_sharded(state)):
+        return
+    leave = functools.partial(_after_gradient, tolerance, state.replicas)
+    for replica in state.replicas:
+        trained = [its for its in replica.parameters() if its.requires_grad]
+        for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
+            parameter.register_post_accumulate_grad_hook(leave)
+
+
+def _after_forward(replica: Any, *_: Any) -> None:
+    """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
+    if torch.compiler.is_compiling() or not (tolerance := CONTEXT.registry.tolerance):
+        return
+    if threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
+        return
+    if called_by_script(sys._getframe()) and can_disarm(replica):
+        raise StepAborted(tolerance.failure)
+
+
+def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
+    """Not with a communication hook: nobody would wait for what that still writes into a bucket."""
+    if torch.compiler.is_compiling() or not tolerance.in_vain():
+        return
+    if all(can_disarm(its) and not its._comm_hooks for its in replicas):
+        raise StepAborted(tolerance.failure)
 
 
 def can_disarm(replica: Any) -> bool:

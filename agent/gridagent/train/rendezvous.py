@@ -44,7 +44,8 @@ def await_keys(store: Store, keys: list[str], trouble: Callable[[], str]) -> Non
 
     Raises `HandoverError` as soon as `trouble` returns a reason, `RuntimeError` if the store is gone.
     """
+    began_s = time.monotonic()
     while not store.check(keys):
         if why := trouble():
             raise HandoverError(why)
-        time.sleep(_LOOK_S)
+        time.sleep(min(_LOOK_S, (time.monotonic() - began_s) / 4))  # most waits are short, and ranks stand

@@ -1,7 +1,7 @@
 """What becomes of a collective whose peer died: it never raises into DDP, it makes the step void.
 
-An exception in the middle of DDP's forward or backward leaves it in a state from which it does not come
-back. So while a step is an attempt, the first failure is recorded, the inner groups of all forwarding
+An exception from a collective within DDP's forward or backward leaves it in a state from which it does not
+come back. So while a step is an attempt, the first failure is recorded, the inner groups of all forwarding
 groups are dropped at once, and every later collective returns finished work until `reset`.
 
 Dropping closes gloo's sockets, and that is what frees ranks that are no neighbours of the dead one:
@@ -35,7 +35,7 @@ from gridagent.train.waits import Ended, Waits
 _LOOK_S = 0.05
 #: gloo never reads to its end a connection whose next message is for a work that has failed.
 _UNREAD_S = 1.0
-#: In every step. Whoever notices a death ends all of its own connections, so the word gets round.
+#: At each look. Whoever notices a death ends all of its own connections, so the word gets round.
 _PEERS_LOOKED_AT = 16
 #: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
@@ -71,7 +71,7 @@ class Tolerance:
         self._dropped: sockets.Sockets = {}
         self._aborted = threading.Event()
         self._waits = Waits()
-        self._trainer = threading.get_ident()
+        self.trainer = threading.get_ident()  #: the training thread
         self.armed = False  #: a step is an attempt just now
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
@@ -133,15 +133,14 @@ class Tolerance:
             if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
                 self.fail("the connection to a peer ended in the middle of a collective")
 
-    def cut_short(self, harmless: Callable[[], bool]) -> None:
-        """Between a forward and a backward pass. Raises `StepAborted` if that would be computed in vain."""
-        if not self.armed or self.patience_s or threading.get_ident() != self._trainer:
-            return
+    def in_vain(self) -> bool:
+        """Is the step void, with its vote still to come? Looks whether a peer's connection has ended."""
+        if not self.armed or self.patience_s:
+            return False
         peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
         if peers != sockets.still_open(peers):
             self.fail("the connection to a peer has ended")
-        if self.failure and called_by_script(sys._getframe(1)) and harmless():
-            raise StepAborted(self.failure)
+        return bool(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wraps work that was just started."""
@@ -188,7 +187,7 @@ class Tolerance:
             raise StepAborted(f"a collective failed: {self.failure}")
 
     def _spoil(self, thread: int) -> None:
-        others = {t.ident for t in threading.enumerate()} - {self._trainer}
+        others = {t.ident for t in threading.enumerate()} - {self.trainer}
         if thread not in others:  # the training thread, or autograd's own, which Python does not know
             self.spoilt = True
 
