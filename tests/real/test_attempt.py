@@ -61,6 +61,17 @@ def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
     assert_same(run, run.finish(), trained.control(job))
 
 
+@pytest.mark.parametrize("args", [(), ("swallowing",)], ids=str)
+def test_a_void_backward_pass_is_not_computed_to_its_end(
+    trained: TrainingFleet, args: tuple[str, ...]
+) -> None:
+    job = Job("deep", args, steps=16)
+    run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
+    assert_same(run, run.finish(), trained.control(job))
+    assert "rank 1 stands" in run.logs()
+    assert len((run.folder / "ends-1.txt").read_text()) == job.steps
+
+
 KINDS = [
     Job("ddp", ("torchdata",), steps=24),
     Job("scaler", ("float16",), steps=24),

@@ -9,6 +9,7 @@ from crash_fleet import CrashFleet
 from drill import drill
 from fleet import Job
 from swap_fleet import wait_for
+from test_agent_sessions import connections
 from test_attempt import in_full
 
 from gridagent.journal import read
@@ -57,6 +58,19 @@ def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: 
         plan = it.goes_on()
         assert [source.name for source in plan.sources if source.chosen] == ["standby"]
         assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+
+
+def test_the_nodes_of_a_take_over_are_connected_before_anybody_dies(crashing: CrashFleet) -> None:
+    agents = crashing.agents
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        spare = it.run.left[0].agent.name
+        pairs = [("n1", "n3"), (spare, "n3"), ("n3", spare)]
+        wait_for("they are", lambda: all(connections(agents[one], agents[other]) for one, other in pairs))
+        it.strike(1)
+        plan = it.goes_on()
+        assert [call.node for step in plan.steps if step.name == "open" for call in step.calls] == ["n3"]
+        assert it.finish() == 0
 
 
 def test_it_outlasts_another_swap_and_takes_over_from_a_node_that_is_gone(crashing: CrashFleet) -> None:

@@ -437,8 +437,8 @@ class Attempts:
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         forget_step(session.state)
-        tolerance.patience_s = _VOTE_PATIENCE_S  # nothing is in vain any more
-        for replica in filter(can_disarm, session.state.replicas if midway else []):
+        tolerance.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
+        for replica in filter(can_disarm, session.state.replicas if midway or tolerance.left_early else []):
             disarm(replica)
         while True:
             try:

@@ -42,6 +42,7 @@ def _after_forward(replica: Any, *_: Any) -> None:
     if threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
         return
     if called_by_script(sys._getframe()) and can_disarm(replica):
+        tolerance.left_early = True
         raise StepAborted(tolerance.failure)
 
 
@@ -50,6 +51,7 @@ def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: t
     if torch.compiler.is_compiling() or not tolerance.in_vain():
         return
     if all(can_disarm(its) and not its._comm_hooks for its in replicas):
+        tolerance.left_early = True
         raise StepAborted(tolerance.failure)
 
 

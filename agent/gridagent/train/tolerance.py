@@ -76,6 +76,7 @@ class Tolerance:
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
         self.spoilt = False  #: the training thread was given what no peer sent
+        self.left_early = False  #: a void step was, so that DDP still waits for gradients
         self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
         self.patience_s = (
             math.inf
@@ -215,7 +216,7 @@ class Tolerance:
         """New inner groups are in."""
         with self._lock:
             self.failure, self._dropping = "", None
-            self.spoilt = self.buckets_spoilt = False
+            self.spoilt = self.buckets_spoilt = self.left_early = False
 
 
 class TolerantWork(dist.Work):
