@@ -77,7 +77,10 @@ class Autopilot:
                 node=decision.node, job=decision.job, devices=devices, incident=incident.id, who=PROPOSER
             )
             plan = open_plan or await world.plan(wish)
-            # The plan has asked all nodes anew: a spare may have come, or what it says needs a person.
+            # The plan has asked all nodes anew: a silent one may be back, a spare may have come, or what
+            # it says needs a person.
+            if _by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
+                return taken
             choice = world.assessor.weigh(world.ledger.incident(incident.id))
             person = for_a_person(plan, world.policy.auto_steps_lost_max)
             if choice.automatic and not person:

@@ -21,6 +21,7 @@ from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.live import Live
 from gridctl.model.picture import Picture
 from gridctl.tui.acting import Acting
+from gridctl.tui.ahead import at_once
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
 from gridctl.tui.chooser import Chooser
 from gridctl.tui.clipboard import copy
@@ -96,7 +97,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self._top = Static("", id="top", markup=False)
         self._foot = Static("", id="foot", markup=False)
         self._nothing = Static("", id="nothing", markup=False)
-        self._line = Line(self.commands.complete, lambda: self.seen.read_ahead())
+        self._line = Line(self.commands.complete, lambda: self.seen.read_ahead(), self._submitted)
         self._trail = Trail((BY_NUMBER[0].name, ""))
         self._said = self.seat.kept.problem
         self._hints: dict[str, str] = {}  #: keys that help in a view, by its name
@@ -148,7 +149,8 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         if isinstance(event, events.InputEvent):
             self._lull.pressed()
             await self._switcher.complete()
-        await super().on_event(event)
+        if not (isinstance(event, events.Key) and await at_once(self, event)):
+            await super().on_event(event)
 
     def post_display_hook(self) -> None:
         self._lull.painted()
@@ -363,8 +365,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         line.display = True
         self.screen.set_focus(line)  # at once: the next key may have been typed already
 
-    def on_input_submitted(self, submitted: Input.Submitted) -> None:
-        text = submitted.value
+    def _submitted(self, text: str) -> None:
         self._close_line()
         if text.startswith("/"):
             self.filter(text[1:])

@@ -13,17 +13,19 @@ _AHEAD_S = 0.006
 class Line(Input):
     """Behind `:` it shows what `complete` makes of what is typed, "": nothing. Tab takes it.
 
-    Behind `/` it calls `read_ahead` again and again.
+    Behind `/` it calls `read_ahead` again and again. Enter gives `submitted` the text.
     """
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab", "complete", "Complete", show=False, id="line.complete")
     ]
 
-    def __init__(self, complete: Callable[[str], str], read_ahead: Callable[[], None]) -> None:
+    def __init__(
+        self, complete: Callable[[str], str], read_ahead: Callable[[], None], submitted: Callable[[str], None]
+    ) -> None:
         super().__init__(id="line", compact=True, select_on_focus=False, suggester=_Completes(complete))
         self.cursor_blink = False
-        self._complete, self._read_ahead = complete, read_ahead
+        self._complete, self._read_ahead, self._submitted = complete, read_ahead, submitted
 
     def on_mount(self) -> None:
         self._ahead = self.set_interval(_AHEAD_S, self._typing, pause=True)
@@ -40,6 +42,10 @@ class Line(Input):
     def _typing(self) -> None:
         if self.value.startswith("/"):
             self._read_ahead()
+
+    async def action_submit(self) -> None:
+        """No message: the next key belongs to where this one leads."""
+        self._submitted(self.value)
 
     def action_complete(self) -> None:
         """Takes what is shown; Tab leads nowhere else."""

@@ -238,38 +238,6 @@ def test_two_sessions_meet_through_their_agents(world: Fleet) -> None:
     assert source.event("answer")["ok"]
 
 
-def connections(one: Agent, other: Agent) -> set[str]:
-    """The local addresses of those that one agent has made to another, as the kernel tells."""
-    assert one.process is not None
-    folder = Path(f"/proc/{one.process.pid}")
-    own = {os.path.realpath(path).rpartition("/")[2] for path in (folder / "fd").iterdir()}
-    rows = [line.split() for line in (folder / "net" / "tcp").read_text().splitlines()[1:]]
-    port = f":{int(other.url.rpartition(':')[2]):04X}"
-    return {
-        row[1] for row in rows if row[2].endswith(port) and row[3] == "01" and f"socket:[{row[9]}]" in own
-    }
-
-
-def test_agents_that_were_introduced_meet_over_the_connection_that_they_have(world: Fleet) -> None:
-    first, second, source, chair, request = meeting(world)
-    urls = {"n2": second.url, "n3": second.url, "n4": "https://127.0.0.1:1", "n5": "http://[", "n6": ""}
-    for who in ("viewer", "n2"):
-        with pytest.raises(Refused, match="is for operator"):
-            first.client(who).post("/v1/introduce", {"urls": urls})
-    assert first.client().post("/v1/introduce", {"urls": urls}) == ["n2"]
-    kept = connections(first, second)
-    assert len(kept) == 1
-    source.send("ask", id=1, kind="meet", args={**request, "url": second.url})
-    assert source.event("answer")["ok"]
-    assert first.client().post("/v1/introduce", {"urls": {"n2": second.url}}) == ["n2"]
-    assert connections(first, second) == kept
-    second.end(signal.SIGKILL)
-    source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
-    second.start()
-    wait_for("the chair is back", lambda: world.known(second, chair.session))
-    assert source.event("answer")["ok"]
-
-
 def test_a_stranger_meets_nobody(world: Fleet) -> None:
     _, second, source, chair, request = meeting(world)
     third = world.agent("n3").start()

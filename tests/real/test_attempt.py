@@ -2,6 +2,7 @@
 
 import signal
 import time
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -27,7 +28,7 @@ MOMENTS = [*("start", "backward", "vote", "voted"), *in_full("forward", "late", 
 def disturbed(job: Job, *words: str, **environment: str) -> Job:
     """The same training with its steps as attempts."""
     args = (*job.args, "attempt", *words)
-    return Job(job.kind, args, world=job.world, steps=job.steps, env=tuple(environment.items()))
+    return replace(job, args=args, env=tuple(environment.items()))
 
 
 @pytest.mark.parametrize("moment", MOMENTS)
@@ -65,11 +66,20 @@ def test_a_step_left_before_its_backward_pass_is_repeated_under_no_sync(
 def test_a_void_backward_pass_is_not_computed_to_its_end(
     trained: TrainingFleet, args: tuple[str, ...]
 ) -> None:
-    job = Job("deep", args, steps=16)
+    job = Job("deep", args, steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
     assert "rank 1 stands" in run.logs()
     assert len((run.folder / "ends-1.txt").read_text()) == job.steps
+
+
+def test_a_replica_that_is_frozen_in_the_void_step_is_left_alone(
+    trained: TrainingFleet,
+) -> None:
+    job = Job("adversarial", steps=16, script="reducers.py")
+    run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
+    assert_same(run, run.finish(), trained.control(job))
+    assert "rank 1 stands" in run.logs()
 
 
 KINDS = [
@@ -78,6 +88,8 @@ KINDS = [
     Job("fsdp", steps=24),
     Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
     *in_full(
+        Job("seldom", steps=24, script="reducers.py"),
+        Job("compiled", steps=24, script="reducers.py"),
         Job("ema", steps=24),
         Job("buckets", steps=24),
         Job("two_ddp", steps=24),

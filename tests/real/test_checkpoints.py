@@ -128,6 +128,7 @@ def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fl
 KINDS = [
     Job("hsdp", world=4),
     *map(Job, ("ddp", "mixed", "ema", "attributes", "held", "static", "unused", "two_ddp")),
+    Job("seldom", script="reducers.py"),
 ]
 
 

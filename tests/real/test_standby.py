@@ -9,7 +9,7 @@ from crash_fleet import CrashFleet
 from drill import drill
 from fleet import Job
 from swap_fleet import wait_for
-from test_agent_sessions import connections
+from test_agent_introductions import connections
 from test_attempt import in_full
 
 from gridagent.journal import read
@@ -119,6 +119,41 @@ def test_a_standby_that_is_frozen_is_given_up(crashing: CrashFleet) -> None:
         assert [source.name for source in it.goes_on().sources if source.chosen] == ["replica"]
         assert it.finish() == 0
         assert "rank 1 has no shadow any more" in it.run.logs()
+
+
+@pytest.mark.matrix
+def test_a_survivors_agent_that_is_silent_at_the_death_only_delays_it(crashing: CrashFleet) -> None:
+    def refused() -> bool:
+        return any(record.data.get("code") == "node-unreachable" for record in read(it.home.journal))
+
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        it.run.write("strikes", str(it.hold()))
+        chair = crashing.agents["n3"].process
+        assert chair is not None
+        chair.send_signal(signal.SIGSTOP)
+        try:
+            it.release()
+            it.bury(1)
+            wait_for("no plan can be made", refused)
+        finally:
+            chair.send_signal(signal.SIGCONT)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize(
+    "job", [Job("seldom", script="reducers.py"), *in_full(Job("compiled", script="reducers.py"))], ids=named
+)
+def test_what_is_in_no_state_dict_follows_too(crashing: CrashFleet, job: Job) -> None:
+    with drill(crashing, job, "late:1") as it:
+        it.run.wait_step(8)
+        it.do(runbook="standby-add", rank=1)
+        it.strike(1)
+        it.goes_on()
+        it.hold(10)
+        it.release()
+        assert it.finish() == 0
 
 
 def test_a_freeze_holds_a_take_over_back(crashing: CrashFleet) -> None:

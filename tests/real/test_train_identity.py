@@ -17,6 +17,8 @@ KINDS = [
     Job("buckets"),
     Job("two_ddp"),
     Job("unused"),
+    Job("seldom", script="reducers.py"),
+    Job("compiled", script="reducers.py"),
     Job("static"),
     Job("late_group", ("3",)),
     Job("functional"),

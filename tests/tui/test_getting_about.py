@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from test_console import WHOLE, World, play
+from textual import events
 from textual.pilot import Pilot
 from textual.widgets import Input
 
@@ -69,6 +70,30 @@ def test_keys_lead_back_and_forth() -> None:
         assert world.text("foot").startswith(" nodes > n2 > nodes ")
         await pilot.press("minus")
         assert " nodes > n2 " in world.text("foot")
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("enter", ["enter", "ctrl+j"])
+@pytest.mark.parametrize(
+    ("burst", "foot"),
+    [
+        (": j o b s ENTER 2", " fleet > jobs > nodes "),
+        (": j o b x backspace s ENTER", " fleet > jobs "),
+        ("2 / n ENTER j ENTER", " fleet > nodes > n2"),
+        ("2 j 1 2 ENTER", "fleet > nodes > n2"),
+    ],
+)
+def test_the_keys_of_one_burst_keep_their_order(burst: str, foot: str, enter: str) -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        for key in burst.replace("ENTER", enter).split():
+            name = {":": "colon", "/": "slash"}.get(key, key)
+            world.app.post_message(events.Key(name, key if len(key) == 1 else None))
+        await pilot.pause()
+        await pilot.pause()
+        assert foot in world.text("foot")
 
     play(world, test)
 

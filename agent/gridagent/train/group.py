@@ -26,6 +26,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train import sockets
 from gridagent.train.tolerance import StepAborted, Tolerance
+from gridagent.train.untraced import untraced
 
 #: Every collective of `ProcessGroup` in torch 2.9 to 2.13, forwarded one by one.
 COLLECTIVES = (
@@ -88,6 +89,7 @@ def check_torch() -> None:
         raise GroupError(f"torch {torch.__version__} was built without gloo, which gridagent needs")
 
 
+@untraced
 class _WaitedWork(dist.Work):
     """Work that counts as completed once somebody waited for it.
 
@@ -258,6 +260,7 @@ def _forwarder(method: str) -> Callable[..., Any]:
 
 for _method in COLLECTIVES:
     setattr(ForwardingGroup, _method, _forwarder(_method))
+untraced(ForwardingGroup)
 
 
 class GroupRegistry:

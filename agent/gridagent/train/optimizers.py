@@ -1,20 +1,45 @@
 """What optimizers keep beside the state of each parameter: groups, and what other kinds have more."""
 
+from collections.abc import Collection
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from gridagent.train.packing import pack
 
 _USUAL = ("state", "param_groups")
 #: A grad scaler sets these on a fused optimizer for the time of its step.
 OF_THE_SCALER = ("grad_scale", "found_inf")
+#: Parameter -> its place in DDP's bucket, while it is to have no gradient.
+_places: Any = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
 
 
 def indexed(optimizer: Optimizer) -> list[Tensor]:
     """Parameters in the order of the optimizer's own state_dict numbering."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def zeroed(optimizer: Optimizer) -> list[int]:
+    """Parameters that have a gradient between two steps, as `zero_grad(set_to_none=False)` leaves them.
+
+    The optimizer steps these also where a step does not use them, and passes over the others.
+    """
+    return [index for index, parameter in enumerate(indexed(optimizer)) if parameter.grad is not None]
+
+
+def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
+    """Sets what `zeroed` gave."""
+    for index, parameter in enumerate(indexed(optimizer)):
+        if index in wanted and parameter.grad is None:
+            place = _places.pop(parameter, None)
+            parameter.grad = torch.zeros_like(parameter) if place is None else place.zero_()
+        elif index not in wanted and parameter.grad is not None:
+            if parameter.grad._is_view():
+                _places[parameter] = parameter.grad
+            parameter.grad = None
 
 
 def plain_groups(optimizer: Optimizer) -> list[dict[str, Any]]:

@@ -35,13 +35,14 @@ def add_exits(state: RankState, tolerance: Tolerance) -> None:
             parameter.register_post_accumulate_grad_hook(leave)
 
 
-def _after_forward(replica: Any, *_: Any) -> None:
+def _after_forward(*_: Any) -> None:
     """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
     if torch.compiler.is_compiling() or not (tolerance := CONTEXT.registry.tolerance):
         return
     if threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
         return
-    if called_by_script(sys._getframe()) and can_disarm(replica):
+    session = CONTEXT.session
+    if session and called_by_script(sys._getframe()) and all(map(can_disarm, session.state.replicas)):
         tolerance.left_early = True
         raise StepAborted(tolerance.failure)
 
@@ -56,13 +57,30 @@ def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: t
 
 
 def can_disarm(replica: Any) -> bool:
-    """Not where it counts hooks, wants sparse gradients, or is still learning their order."""
+    """Not where it counts hooks, wants sparse gradients, is still learning their order, or waits for those of
+    parameters that the script has frozen for now."""
     settled = replica._has_rebuilt_buckets or replica.find_unused_parameters
-    return settled and not replica.static_graph and not any(replica._build_params_for_reducer()[1])
+    if not settled or replica.static_graph:
+        return False
+    trained, sparse = replica._build_params_for_reducer()
+    return not any(sparse) and len(trained) == replica._get_ddp_logging_data()["num_parameter_tensors"]
+
+
+def show_buckets(state: RankState) -> None:
+    """After a warm-up: also a parameter that it did not use gets its place in a bucket as its gradient.
+
+    For `optimizers.keep_zeroed`: DDP divides a gradient that lies there, and multiplies any other. All ranks
+    of the live groups must come here.
+    """
+    for replica in state.replicas:
+        kept = any(parameter.grad is not None for parameter in replica.parameters())
+        lacking = replica.find_unused_parameters and replica.gradient_as_bucket_view
+        if kept and lacking and can_disarm(replica):
+            disarm(replica)
 
 
 def disarm(replica: Any) -> None:
-    """Gives it zeros for all gradients. The groups must be dropped: nothing is sent."""
+    """Gives it zeros for all gradients. It reduces them, unless the groups are dropped."""
     with torch.set_grad_enabled(True):
         outputs = [its.view_as(its) for its in replica._build_params_for_reducer()[0]]
     replica.reducer.prepare_for_backward(outputs)

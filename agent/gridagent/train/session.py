@@ -41,6 +41,7 @@ from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
 from gridagent.train.hashes import known_hashes
 from gridagent.train.portions import Portioning
+from gridagent.train.reducer import show_buckets
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
@@ -350,6 +351,7 @@ class Session:
         if self._warmup_left > -_WARMUP_MORE and not (told and self._rebuilt()):
             return
         self._warming_up = False
+        show_buckets(self.state)
         self.state.poison()
         CONTEXT.warm.set()
         self.obey()  # returns when this process has taken its rank, else the process ends

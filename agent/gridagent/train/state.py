@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from gridagent.train.attributes import Attributes, derived, has_extra_state, unwrap
 from gridagent.train.hashes import hash_of
-from gridagent.train.optimizers import further, indexed, kept_elsewhere, set_further
+from gridagent.train.optimizers import further, indexed, keep_zeroed, kept_elsewhere, set_further, zeroed
 from gridagent.train.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.rng import Rng, scramble
 from gridagent.wire import Hash
@@ -411,6 +411,7 @@ def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entr
         groups.append(plain)
     shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
     scalars = {"state": states, "groups": groups, "shared": shared}
+    scalars |= {"zeroed": its} if (its := zeroed(optimizer)) else {}
     entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
     return entries + tree_entries(f"{name}#further", "optimizer", further(optimizer))
 
@@ -420,6 +421,7 @@ def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict
     for key in [key for key in optimizer.state if isinstance(key, str)]:
         del optimizer.state[key]
     optimizer.state.update(scalars["shared"])
+    keep_zeroed(optimizer, set(scalars.get("zeroed", ())))
     for index, parameter in enumerate(indexed(optimizer)):
         wanted = scalars["state"].get(index, {})
         state = optimizer.state[parameter] if wanted or parameter in optimizer.state else {}

@@ -29,6 +29,7 @@ from torch import Tensor
 from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
 
 from gridagent.train import sockets
+from gridagent.train.untraced import untraced
 from gridagent.train.waits import Ended, Waits
 
 #: How often a wait that does not end is looked at.
@@ -219,6 +220,7 @@ class Tolerance:
             self.spoilt = self.buckets_spoilt = self.left_early = False
 
 
+@untraced
 class TolerantWork(dist.Work):
     """Work whose failure is recorded and not raised, unless the script itself waits for it."""
 

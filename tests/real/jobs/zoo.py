@@ -1,6 +1,5 @@
 """Small trainings of every kind. argv: FOLDER STEPS KIND [ARGUMENT ...]; kinds are functions with @kind."""
 
-import contextlib
 import os
 import random
 import threading
@@ -161,26 +160,6 @@ def unsynced(between: str = "") -> Training:
         if between:
             dist.all_reduce(torch.ones(1))
         return loss
-
-    return Training(model, adamw(model), forward)
-
-
-@kind
-def deep(how: str = "") -> Training:
-    """Notes each backward pass that gets to its end. `swallowing`: the script goes on, whatever is raised."""
-    model = DDP(net(), bucket_cap_mb=0.001, gradient_as_bucket_view=bool(how))
-
-    def note(_gradient: Tensor) -> None:
-        with (record.FOLDER / f"ends-{dist.get_rank()}.txt").open("a") as file:
-            file.write("x")
-
-    def forward(batch: Tensor) -> Tensor:
-        batch = batch.clone().requires_grad_()
-        batch.register_hook(note)
-        loss: Tensor = model(batch).square().mean()
-        with contextlib.suppress(*[BaseException] * bool(how)):
-            loss.backward()
-        return loss.detach().requires_grad_()
 
     return Training(model, adamw(model), forward)
 

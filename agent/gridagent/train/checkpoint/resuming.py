@@ -19,6 +19,7 @@ from gridagent.checkpoint.line import CheckpointError, Line
 from gridagent.train.checkpoint.saving import provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.ending import hold_s, requeue
+from gridagent.train.reducer import show_buckets
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import Loaded
@@ -46,6 +47,7 @@ class Resuming:
         self._left -= 1
         if self._left == 0:
             self._session.feeds.rehearse_now()
+            show_buckets(self._session.state)
             if self._session.rank == 0 and CONTEXT.link:
                 print(
                     f"gridagent: waits for `gridctl checkpoint restore {self._session.job}`", file=sys.stderr
