@@ -79,7 +79,7 @@ def test_a_replica_that_is_frozen_in_the_void_step_is_left_alone(
     job = Job("adversarial", steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
-    assert "rank 1 stands" in run.logs()
+    assert (run.folder / "rank-1.log").read_text().count("rank 1 stands") == 1
 
 
 KINDS = [

@@ -149,10 +149,12 @@ def test_what_is_in_no_state_dict_follows_too(crashing: CrashFleet, job: Job) ->
     with drill(crashing, job, "late:1") as it:
         it.run.wait_step(8)
         it.do(runbook="standby-add", rank=1)
-        it.strike(1)
-        it.goes_on()
-        it.hold(10)
+        step = it.hold()
+        it.run.write("strikes", str(step + (6 - step) % 50))  # one that uses the seldom used layer
+        it.run.pace(0.02)
         it.release()
+        it.bury(1)
+        it.goes_on()
         assert it.finish() == 0
 
 

@@ -14,7 +14,7 @@ _USUAL = ("state", "param_groups")
 #: A grad scaler sets these on a fused optimizer for the time of its step.
 OF_THE_SCALER = ("grad_scale", "found_inf")
 #: Parameter -> its place in DDP's bucket, while it is to have no gradient.
-_places: Any = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+_places: Any = WeakTensorKeyDictionary()
 
 
 def indexed(optimizer: Optimizer) -> list[Tensor]:

@@ -64,7 +64,7 @@ def seldom() -> Training:
         optimizer.zero_grad(set_to_none=False)
 
     def forward(batch: Tensor) -> Tensor:
-        loss: Tensor = model(batch, step() % 10 == 6).square().mean()
+        loss: Tensor = model(batch, step() % 50 == 6).square().mean()
         return loss
 
     return Training(model, optimizer, forward, apply, keep_gradients=True)
