@@ -18,8 +18,9 @@ demo: .venv/ready
 	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
+# Of each file of tests with real processes the first; `make test WHOLE=1`, as in CI, runs them all.
 test: .venv/ready .venv/test-packages .venv/duckdb-1
-	$(BIN)/python -m pytest -q -m "not matrix" -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
+	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
 matrix: .venv/ready
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)

@@ -33,7 +33,24 @@ NEEDED = {
 PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring"}
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+#: Their first tests take minutes; `make demo` is one of them.
+NOT_IN_THE_SAMPLE = ("test_demo.py", "test_slurm_jobs.py", "test_fleet_day.py")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", action="store_true", help="of each file in tests/real only the first test")
+
+
+def sample(items: list[pytest.Item]) -> list[pytest.Item]:
+    """A file with real processes begins with its main path."""
+    firsts = {item.path: item for item in reversed(items) if not item.get_closest_marker("matrix")}
+    items = [item for item in items if item.path.name not in NOT_IN_THE_SAMPLE]
+    return [item for item in items if item.path.parent.name != "real" or firsts.get(item.path) is item]
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--sample"):
+        items[:] = sample(items)
     if os.environ.get("CI"):
         return
     for item in items:

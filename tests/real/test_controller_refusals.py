@@ -23,7 +23,7 @@ from swap_fleet import (
     wait_for,
 )
 
-from gridagent.journal import verify
+from gridagent.journal import read, verify
 from gridctl.control.client import Client
 from gridctl.errors import GridctlError, Refused, Unanswered
 from gridctl.home import Home
@@ -97,7 +97,8 @@ def test_a_dry_run_names_every_call_and_makes_none(fleet: SwapFleet, client: Cli
     calls = client.dry_run(plan.id)
     assert {call.kind for call in calls} >= {"handover.specialise", "handover.cut", "node.uncordon"}
     assert "small_training" not in msgspec.json.encode(calls).decode()
-    assert client.health()["journal_seq"] == before
+    # The controller writes down what it learns of nodes whenever it does.
+    assert not [r for r in read(fleet.home.journal) if r.seq > before and r.data.keys() & {"plan", "run"}]
     assert fleet.agents["n2"].client().status().cordoned is False
 
 
