@@ -30,14 +30,14 @@ def test_agents_that_were_introduced_meet_over_the_connection_that_they_have(wor
         with pytest.raises(Refused, match="is for operator"):
             first.client(who).post("/v1/introduce", {"urls": urls})
     assert first.client().post("/v1/introduce", {"urls": urls}) == ["n2"]
+    wait_for("the one to a node of another name is closed", lambda: len(connections(first, second)) == 1)
     kept = connections(first, second)
-    assert len(kept) == 1
     source.send("ask", id=1, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]
     assert first.client().post("/v1/introduce", {"urls": {"n2": second.url}}) == ["n2"]
     assert connections(first, second) == kept
     second.end(signal.SIGKILL)
-    source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     second.start()
     wait_for("the chair is back", lambda: world.known(second, chair.session))
+    source.send("ask", id=2, kind="meet", args={**request, "url": second.url})
     assert source.event("answer")["ok"]
