@@ -77,8 +77,8 @@ class Tolerance:
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
         self.spoilt = False  #: the training thread was given what no peer sent
-        self.left_early = False  #: a void step was, so that DDP still waits for gradients
         self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
+        self.left_early = False  #: a void step was left early, so that DDP still waits for gradients
         self.patience_s = (
             math.inf
         )  #: a wait has failed that lasts so long after a peer's connection has ended
