@@ -73,6 +73,17 @@ def test_a_void_backward_pass_is_not_computed_to_its_end(
     assert len((run.folder / "ends-1.txt").read_text()) == job.steps
 
 
+@pytest.mark.parametrize(("args", "moment"), [((), "start"), (("norm",), "buffers")], ids=str)
+def test_nothing_is_computed_of_a_step_that_is_void_as_it_begins(
+    trained: TrainingFleet, args: tuple[str, ...], moment: str
+) -> None:
+    job = Job("counted", args, steps=16, script="reducers.py")
+    run = trained.start(disturbed(job, "regroup", f"fault=drop:{moment}:9:1"), hold=None)
+    assert_same(run, run.finish(), trained.control(job))
+    assert "rank 1 stands" in run.logs()
+    assert len((run.folder / "forwards-1.txt").read_text()) == job.steps
+
+
 def test_a_replica_that_is_frozen_in_the_void_step_is_left_alone(
     trained: TrainingFleet,
 ) -> None:

@@ -23,9 +23,11 @@ _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder(enc_hook=lambda value: [value.dtype.str, value.tobytes()]).encode
 #: A step, a blank and a SHA-256, with blanks to the end.
 MARK_BYTES = 96
-#: A prime: rows of any usual width spread over all lanes.
+#: A prime: rows of any usual width spread over all lanes. Checkpoints hold sums of so many.
 _LANES = 509
-_ROW_BYTES = 8 * _LANES
+#: Where a job waits for it: with many, hashing the sums of a small model takes as long as reading it.
+_FEW_LANES = 67
+_SMALL_BYTES = 4 * 8 * _LANES
 
 
 def checksum(tensor: Tensor, *, whole: bool = False) -> str:
@@ -34,19 +36,20 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
     Changes that cancel within every lane do not show. `whole`: SHA-256 of every byte, as of a small one.
     """
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    for part in (tensor,) if whole else _condensed(tensor):
+    for part in (tensor,) if whole else _condensed(tensor, _LANES):
         digest.update(memory_of(part.cpu().contiguous()))
     return digest.hexdigest()
 
 
-def _condensed(tensor: Tensor) -> tuple[Tensor, ...]:
+def _condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
     """The sums of its lanes and the bytes that fill no row; a small one as it is."""
-    if tensor.nbytes < 4 * _ROW_BYTES:
+    if tensor.nbytes < _SMALL_BYTES:
         return (tensor,)
     flat = tensor.contiguous().view(-1).view(torch.uint8)
     flat = flat.clone() if flat.storage_offset() % 8 else flat
-    rows_bytes = tensor.nbytes - tensor.nbytes % _ROW_BYTES
-    return flat[:rows_bytes].view(torch.int64).view(-1, _LANES).sum(0), flat[rows_bytes:]
+    rest_bytes = tensor.nbytes % (8 * lanes)
+    rows, rest = flat.split_with_sizes((tensor.nbytes - rest_bytes, rest_bytes))
+    return rows.view(torch.int64).view(-1, lanes).sum(0), rest
 
 
 def checksum_of_all(tensors: Iterable[Tensor]) -> str:
@@ -54,8 +57,8 @@ def checksum_of_all(tensors: Iterable[Tensor]) -> str:
     and each look at a GPU's memory waits for it."""
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for tensor in tensors:
-        for part in _condensed(tensor):
-            alike.setdefault((part.device, part.dtype), []).append(part.reshape(-1))
+        for part in _condensed(tensor, _FEW_LANES):
+            alike.setdefault((part.device, part.dtype), []).append(part.flatten())
     digest = hashlib.sha256()
     for parts in alike.values():
         digest.update(memory_of(torch.cat(parts).cpu()))

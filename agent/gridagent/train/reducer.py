@@ -1,7 +1,8 @@
-"""Leaves a void step of DDP early, after its forward pass or within its backward pass: the job waits for it.
+"""Leaves a void step of DDP early, for the job waits: before or after its forward pass, or in its backward.
 
-Its reducer then waits for gradients, and would reduce those of the next backward pass, also under `no_sync`:
-one collective more than the other ranks make. torch's own way out, `_reset_state`, changes the buckets.
+After a forward pass its reducer waits for gradients, and would reduce those of the next backward pass, also
+under `no_sync`: one collective more than the other ranks make. torch's own way out, `_reset_state`, changes
+the buckets.
 """
 
 import functools
@@ -28,11 +29,31 @@ def add_exits(state: RankState, tolerance: Tolerance) -> None:
         replica.register_forward_hook(_after_forward)
     if list(fully_sharded(state)):
         return
+    if len(state.replicas) == 1:
+        state.replicas[0].register_forward_pre_hook(_before_forward)
     leave = functools.partial(_after_gradient, tolerance, state.replicas)
     for replica in state.replicas:
         trained = [its for its in replica.parameters() if its.requires_grad]
         for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
             parameter.register_post_accumulate_grad_hook(leave)
+
+
+def _before_forward(replica: Any, _inputs: Any) -> None:
+    """As `_after_forward`. Before a step's first forward pass there is nothing to disarm."""
+    if torch.compiler.is_compiling() or not (tolerance := CONTEXT.registry.tolerance):
+        return
+    session = CONTEXT.session
+    if not (session and tolerance.armed and replica in session.state.replicas):  # a copy has this hook, too
+        return
+    tolerance.forwards += 1
+    tolerance.at_start = (
+        tolerance.forwards == 1
+        and threading.get_ident() == tolerance.trainer
+        and _settled(replica)
+        and called_by_script(sys._getframe())
+    )
+    if tolerance.at_start and tolerance.in_vain():
+        tolerance.leave_at_start()
 
 
 def _after_forward(*_: Any) -> None:
@@ -59,11 +80,14 @@ def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: t
 def can_disarm(replica: Any) -> bool:
     """Not where it counts hooks, wants sparse gradients, is still learning their order, or waits for those of
     parameters that the script has frozen for now."""
-    settled = replica._has_rebuilt_buckets or replica.find_unused_parameters
-    if not settled or replica.static_graph:
+    if not _settled(replica):
         return False
     trained, sparse = replica._build_params_for_reducer()
     return not any(sparse) and len(trained) == replica._get_ddp_logging_data()["num_parameter_tensors"]
+
+
+def _settled(replica: Any) -> bool:
+    return bool(replica._has_rebuilt_buckets or replica.find_unused_parameters) and not replica.static_graph
 
 
 def show_buckets(state: RankState) -> None:

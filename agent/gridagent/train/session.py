@@ -437,11 +437,8 @@ class Session:
         sizes = dict.fromkeys(CATEGORIES, 0)
         inventory = ""
         try:
-            blockers += [
-                wire.Blocker(code=code, text=text, fatal=fatal)
-                for code, text, fatal in [*self.state.blockers(), *self.feeds.blockers()]
-                if not (self.attempts.void and code == "gradient-at-boundary")  # of the step that is void
-            ]
+            found = [*self.state.blockers(void=self.attempts.void), *self.feeds.blockers()]
+            blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
             if strange := CONTEXT.registry.strangers():
                 text = f"{strange}: a spare cannot join it. Make it with the backend grid, or with none named"
                 blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))

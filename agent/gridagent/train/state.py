@@ -168,8 +168,11 @@ class RankState:
         """Every random state of the process that is part of the rank."""
         return rng_entries_of(Rng.read(self.generators))
 
-    def blockers(self) -> list[tuple[str, str, bool]]:
-        """(code, text, fatal) for what forbids a swap, or bit identity; `inventory` raises the rest."""
+    def blockers(self, *, void: bool = False) -> list[tuple[str, str, bool]]:
+        """(code, text, fatal) for what forbids a swap, or bit identity; `inventory` raises the rest.
+
+        `void`: the gradients are those of a void step, which are thrown away.
+        """
         found: list[tuple[str, str, bool]] = []
         loose = set()
         for name, module in self.modules.items():
@@ -177,7 +180,7 @@ class RankState:
                 loose.add(path)
                 text = f"{path} is a tensor that is neither parameter nor buffer: register_buffer() it"
                 found.append(("unregistered-tensor", text, True))
-            for parameter_name, parameter in unwrap(module).named_parameters():
+            for parameter_name, parameter in () if void else unwrap(module).named_parameters():
                 if parameter.grad is not None and bool(local(parameter.grad).any()):
                     where = f"{name}/{parameter_name} has a gradient at the boundary"
                     text = f"{where}: call optimizer.zero_grad() before session.end_step()"

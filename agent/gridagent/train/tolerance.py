@@ -21,7 +21,7 @@ from datetime import timedelta
 from itertools import islice
 from queue import SimpleQueue
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -79,6 +79,9 @@ class Tolerance:
         self.spoilt = False  #: the training thread was given what no peer sent
         self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
         self.left_early = False  #: a void step was left early, so that DDP still waits for gradients
+        self.forwards = 0  #: of DDP that have begun in this step
+        self.at_start = False  #: that is its first, which may be left until DDP has handed out its buffers
+        self.left_at_start = False  #: it was, so that DDP waits for nothing
         self.patience_s = (
             math.inf
         )  #: a wait has failed that lasts so long after a peer's connection has ended
@@ -144,6 +147,11 @@ class Tolerance:
             self.fail("the connection to a peer has ended")
         return bool(self.failure)
 
+    def leave_at_start(self) -> NoReturn:
+        """Raises `StepAborted` before anything of a void step is computed."""
+        self.left_at_start = True
+        raise StepAborted(self.failure)
+
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wraps work that was just started."""
         guarded = TolerantWork(self, work, method, args)
@@ -185,6 +193,9 @@ class Tolerance:
         frame = sys._getframe(1)
         if method == "broadcast" and is_bucket_layout(frame, args):
             self.buckets_spoilt = True
+        ours = self.at_start and threading.get_ident() == self.trainer
+        if ours and method == "broadcast" and "broadcast" in _of_ddp(frame):  # its buffers
+            self.leave_at_start()
         if called_by_script(frame):
             raise StepAborted(f"a collective failed: {self.failure}")
 
@@ -217,7 +228,7 @@ class Tolerance:
         """New inner groups are in."""
         with self._lock:
             self.failure, self._dropping = "", None
-            self.spoilt = self.buckets_spoilt = self.left_early = False
+            self.spoilt = self.buckets_spoilt = self.left_early = self.left_at_start = False
 
 
 @untraced
@@ -320,13 +331,20 @@ def is_bucket_layout(frame: FrameType | None, args: tuple[Any, ...]) -> bool:
 
     It is called from DDP's own forward, buffers by way of functions that synchronise.
     """
+    if not (caller := _of_ddp(frame)):
+        return False
+    tensors = list(_tensors(args[0])) if args else []
+    of_buffers = any(word in caller for word in ("sync", "broadcast"))
+    return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
+
+
+def _of_ddp(frame: FrameType | None) -> str:
+    """The name of DDP's function that has called this collective; "" if it was another's."""
     while frame is not None and frame.f_code.co_filename.endswith(_OURS):
         frame = frame.f_back
     if frame is None or not frame.f_code.co_filename.endswith("/torch/nn/parallel/distributed.py"):
-        return False
-    tensors = list(_tensors(args[0])) if args else []
-    of_buffers = any(word in frame.f_code.co_name for word in ("sync", "broadcast"))
-    return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
+        return ""
+    return frame.f_code.co_name
 
 
 def called_by_script(frame: FrameType | None) -> bool:

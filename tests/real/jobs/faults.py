@@ -53,7 +53,7 @@ class Fault:
     start: before DDP hands out buffers; forward: within the model; backward: as the first gradient is there,
     late: as the last is; memory: before the exchange that precedes the vote; vote: between the two;
     voted: the vote has succeeded everywhere, here it counts as failed; tail: the optimizer has stepped.
-    synced: before a forward pass that is not under `no_sync`.
+    synced: before a forward pass that is not under `no_sync`; buffers: as DDP hands them out.
     A number: so far into a step, as a share of the one before. The step "told" stands in FOLDER/strikes.
     """
 
@@ -69,6 +69,8 @@ class Fault:
         match moment:
             case "start":
                 model.register_forward_pre_hook(self.hook)
+            case "buffers":
+                model._sync_buffers = self.around(model._sync_buffers, before=True)
             case "synced":
                 model.register_forward_pre_hook(
                     lambda *_: self.hook() if model.require_backward_grad_sync else None
@@ -122,10 +124,10 @@ class Fault:
     hook.__module__ = "gridagent.drill"  # no plan is to take it for a hook that the script has added
 
     def around(self, function: Callable[..., None], *, before: bool) -> Callable[..., None]:
-        def call(step: int) -> None:
+        def call(*args: Any) -> None:
             if before:
                 self.hook()
-            function(step)
+            function(*args)
             if not before:
                 self.hook()
 

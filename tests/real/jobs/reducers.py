@@ -54,6 +54,19 @@ def deep(how: str = "") -> Training:
 
 
 @kind
+def counted(norm: str = "") -> Training:
+    """Notes each forward pass that begins."""
+    model = DDP(net(norm=bool(norm)))
+
+    def note(*_: object) -> None:
+        with (record.FOLDER / f"forwards-{dist.get_rank()}.txt").open("a") as file:
+            file.write("x")
+
+    model.module.register_forward_pre_hook(note)
+    return Training(model, adamw(model))
+
+
+@kind
 def seldom() -> Training:
     """A layer is used in few steps and stepped in all since: its gradient stays, as zeros in a bucket."""
     model = DDP(Seldom(), find_unused_parameters=True, gradient_as_bucket_view=True)
