@@ -4,6 +4,7 @@ A class's rate has a gamma prior whose spread is the published one between fleet
 the rate after `n` faults in `x` GPU-years is gamma again, with shape `a + n` and rate `b + x`.
 """
 
+import functools
 import math
 from collections.abc import Mapping
 
@@ -142,13 +143,19 @@ class Gamma(msgspec.Struct, frozen=True, kw_only=True):
 
     def quantile(self, p: float) -> float:
         """The value below which the rate is with probability `p`."""
-        low, high = 0.0, self.shape + 1.0
-        while gamma_cdf(self.shape, high) < p:
-            high *= 2
-        for _ in range(100):
-            middle = (low + high) / 2
-            low, high = (middle, high) if gamma_cdf(self.shape, middle) < p else (low, middle)
-        return high / self.rate
+        return _quantile(self.shape, p) / self.rate
+
+
+@functools.lru_cache(maxsize=256)
+def _quantile(shape: float, p: float) -> float:
+    """At rate 1, by bisection. Kept: every plan asks, also while a job stands, and shapes seldom change."""
+    low, high = 0.0, shape + 1.0
+    while gamma_cdf(shape, high) < p:
+        high *= 2
+    for _ in range(100):
+        middle = (low + high) / 2
+        low, high = (middle, high) if gamma_cdf(shape, middle) < p else (low, middle)
+    return high
 
 
 def tables() -> Tables:

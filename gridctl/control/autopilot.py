@@ -17,7 +17,7 @@ from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.gates import for_a_person
-from gridctl.runbook.standby import covered
+from gridctl.runbook.standby import covered, to_ask
 
 #: Such a refusal passes by itself: nodes answer, another act ends.
 _PASSING = ("no-lease", "node-unreachable", "not-now", "frozen")
@@ -36,7 +36,7 @@ class World(Protocol):
     @property
     def nodes(self) -> dict[str, Node]: ...
 
-    async def plan(self, request: Request) -> Plan:
+    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
         """Raises `Refused`."""
         ...
 
@@ -110,7 +110,7 @@ class Autopilot:
             elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
                 continue
             try:
-                plan = await world.plan(wish)
+                plan = await world.plan(wish, ask=to_ask(job, world.nodes, time.time()))
                 if plan.cuts and not _by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"

@@ -243,12 +243,12 @@ class Controller:
     # ----------------------------------------------------------------------------------------------
     # Plans and runs
 
-    async def plan(self, request: Request) -> Plan:
-        """Raises `Refused` with every blocker."""
+    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
+        """Raises `Refused` with every blocker. `ask`: only these nodes are asked anew, not all."""
         self._refuse_unsound()
         if why := self.trustee.may_only_look:
             raise Refused("forbidden", f"a plan asks the ranks themselves, which is for operators: {why}")
-        return await make_plan(self, request)
+        return await make_plan(self, request, ask)
 
     def dry_run(self, plan_id: str) -> list[DryCall]:
         """Every call that the plan would make. Raises `Refused` for an unknown plan."""
@@ -268,7 +268,7 @@ class Controller:
     async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
         """Starts the run of a plan. Raises `Refused`; then nothing was changed.
 
-        `just_made`: the caller has made the plan this moment, for which all nodes were asked.
+        `just_made`: the caller has made the plan this moment, on what its nodes have just said.
         """
         self.may_act()
         self._refuse_unsound()

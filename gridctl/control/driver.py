@@ -246,18 +246,19 @@ class Driver:
         """Waits for so many steps of all ranks in the new epoch, or for the end of the job, or of a rank."""
         plan, log, policy = self.state.plan, self._world.steps, self._world.policy
         ranks = sorted({member.rank for member in plan.members})
-        after: dict[int, list[Any]] = {}
-        complete = over = False
+        over = False
         lost: list[int] = []
-        while not complete and not over and not lost:
-            told = await self._told(plan)
-            over = {rank.state for rank in told.values()} == {"finished"}
-            lost = sorted(number for number, rank in told.items() if rank.state == "lost")
+        while True:  # nodes are not asked at once: the cut's check has just done so
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
             with_steps.cancel()
             after = log.after(plan.job, ranks, plan.epoch_to)
             complete = all(len(after[rank]) >= steps for rank in ranks)
+            if complete or over or lost:
+                break
+            told = await self._told(plan)
+            over = {rank.state for rank in told.values()} == {"finished"}
+            lost = sorted(number for number, rank in told.items() if rank.state == "lost")
             heard = {rank: len(after[rank]) for rank in ranks}
             self.tell(Wanting(wants(plan.members, steps, heard, told)))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)

@@ -44,6 +44,11 @@ class World(Protocol):
     sentinel: Sentinel
     devices: DeviceLog
 
+    @property
+    def nodes(self) -> dict[str, Node]: ...
+
+    async def look(self, names: set[str]) -> Mapping[str, Node]: ...
+
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """All nodes; those that ever answered and `names` were asked just now."""
         ...
@@ -51,8 +56,11 @@ class World(Protocol):
     def candidates(self, names: Iterable[str]) -> dict[str, Candidate]: ...
 
 
-async def make_plan(world: World, request: Request) -> Plan:
-    """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written."""
+async def make_plan(world: World, request: Request, ask: set[str] | None = None) -> Plan:
+    """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written.
+
+    `ask`: only these nodes are asked anew.
+    """
     if request.runbook == "reset":
         return await _plan_reset(world, request)
     if request.runbook not in RUNBOOKS:
@@ -60,7 +68,8 @@ async def make_plan(world: World, request: Request) -> Plan:
         raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
     if request.incident:
         world.ledger.incident(request.incident)
-    nodes = await world.survey({request.node, request.to})
+    asked = await (world.survey({request.node, request.to}) if ask is None else world.look(ask))
+    nodes = {**world.nodes, **asked}
     try:
         if request.runbook in (*CUTS, "standby-add"):
             plan = await _from_best_source(world, request, nodes)

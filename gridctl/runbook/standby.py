@@ -13,11 +13,23 @@ from gridctl.runbook.errand import Errand
 from gridctl.runbook.selection import member_of
 from gridctl.runbook.spares import standbys_of
 
+#: For so long it counts that a rank was said to stand or to be lost: that ends only by somebody's act.
+_JUST_S = 0.25
+
 
 def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
     """The ranks that a job misses, if each of them has a standby; else none."""
     missing = [rank for rank in job.ranks if rank.state in ("lost", "unknown")]
     return missing if missing and len(standbys_of(missing, nodes)) == len(missing) else []
+
+
+def to_ask(job: Job, nodes: Mapping[str, Node], now_unix_s: float) -> set[str]:
+    """The nodes that must answer anew before standbys take over: theirs, and the job's unless they have
+    just told that it stands."""
+    its = [nodes[rank.node] for rank in job.ranks]
+    told = {node.name for node in its if node.reachable and 0 <= now_unix_s - node.seen_unix_s < _JUST_S}
+    stale = {node.name for node in its} - (told if job.state == "standing" else set())
+    return stale | {spare.node for spare in standbys_of(job.ranks, nodes).values()}
 
 
 def callees(nodes: Mapping[str, Node]) -> dict[str, set[str]]:

@@ -53,7 +53,7 @@ class Seat:
     def _weigh(self, _: object) -> Any:
         return SimpleNamespace(action="swap_now", automatic=self.automatic, why=["held back: a cap"])
 
-    async def plan(self, request: Request) -> Plan:
+    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
         self.asked.append(request)
         made = plan_for(fleet(**STANDS), self.policy, job=request.job)
         name = f"p{len(self.ledger.plans) + 1}"

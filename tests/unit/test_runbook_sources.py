@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from runbook_world import JOB, NOW, fleet, node, rank, spare, status
 
 from gridagent.wire import Cadence, Following, Protection, Replication, Snapshot
@@ -17,6 +18,7 @@ from gridctl.runbook import fence
 from gridctl.runbook.replication import buddies
 from gridctl.runbook.selection import Selection, select
 from gridctl.runbook.sources import Copy, Shelves
+from gridctl.runbook.standby import to_ask
 
 
 def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:
@@ -51,6 +53,15 @@ def test_a_standby_serves_as_far_as_it_has_come(
 ) -> None:
     found = recovery(stands(sharded=sharded, **standby))
     assert (found.way.live, not found.blockers) == ({1: source}, proven)
+
+
+def test_before_a_take_over_only_those_are_spared_a_question_who_have_just_told_that_the_job_stands() -> None:
+    nodes = stands(sharded=False, step=50)
+    (job,) = jobs(nodes.values())
+    assert to_ask(job, nodes, NOW + 0.1) == {"n4"}
+    assert to_ask(job, nodes, NOW + 1) == to_ask(job, nodes, NOW - 1) == nodes.keys()
+    assert to_ask(replace(job, state="incomplete"), nodes, NOW) == nodes.keys()
+    assert to_ask(job, {**nodes, "n2": replace(nodes["n2"], reachable=False)}, NOW) == {"n2", "n4"}
 
 
 @pytest.mark.parametrize("standby", [{}, {"step": 49}, {"step": 48, "tail": True}])
