@@ -1,5 +1,6 @@
 """What this process's agent may ask of it about hand-overs; each is carried out by a `Driver`."""
 
+import codecs
 import sys
 import threading
 from collections.abc import Callable
@@ -48,6 +49,7 @@ class Handovers:
         self._driver: Driver | None = None
         KeyPair()  # the first time these cost 20 ms: not while a job stands
         known_hashes()
+        codecs.lookup("idna")  # what connecting to an address imports
         self._changed = threading.Condition()
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.handlers: dict[str, Callable[[dict[str, Any]], Any]] = {

@@ -75,12 +75,10 @@ class Fault:
                 model.register_forward_pre_hook(
                     lambda *_: self.hook() if model.require_backward_grad_sync else None
                 )
-            case "forward" if not hasattr(model, "module"):  # FSDP2
-                model[-1].register_forward_pre_hook(self.hook)
-            case "backward" | "late" if not hasattr(model, "module"):
+            case "backward" | "late" if not hasattr(model, "module"):  # FSDP2
                 model[-2 if moment == "backward" else 1].register_full_backward_pre_hook(self.hook)
             case "forward":
-                model.module.register_forward_pre_hook(self.hook)
+                (model.module if hasattr(model, "module") else model[-1]).register_forward_pre_hook(self.hook)
             case "backward":
                 parameters[-1].register_hook(self.hook)
             case "late":
