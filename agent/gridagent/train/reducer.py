@@ -100,11 +100,30 @@ def show_buckets(state: RankState) -> None:
         kept = any(parameter.grad is not None for parameter in replica.parameters())
         lacking = replica.find_unused_parameters and replica.gradient_as_bucket_view
         if kept and lacking and can_disarm(replica):
-            disarm(replica)
+            _give_zeros(replica)
 
 
 def disarm(replica: Any) -> None:
-    """Gives it zeros for all gradients. It reduces them, unless the groups are dropped."""
+    """Tells its reducer, while the groups are dropped, that all gradients are there.
+
+    To make them first takes twice as long, but one that looks for unused parameters insists on it.
+    """
+    if replica.find_unused_parameters:
+        _give_zeros(replica)
+        return
+
+    def tell(_gradient: torch.Tensor) -> None:  # it listens only within a backward pass
+        for index in range(len(replica._build_params_for_reducer()[0])):
+            replica.reducer._autograd_hook(index)
+
+    nothing = torch.zeros((), requires_grad=True)
+    nothing.register_hook(tell)
+    replica.reducer.prepare_for_backward([])
+    torch.autograd.backward(nothing)
+
+
+def _give_zeros(replica: Any) -> None:
+    """For all gradients. It reduces them, unless the groups are dropped."""
     with torch.set_grad_enabled(True):
         outputs = [its.view_as(its) for its in replica._build_params_for_reducer()[0]]
     replica.reducer.prepare_for_backward(outputs)
