@@ -248,7 +248,7 @@ class Driver:
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
-        while True:  # nodes are not asked at once: the cut's check has just done so
+        while True:  # nodes are left alone until the first step after the cut, or for a second
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
             with_steps.cancel()

@@ -1,8 +1,10 @@
 """What the nodes tell, followed for ever: steps, phases, and what detection makes of the rest."""
 
 import asyncio
+import contextlib
 import secrets
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -15,6 +17,7 @@ from gridctl.detect.ingest import Ingest
 from gridctl.detect.policy import DetectPolicy, builtin
 from gridctl.detect.standing import KINDS, RANK_DIED, RANK_SILENT, Standing
 from gridctl.detect.watch import Watch
+from gridctl.errors import Refused
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.live import Saved
@@ -73,6 +76,9 @@ class Sentinel:
         self._now_unix_s = steady_clock()
         self._proposals: set[asyncio.Task[None]] = set()
         self._handovers: dict[str, tuple[str, str]] = {}  #: hand-over -> (incident, run)
+        #: Not journaled yet. A cut has some forty, each worth a flush of the disk, and the job comes first.
+        #: A controller that ends meanwhile reads them again in the nodes' streams.
+        self._phases: deque[StreamRecord] = deque()
 
     def nodes_changed(self, nodes: Iterable[Node]) -> None:
         """What detection should know of the fleet. Raises `Refused` if the journal cannot be written."""
@@ -102,16 +108,19 @@ class Sentinel:
         """Takes one record. Raises `Refused` if the journal cannot be written."""
         self._steps.feed(record)
         if record.kind == "phase":
-            self._phase(record)
+            self._phases.append(record)
         elif record.kind == "checkpoint":
             self._checkpoint(record)
         for output in self._ingest.record(record, self._now_unix_s()):
             self._said(output)
+        if record.kind == "progress":
+            self._note_phases()
 
     def tick(self) -> None:
         """Lets time pass: silent nodes become blind. Raises `Refused` likewise."""
         for output in self._watch.tick(self._now_unix_s()):
             self._said(output)
+        self._note_phases()
 
     def unheard_s(self, node: str) -> float:
         """For how long nothing was heard of a node; infinite: nothing ever was."""
@@ -133,6 +142,8 @@ class Sentinel:
         for task in self._proposals:
             task.cancel()
         await asyncio.gather(*self._proposals, return_exceptions=True)
+        with contextlib.suppress(Refused):
+            self._note_phases()
 
     def _settle(self) -> None:
         """Closes the incidents of deaths whose job goes on or is over; a run that has not ended closes its
@@ -155,6 +166,10 @@ class Sentinel:
             await asyncio.sleep(AGAIN_S)
             if not self._standing.stands(decision):
                 return
+
+    def _note_phases(self) -> None:
+        while self._phases:
+            self._phase(self._phases.popleft())
 
     def _phase(self, record: StreamRecord) -> None:
         v = record.v

@@ -207,6 +207,8 @@ CHECKS: dict[str, Check] = {
     "committed": _committed,
     "released": _released,
 }
+#: These look at what the step's calls have answered, and at no node.
+OF_ANSWERS = frozenset({"committed"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:

@@ -277,6 +277,8 @@ def _verify(state: RunState, step: Step) -> Advance:
     if not step.verify:
         return _complete(state, _values(state, step))
     state = _put(state, stage="verify")
+    if step.verify in checks.OF_ANSWERS:
+        return _observed(state, Observed({}))
     return state, [Arm(_token(state), step.deadline_s), Observe()]
 
 

@@ -20,6 +20,17 @@ from gridctl.runbook.events import Started
 STEPS = Policy().watch_steps
 
 
+class Busy(StepLog):
+    """A step of another job comes as the watch begins."""
+
+    woken = False
+
+    async def changed(self) -> None:
+        if self.woken:
+            await super().changed()
+        self.woken = True
+
+
 def watched_for(bound_s: float) -> Plan:
     plan = plan_for(fleet())
     steps = [msgspec.structs.replace(s, deadline_s=bound_s) if s.watch_steps else s for s in plan.steps]
@@ -74,7 +85,7 @@ def driven(plan: Plan, log: StepLog, look: Callable[[], Mapping[str, Node]]) -> 
 
 
 def test_a_watch_that_ends_without_steps_says_of_whom_and_what_their_agents_say() -> None:
-    plan, log = watched_for(1.5), StepLog()
+    plan, log = watched_for(1.5), Busy()
     for number in (0, 1):
         for index in range(60, 60 + (STEPS if number == 0 else 2)):
             log.feed(step(number, index))
@@ -90,7 +101,7 @@ def test_a_watch_that_ends_without_steps_says_of_whom_and_what_their_agents_say(
 
 
 def test_a_controller_that_slept_past_the_deadline_first_hears_what_has_come() -> None:
-    plan, log = watched_for(0.2), StepLog()
+    plan, log = watched_for(0.2), Busy()
     slept: list[bool] = []
 
     def look() -> Mapping[str, Node]:
