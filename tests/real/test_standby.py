@@ -16,6 +16,7 @@ from gridagent.journal import read
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Format
 from gridctl.model.plans import Gate
+from gridctl.model.runs import ENDS, Run
 
 YES = ("--yes", "--reason", "a drill")
 
@@ -186,4 +187,31 @@ def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: C
         it.kill(1)
         it.run.pace(0.02)
         it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize("job", [Job("ddp", world=4), *in_full(Job("fsdp", world=4))], ids=named)
+def test_a_second_death_before_the_cut_does_not_use_the_first_standby_up(
+    crashing: CrashFleet, job: Job
+) -> None:
+    def ends() -> list[str]:
+        return [its.state for its in it.client.view("runs", Run) if its.who == "policy" and its.state in ENDS]
+
+    with drill(crashing, job, spares=2) as it:
+        first = it.do(runbook="standby-add", rank=1).moves[0].target.session
+        it.do(runbook="standby-add", rank=3)
+        standbys = sorted(it.run.left, key=lambda its: its.session != first)
+        gridctl(it.home.state, "freeze", it.run.name, *YES)
+        it.hold()
+        it.kill(1)
+        it.release()
+        it.stands()
+        it.run.ranks[3].process.send_signal(signal.SIGSTOP)
+        gridctl(it.home.state, "thaw", it.run.name, *YES)
+        wait_for("the standby joins", lambda: ".join" in standbys[0].agent.client().status().running_op)
+        it.kill(3)
+        wait_for("the second take-over", lambda: "done" in ends())
+        assert len(ends()) == 2
+        it.run.ranks |= dict(zip((1, 3), standbys, strict=True))
+        it.run.left.clear()
         assert it.finish() == 0

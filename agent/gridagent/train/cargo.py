@@ -35,6 +35,9 @@ class Cargo:
         #: Read and verified before anybody stops for it.
         self._snapshot = session.snapshots.load(order.back_to) if order.back_to else None
         follower = session.shadows.follower
+        living = {member.session for member in order.members if member.role == "survivor"}
+        #: It is the standby of a dead rank, and perhaps the only one who has its state.
+        self.heir = follower is not None and self._sources[session.rank].session in living
         if follower and (order.standing or self._sources[session.rank].state_from != "shadow"):
             follower.stop()
 

@@ -463,10 +463,11 @@ class Driver:
 
     def drop(self) -> None:
         """Forgets what was prepared; training goes on as if nothing had been."""
-        role = self._me.partition(":")[0]
         self._close()
         self._next.forget()
-        if role == "target":
+        if self._cargo and self._cargo.heir and self._idle():
+            self._session.handovers.stay()
+        elif self._me.startswith("target:"):
             end_soon(self._session, "retired")
 
     def _close(self) -> None:

@@ -13,7 +13,7 @@ from gridagent.train import sockets
 from gridagent.train.channels import MEET_TIMEOUT_S
 from gridagent.train.context import CONTEXT
 from gridagent.train.driver import Driver
-from gridagent.train.ending import end_process, end_soon
+from gridagent.train.ending import end_process, end_soon, hold_s
 from gridagent.train.errors import HandoverError
 from gridagent.train.hashes import known_hashes
 from gridagent.train.link import LinkError
@@ -89,6 +89,16 @@ class Handovers:
         timer = threading.Timer(bound_s, self._unreleased, args=(bound_s,))
         timer.daemon = True
         timer.start()
+
+    def stay(self) -> None:
+        """A take-over was dropped before it touched this standby: it serves the next, while a job stands."""
+        timer = threading.Timer(hold_s(), self._unneeded, args=(self._driver,))
+        timer.daemon = True
+        timer.start()
+
+    def _unneeded(self, last: Driver | None) -> None:
+        if self._driver is last:
+            end_process(self._session, "retired", 0)
 
     def _unreleased(self, bound_s: float) -> None:
         print(
