@@ -98,6 +98,7 @@ KINDS = [
     Job("scaler", ("float16",), steps=24),
     Job("fsdp", steps=24),
     Job("late_group", ("3",), steps=24),  # the script itself reduces within the step
+    Job("twice", steps=24, script="reducers.py"),
     *in_full(
         Job("seldom", steps=24, script="reducers.py"),
         Job("compiled", steps=24, script="reducers.py"),

@@ -157,7 +157,7 @@ class Attempts:
         try:
             return self._leave(tolerance, error)
         finally:
-            tolerance.armed = tolerance.at_start = False
+            tolerance.armed = False
 
     def again(self, loader: Any) -> list[Any]:
         """The batch of `loader` that has to be given out once more, if there is one."""
@@ -206,8 +206,6 @@ class Attempts:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
         self._unfed = self._abandoned = False
         self._micros = 0
-        if self._tolerance is not None:
-            self._tolerance.forwards = 0
         self._kept.clear()
         self._last.clear()
         self._again.clear()
@@ -381,7 +379,7 @@ class Attempts:
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("taken for a consequence of the failed collective: %r", error)
         if not self._aborted:
-            self._stand(midway=error is not None and not tolerance.left_at_start)
+            self._stand(midway=error is not None)
         if self._abandoned:
             self._close()
             return True

@@ -9,7 +9,9 @@ import functools
 import math
 import sys
 import threading
+import traceback
 from collections.abc import Sequence
+from types import FrameType
 from typing import Any
 
 import torch
@@ -17,7 +19,7 @@ import torch
 from gridagent.train.context import CONTEXT
 from gridagent.train.sharding import fully_sharded
 from gridagent.train.state import RankState
-from gridagent.train.tolerance import StepAborted, Tolerance, called_by_script
+from gridagent.train.tolerance import DDP_FILE, StepAborted, Tolerance, called_by_script
 
 #: Places in a replica's backward pass where it may be left. Each costs every step some ten microseconds.
 _EXITS = 16
@@ -26,44 +28,39 @@ _EXITS = 16
 def add_exits(state: RankState, tolerance: Tolerance) -> None:
     """From now on a step that is void raises `StepAborted` soon, where `disarm` can follow."""
     for replica in state.replicas:
-        replica.register_forward_hook(_after_forward)
+        replica.register_forward_hook(_at_forward)
     if list(fully_sharded(state)):
         return
-    if len(state.replicas) == 1:
-        state.replicas[0].register_forward_pre_hook(_before_forward)
+    tolerance.exit = _at_buffers
     leave = functools.partial(_after_gradient, tolerance, state.replicas)
     for replica in state.replicas:
+        replica.register_forward_pre_hook(_at_forward)
         trained = [its for its in replica.parameters() if its.requires_grad]
         for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
             parameter.register_post_accumulate_grad_hook(leave)
 
 
-def _before_forward(replica: Any, _inputs: Any) -> None:
-    """As `_after_forward`. Before a step's first forward pass there is nothing to disarm."""
-    if torch.compiler.is_compiling() or not (tolerance := CONTEXT.registry.tolerance):
-        return
-    session = CONTEXT.session
-    if not (session and tolerance.armed and replica in session.state.replicas):  # a copy has this hook, too
-        return
-    tolerance.forwards += 1
-    tolerance.at_start = (
-        tolerance.forwards == 1
-        and threading.get_ident() == tolerance.trainer
-        and _settled(replica)
-        and called_by_script(sys._getframe())
-    )
-    if tolerance.at_start and tolerance.in_vain():
-        tolerance.leave_at_start()
-
-
-def _after_forward(*_: Any) -> None:
+def _at_forward(*_: Any) -> None:
     """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
-    if torch.compiler.is_compiling() or not (tolerance := CONTEXT.registry.tolerance):
+    if not torch.compiler.is_compiling():
+        _leave(sys._getframe())
+
+
+def _at_buffers(caller: FrameType) -> None:
+    """Ranks that are early wait where DDP hands out its buffers, and learn of a death there."""
+    if not (caller.f_code.co_filename.endswith(DDP_FILE) and "broadcast" in caller.f_code.co_name):
         return
-    if threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
+    for frame, _ in traceback.walk_stack(caller):
+        if frame.f_code.co_filename.endswith(DDP_FILE) and frame.f_code.co_name == "forward":
+            _leave(frame.f_back)
+            return
+
+
+def _leave(frame: FrameType | None) -> None:
+    tolerance, session = CONTEXT.registry.tolerance, CONTEXT.session
+    if not tolerance or threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
         return
-    session = CONTEXT.session
-    if session and called_by_script(sys._getframe()) and all(map(can_disarm, session.state.replicas)):
+    if session and called_by_script(frame) and all(map(can_disarm, session.state.replicas)):
         tolerance.left_early = True
         raise StepAborted(tolerance.failure)
 
@@ -80,14 +77,11 @@ def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: t
 def can_disarm(replica: Any) -> bool:
     """Not where it counts hooks, wants sparse gradients, is still learning their order, or waits for those of
     parameters that the script has frozen for now."""
-    if not _settled(replica):
+    settled = replica._has_rebuilt_buckets or replica.find_unused_parameters
+    if not settled or replica.static_graph:
         return False
     trained, sparse = replica._build_params_for_reducer()
     return not any(sparse) and len(trained) == replica._get_ddp_logging_data()["num_parameter_tensors"]
-
-
-def _settled(replica: Any) -> bool:
-    return bool(replica._has_rebuilt_buckets or replica.find_unused_parameters) and not replica.static_graph
 
 
 def show_buckets(state: RankState) -> None:

@@ -21,7 +21,7 @@ from datetime import timedelta
 from itertools import islice
 from queue import SimpleQueue
 from types import FrameType
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -51,6 +51,7 @@ _INSIDE = (
     "/torch/nn/modules/_functions.py",
 )
 _OURS = ("/gridagent/train/group.py", "/gridagent/train/tolerance.py")
+DDP_FILE = "/torch/nn/parallel/distributed.py"
 
 
 class StepAborted(BaseException):
@@ -79,9 +80,8 @@ class Tolerance:
         self.spoilt = False  #: the training thread was given what no peer sent
         self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
         self.left_early = False  #: a void step was left early, so that DDP still waits for gradients
-        self.forwards = 0  #: of DDP that have begun in this step
-        self.at_start = False  #: that is its first, which may be left until DDP has handed out its buffers
-        self.left_at_start = False  #: it was, so that DDP waits for nothing
+        #: Is told who is about to be given what no peer sent, and may raise `StepAborted`: see reducer.py.
+        self.exit: Callable[[FrameType], None] = lambda _caller: None
         self.patience_s = (
             math.inf
         )  #: a wait has failed that lasts so long after a peer's connection has ended
@@ -147,11 +147,6 @@ class Tolerance:
             self.fail("the connection to a peer has ended")
         return bool(self.failure)
 
-    def leave_at_start(self) -> NoReturn:
-        """Raises `StepAborted` before anything of a void step is computed."""
-        self.left_at_start = True
-        raise StepAborted(self.failure)
-
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
         """Wraps work that was just started."""
         guarded = TolerantWork(self, work, method, args)
@@ -193,9 +188,8 @@ class Tolerance:
         frame = sys._getframe(1)
         if method == "broadcast" and is_bucket_layout(frame, args):
             self.buckets_spoilt = True
-        ours = self.at_start and threading.get_ident() == self.trainer
-        if ours and method == "broadcast" and "broadcast" in _of_ddp(frame):  # its buffers
-            self.leave_at_start()
+        if caller := _caller(frame):
+            self.exit(caller)
         if called_by_script(frame):
             raise StepAborted(f"a collective failed: {self.failure}")
 
@@ -228,7 +222,7 @@ class Tolerance:
         """New inner groups are in."""
         with self._lock:
             self.failure, self._dropping = "", None
-            self.spoilt = self.buckets_spoilt = self.left_early = self.left_at_start = False
+            self.spoilt = self.buckets_spoilt = self.left_early = False
 
 
 @untraced
@@ -326,25 +320,24 @@ def _tensors(value: Any) -> Iterator[Tensor]:
             yield from _tensors(item)
 
 
+def _caller(frame: FrameType | None) -> FrameType | None:
+    """Who has called the collective."""
+    while frame is not None and frame.f_code.co_filename.endswith(_OURS):
+        frame = frame.f_back
+    return frame
+
+
 def is_bucket_layout(frame: FrameType | None, args: tuple[Any, ...]) -> bool:
     """Is this broadcast DDP's reducer handing out rank 0's order of gradients, as int32 vectors?
 
     It is called from DDP's own forward, buffers by way of functions that synchronise.
     """
-    if not (caller := _of_ddp(frame)):
+    frame = _caller(frame)
+    if frame is None or not frame.f_code.co_filename.endswith(DDP_FILE):
         return False
     tensors = list(_tensors(args[0])) if args else []
-    of_buffers = any(word in caller for word in ("sync", "broadcast"))
+    of_buffers = any(word in frame.f_code.co_name for word in ("sync", "broadcast"))
     return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
-
-
-def _of_ddp(frame: FrameType | None) -> str:
-    """The name of DDP's function that has called this collective; "" if it was another's."""
-    while frame is not None and frame.f_code.co_filename.endswith(_OURS):
-        frame = frame.f_back
-    if frame is None or not frame.f_code.co_filename.endswith("/torch/nn/parallel/distributed.py"):
-        return ""
-    return frame.f_code.co_name
 
 
 def called_by_script(frame: FrameType | None) -> bool:

@@ -67,6 +67,20 @@ def counted(norm: str = "") -> Training:
 
 
 @kind
+def twice() -> Training:
+    """DDP waits for gradients as its last forward pass begins, and no hook has seen the passes before."""
+    model = DDP(net(norm=True))
+
+    def forward(batch: Tensor) -> Tensor:
+        with model.no_sync():
+            model.forward(batch * 2).square().mean().backward()
+        loss: Tensor = model.forward(batch).square().mean() + model(batch.flip(0)).square().mean()
+        return loss
+
+    return Training(model, adamw(model), forward)
+
+
+@kind
 def seldom() -> Training:
     """A layer is used in few steps and stepped in all since: its gradient stays, as zeros in a bucket."""
     model = DDP(Seldom(), find_unused_parameters=True, gradient_as_bucket_view=True)
