@@ -33,8 +33,8 @@ def _content(path: Path) -> bytes:
 
 def _agent_code() -> str:
     here = Path(__file__).parent
-    paths = [*here.glob("*.py"), *here.parent.glob("wire/*.py"), here.parent / "framing.py"]
-    return _digest((path.name, _content(path)) for path in paths)
+    paths = [*here.rglob("*.py"), *here.parent.glob("wire/*.py"), here.parent / "framing.py"]
+    return _digest((path.relative_to(here.parent).as_posix(), _content(path)) for path in paths)
 
 
 #: What two processes of one hand-over say to each other: gridagent.train and its messages, as they were when

@@ -18,7 +18,6 @@ With nothing to do `end_step` costs a few microseconds. Without an agent everyth
 import logging
 import os
 import queue
-import statistics
 import threading
 import time
 from collections import deque
@@ -34,18 +33,17 @@ from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.context import CONTEXT
-from gridagent.train.deputy import CALLED_BEFORE, objection
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
-from gridagent.train.hashes import known_hashes
 from gridagent.train.portions import Portioning
 from gridagent.train.reducer import show_buckets
+from gridagent.train.report import describe
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
-from gridagent.train.state import CATEGORIES, RankState, StateError, digests, inventory_digest
+from gridagent.train.state import RankState, StateError, digests
 
 _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
@@ -87,7 +85,7 @@ class Session:
         self._callbacks: list[Callable[[], None]] = []
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self._taken = 0  #: batches since the last step ended
-        self._step_s: deque[float] = deque(maxlen=64)
+        self.step_times_s: deque[float] = deque(maxlen=64)
         self._last_s = time.perf_counter()
         # The training thread's mailbox. `attention` is the one thing that end_step looks at.
         self.attention = False
@@ -201,7 +199,7 @@ class Session:
             self.attempts.ended()
         if self._link is not None:
             loss = _number(loss)
-            self._step_s.append(step_s)
+            self.step_times_s.append(step_s)
             if self.is_owner:
                 self._link.step(
                     self.epoch,
@@ -433,48 +431,7 @@ class Session:
 
     def report(self) -> wire.SessionReport:
         """What the pre-flight compares. Runs in the training thread, at a boundary."""
-        blockers: list[wire.Blocker] = []
-        sizes = dict.fromkeys(CATEGORIES, 0)
-        inventory = ""
-        try:
-            found = [*self.state.blockers(void=self.attempts.void), *self.feeds.blockers()]
-            blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-            if strange := CONTEXT.registry.strangers():
-                text = f"{strange}: a spare cannot join it. Make it with the backend grid, or with none named"
-                blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
-            if self.attempts.void and (why := objection(self)):
-                blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
-            if self.attempts.void and self.attempts.calls_before > 0:
-                blockers.append(wire.Blocker(code="called-before", text=CALLED_BEFORE, fatal=True))
-            entries = self.state.inventory(loaders=self.is_owner)
-            inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
-            for entry in entries:
-                sizes[entry.category] += entry.nbytes
-        except StateError as error:
-            blockers.append(wire.Blocker(code="state-cannot-move", text=str(error), fatal=True))
-        except Exception as error:  # of a registered object's own state_dict
-            text = f"a registered object cannot say its state: {type(error).__name__}: {error}"
-            blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
-        return wire.SessionReport(
-            role="rank" if self.is_owner else "spare",
-            job=self.job,
-            rank=self.rank,
-            world_size=self.world_size,
-            epoch=self.epoch,
-            step=self.step,
-            pid=os.getpid(),
-            state_bytes=sizes,
-            groups=CONTEXT.registry.describe(),
-            buckets=self.buckets(),
-            inventory=inventory,
-            facts=CONTEXT.facts() | self.state.values(),
-            environment=CONTEXT.environment,
-            blockers=blockers,
-            portions=self.portioning.counts,
-            quick_hash=known_hashes()[0],
-            micro_batch_s=self.portioning.micro_batch_s,
-            step_s_median=statistics.median(self._step_s) if self._step_s else 0.0,
-        )
+        return describe(self)
 
     def buckets(self) -> str:
         """DDP's bucket layout after its rebuild: "5 4,3 2 1 0", one part a bucket; several DDPs by ";"."""
