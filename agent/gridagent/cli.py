@@ -56,6 +56,9 @@ def _parser() -> argparse.ArgumentParser:
     execute.add_argument("--tenant", help="whose job it is: checkpoints open for that tenant alone")
     execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
     execute.add_argument(
+        "--auto", action="store_true", help="serve an unchanged transformers.Trainer or Lightning script"
+    )
+    execute.add_argument(
         "--spares",
         type=int,
         metavar="N",
@@ -83,18 +86,21 @@ def _serve(arguments: argparse.Namespace) -> int:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.launch import LaunchError, register
+    from gridagent.launch import LaunchError, command_to_run, register
 
     home = Home(arguments.home)
     argv: list[str] = arguments.argv
     if arguments.tenant:
         os.environ["GRIDAGENT_TENANT"] = arguments.tenant
+    if arguments.auto:
+        os.environ["GRIDAGENT_AUTO"] = "1"
     if arguments.spares is not None:
         from gridagent.slot import Slot
 
         home.config()
         words = ["exec", "--home", str(home.root), f"--job={arguments.job}", *["--resume"] * arguments.resume]
         return Slot(home, arguments.job, arguments.spares, [*words, "--", *argv]).run()
+    command = command_to_run(argv)
     environment = register(home, home.config(), arguments.job, argv)
     if arguments.resume:
         environment["GRIDAGENT_RESUME"] = "1"
@@ -103,7 +109,7 @@ def _exec(arguments: argparse.Namespace) -> int:
             f"gridagent: nothing serves {home.root} yet: no rank here can move until it does", file=sys.stderr
         )
     try:
-        os.execvpe(argv[0], argv, environment)
+        os.execvpe(command[0], command, environment)
     except OSError as error:
         raise LaunchError(f"{argv[0]} cannot be run: {error.strerror}") from None
 

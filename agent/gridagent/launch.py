@@ -13,6 +13,7 @@ from gridagent.home import AgentConfig, Home
 from gridagent.identity import NAME, write_file
 from gridagent.names import job_flaw
 from gridagent.redact import is_secret
+from gridagent.script import with_auto
 from gridagent.wire import LaunchSpec
 
 _OF_SRUN = {"RANK": "SLURM_PROCID", "WORLD_SIZE": "SLURM_STEP_NUM_TASKS", "LOCAL_RANK": "SLURM_LOCALID"}
@@ -100,6 +101,20 @@ def place_in_job() -> tuple[int, int, int]:
             " `gridagent exec` for each rank, e.g. by srun or torchrun --no-python"
         ) from None
     return rank, world_size, local_rank
+
+
+def command_to_run(argv: list[str]) -> list[str]:
+    """Apply GRIDAGENT_AUTO to the user's command line; where it cannot apply, say why and unset it."""
+    if os.environ.get("GRIDAGENT_AUTO") == "1":
+        if command := with_auto(argv):
+            return command
+        print(
+            "gridagent: --auto serves only `python SCRIPT` and `python -m MODULE` (also with -u, -B, -q):"
+            f" this {argv[0]} command runs unchanged",
+            file=sys.stderr,
+        )
+    os.environ.pop("GRIDAGENT_AUTO", None)
+    return argv
 
 
 def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict[str, str]:

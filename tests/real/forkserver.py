@@ -16,6 +16,7 @@ import contextlib
 import ctypes
 import gc
 import importlib
+import itertools
 import json
 import os
 import queue
@@ -235,13 +236,19 @@ def become(order: dict[str, Any]) -> int:
 
 
 def run_here(_program: str, argv: list[str], environment: dict[str, str]) -> None:
-    """In the place of exec: `python SCRIPT ARGS` in this process."""
+    """In the place of exec: `python SCRIPT ARGS` or `python -m MODULE ARGS` in this process."""
     os.environ.update(environment)
     if os.environ.pop("FORKSERVER_NO_AGENT", ""):  # the undisturbed run knows of no agent
         del os.environ["GRIDAGENT_SOCKET"]
-    sys.argv = argv[1:]
-    sys.path.insert(0, os.path.dirname(os.path.abspath(argv[1])))
-    runpy.run_path(argv[1], run_name="__main__")
+    words = [*itertools.dropwhile(("-u", "-B", "-q").__contains__, argv[1:])]
+    if words[0] == "-m":
+        sys.argv = words[1:]
+        sys.path.insert(0, os.getcwd())
+        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = words
+        sys.path.insert(0, os.path.dirname(os.path.abspath(words[0])))
+        runpy.run_path(words[0], run_name="__main__")
     sys.exit(0)
 
 
