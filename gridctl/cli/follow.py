@@ -44,6 +44,10 @@ def run_page(run: Run) -> Page:
         ("who", run.who),
         ("started", local(run.started_unix_s)),
         ("ended", local(run.ended_unix_s) if run.ended_unix_s else ""),
+        ("bit-identical", "NO" if run.identity == "no" else run.identity),
+        *(("verified", text) for text in run.verified),
+        *(("unverified", text) for text in run.unverified),
+        *(("differs", text) for text in run.differs),
     ]
     return Page(data=full(run), columns=STEPS, items=run.steps, facts=facts)
 

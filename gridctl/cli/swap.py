@@ -102,7 +102,8 @@ def _of_a_cut(plan: Plan) -> list[tuple[str, str]]:
         ("in money", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
         ("basis", cost.basis),
         *(_now_or_later(plan.cost) if plan.moves and not plan.standing else ()),
-        ("bit-identical", "yes" if plan.bit_identical else "NO, see below"),
+        ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
+        *(("unverified", text) for text in plan.unverified),
     ]
 
 

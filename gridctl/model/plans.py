@@ -160,7 +160,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     moves: list[Move] = []
     members: list[Member] = []
     cost: Cost = Cost(steps_lost=0, pause_s=0.0, preparation_s=0.0, state_bytes=0)
-    bit_identical: bool = False
+    bit_identical: bool = False  #: nothing is known to differ, and nothing is unverified
+    unverified: list[str] = []  #: what could not be checked
     standing: bool = False  #: the job stands in a spoilt step, and this brings it on
     assume_dead: bool = False  #: `node` does not answer, and a person says that what ran there is dead
     # of a reset
@@ -203,6 +204,13 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def cuts(self) -> bool:
         """Does it make a new epoch?"""
         return self.runbook in CUTS
+
+    @property
+    def identity(self) -> str:
+        """Return whether later losses will be bit-identical: "yes", "unverified" or "no"."""
+        if self.bit_identical:
+            return "yes"
+        return "unverified" if self.unverified and not self.blockers else "no"
 
     @property
     def purpose(self) -> str:

@@ -65,6 +65,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     started_unix_s: float = 0.0
     ended_unix_s: float = 0.0
     steps: list[StepRun] = []
+    #: Whether later losses are bit-identical: yes, unverified or no. "" until a handover has committed.
+    identity: str = ""
+    verified: list[str] = []  #: compared between source and spare, and equal
+    unverified: list[str] = []  #: could not be checked
+    differs: list[str] = []  #: known to differ, and accepted with the plan
 
 
 class Moment(msgspec.Struct, frozen=True, kw_only=True):

@@ -118,6 +118,7 @@ def build(
         raise Refused("bad-request", f"agent.toml of {several(bare)} names no checkpoint_object")
     notes = [
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
+        *(f"unverified for a restore: {text}" for text in report.unverified),
         f"each rank keeps up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
         " share the writing out",
         f"sealed for tenant {new.tenant}: BACK UP {escrow}, without which none opens",

@@ -10,6 +10,7 @@ from gridagent.wire import CutReport, SessionReport
 from gridctl.model.fleet import Node, Rank, Sample, ranks_of, spares
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Incident
+from gridctl.runbook import identity
 from gridctl.runbook.basis import changes, of_report
 from gridctl.runbook.events import OpEnded
 
@@ -148,6 +149,18 @@ def _rehearsed(report: SessionReport) -> str:
     return "; ".join(blocker.text for blocker in report.blockers if blocker.code == "loader-reopened")
 
 
+def _joined(context: Context) -> Problem | None:
+    """Turn the run back if source and spare differ, unless the plan was confirmed as not bit-identical."""
+    differs = identity.merged(context.values).differs
+    if not differs or context.plan.identity == "no":
+        return None
+    return Problem(
+        "not-possible",
+        f"later losses would not be bit-identical: {'; '.join(differs)}. Nothing has moved. A new plan"
+        f" (`{context.plan.command}`) lists this as not bit-identical and can then be applied",
+    )
+
+
 def _all_training(context: Context) -> Problem | None:
     """Asked right before the pause: nobody is cut into a job that is not whole, or does not wait for it."""
     wanted = "standing" if context.plan.standing else "training"
@@ -203,12 +216,13 @@ CHECKS: dict[str, Check] = {
     "cordoned": _cordoned,
     "warm": _warm,
     "hot": _hot,
+    "joined": _joined,
     "all-training": _all_training,
     "committed": _committed,
     "released": _released,
 }
 #: These look at what the step's calls have answered, and at no node.
-OF_ANSWERS = frozenset({"committed"})
+OF_ANSWERS = frozenset({"joined", "committed"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:

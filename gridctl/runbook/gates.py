@@ -17,12 +17,13 @@ CLOCK_SLACK_S = 5.0
 #: What a site has accepted by its policy (`require_same_driver = false`), also where nobody looks.
 ACCEPTED = ("driver-differs",)
 
-_canonical = msgspec.json.Encoder(order="deterministic").encode
-
 
 def digest(plan: Plan) -> str:
     """SHA-256 over the plan's JSON without its digest, keys in order."""
-    return hashlib.sha256(_canonical(msgspec.structs.replace(plan, digest=""))).hexdigest()
+    fields = msgspec.to_builtins(msgspec.structs.replace(plan, digest=""), order="deterministic")
+    if not plan.unverified:
+        del fields["unverified"]  # plans that were journaled before this field existed keep their digests
+    return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
 
 def seal(plan: Plan) -> Plan:
@@ -45,10 +46,13 @@ def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
     """Why nobody but a person may apply this plan: what keeps it from being proven bit-identical.
 
     A live swap may go on where the site has accepted the difference; a dead rank's state is not to be had
-    a second time.
+    a second time. What is merely unverified holds back a live swap, since the job trains on meanwhile, but
+    not a recovery: the alternative to that is losing the job.
     """
     accepted = () if plan.standing else ACCEPTED
     why = [blocker.text for blocker in plan.blockers if blocker.code not in accepted]
+    if not plan.standing:
+        why += [f"unverified: {text}" for text in plan.unverified]
     if plan.cost.steps_lost > steps_lost_max:
         why.append(f"it loses {plan.cost.steps_lost} steps, auto_steps_lost_max allows {steps_lost_max}")
     return why

@@ -50,13 +50,13 @@ def build(
         _about(its, report, selection) for its, report in zip(selection.speakers, reports, strict=True)
     ]
     selection = selection.shadowed() if _by_shadow(selection, reports, policy) else selection
-    request, job, moves = selection.request, selection.job, selection.moves
+    request, job = selection.request, selection.job
     blockers = [*selection.blockers, *_blockers(selection, reports, launches)]
     refuse_if_fatal(blockers)
     relied_on = basis.of_nodes(selection.members, nodes)
-    for report in reports:
-        relied_on.update(basis.of_report(report))
+    relied_on.update(fact for report in reports for fact in basis.of_report(report).items())
     cost = price(selection, reports, policy, rates, forecasts or {})
+    unverified = list(dict.fromkeys(text for report in reports for text in report.unverified))
     notes = [*_risks(selection, launches), *_of_shadows(selection, cost), *_notes(selection, nodes)]
     return seal(
         Plan(
@@ -76,18 +76,25 @@ def build(
             epoch_from=job.epoch,
             epoch_to=job.epoch + 1,
             chair=selection.chair,
-            moves=moves,
+            moves=selection.moves,
             members=selection.members,
             steps=Steps(selection, reports, launches, nodes, policy, handover).all(),
             relied_on=relied_on,
             cost=cost,
-            bit_identical=not blockers,
+            bit_identical=not blockers and not unverified,
+            unverified=unverified,
             standing=selection.standing,
             assume_dead=request.assume_dead,
             blockers=blockers,
-            notes=[*warnings, *selection.notes, *notes, *dict.fromkeys(_of_slurm(selection))],
+            notes=[*warnings, *selection.notes, *notes, *_further_notes(selection, reports)],
         )
     )
+
+
+def _further_notes(selection: Selection, reports: Sequence[SessionReport]) -> list[str]:
+    """Return the notes of the sessions and those about Slurm, each once."""
+    notes = [note for report in reports for note in report.notes]
+    return list(dict.fromkeys([*notes, *_of_slurm(selection)]))
 
 
 def _about(speaker: Member, report: SessionReport, selection: Selection) -> SessionReport:

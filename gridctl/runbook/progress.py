@@ -6,6 +6,7 @@ import msgspec
 
 from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import ENDS, Run, StepRun
+from gridctl.runbook import identity
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,4 +137,14 @@ def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
         started_unix_s=progress.started_unix_s,
         ended_unix_s=progress.ended_unix_s,
         steps=steps,
+        **_identity(plan, progress),
     )
+
+
+def _identity(plan: Plan, progress: Progress) -> dict[str, Any]:
+    """Return the fields of a `Run` about bit identity; none before a handover's commit."""
+    if not plan.cuts or not any(step.commits and step.name in progress.done for step in plan.steps):
+        return {}
+    found = identity.of_run(plan, progress.done.get("join", []))
+    word = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
+    return {"identity": word, **msgspec.structs.asdict(found)}

@@ -311,6 +311,7 @@ class Steps:
             text="all members meet the chair and build the groups of the new epoch; "
             + ("the others come to stand before one step" if selection.standing else "training goes on"),
             calls=calls,
+            verify="joined",
             deadline_s=self.join_s + 15.0,
             hasty=True,
         )

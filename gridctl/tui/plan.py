@@ -13,6 +13,11 @@ _MARKS = {"planned": " ", "started": ">", "done": "+", "failed": "!", "undoing":
 _KIB = 1024
 #: What the pause is made of, in its order.
 _PARTS = ("capture", "transport", "verify", "switch")
+_IDENTITY = {
+    "yes": "yes: every later loss is that of the undisturbed run",
+    "unverified": "UNVERIFIED: nothing is known to differ, but not everything could be checked",
+    "no": "NO, see below",
+}
 
 
 def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
@@ -59,8 +64,8 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
         *(("", line) for line in cost.comparison),
     ]
-    identical = "yes: every later loss is that of the undisturbed run"
-    return [*facts, ("identical", identical if plan.bit_identical else "NOT PROVEN, see below")]
+    facts.append(("identical", _IDENTITY[plan.identity]))
+    return [*facts, *(("unchecked", text) for text in plan.unverified)]
 
 
 def _gpus(gpus: list[int]) -> str:
@@ -98,6 +103,10 @@ def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
         ("job", run.job),
         ("incident", run.incident),
         ("who", run.who),
+        ("identical", _IDENTITY.get(run.identity, "")),
+        *(("verified", text) for text in run.verified),
+        *(("unchecked", text) for text in run.unverified),
+        *(("differs", text) for text in run.differs),
     ]
     steps = [
         line
@@ -158,8 +167,11 @@ def _next(run: Run) -> str:
         return f"It is {run.state} and waits for a person. a: resume it, or roll it back."
     stays = any(step.name == "cordon" and step.state == "done" for step in run.steps)
     cordoned = f" {visible(run.node)} stays cordoned: on it, a and then r resets it, u opens it again."
+    done = "Done, and verified: the steps above say by what."
+    if run.identity in ("unverified", "no"):
+        done = "Done, but not verified as bit-identical: see above."
     return {
-        "done": f"Done, and verified: the steps above say by what.{cordoned * stays}",
+        "done": f"{done}{cordoned * stays}",
         "aborted": "Aborted: the old members train on.",
         "rolled-back": "Rolled back: the old members train on.",
     }.get(run.state, "It failed: nothing goes on by itself. a: what can be done.")

@@ -168,6 +168,7 @@ class World:
     lost_after: list[int] = field(default_factory=list)  #: ranks that end while the swap is watched
     facts: dict[str, str] = field(default_factory=dict)  #: of the warm spare, where they differ
     late: list[Blocker] = field(default_factory=list)  #: of the warm spare
+    joined: Any = field(default_factory=dict)  #: every member's reply to the join
 
     def nodes(self) -> dict[str, Node]:
         epoch = 2 if self.returned else 1 if self.committed else 0
@@ -218,6 +219,8 @@ class World:
                 return msgspec.to_builtins(report(1, facts=facts, blockers=self.late))
             case "handover.open":
                 return msgspec.to_builtins(ChairOffer(store_host="h", store_port=1, nonce="n"))
+            case "handover.join":
+                return self.joined
             case "handover.release":
                 self.released = True
             case "handover.cut":

@@ -105,7 +105,7 @@ class Command(Message, tag="command"):
     specialise      `Specialise`           `SessionReport`, once warmed up (parked spares only)
     open            `HandoverOpen`         `ChairOffer` (the chair only): listens, hosts the new store
     meet            `MeetRequest`          `MeetReply`: key agreement for one sealed channel
-    join            `HandoverJoin`         {} once the groups of the next epoch stand
+    join            `HandoverJoin`         `Joined`, once the groups of the next epoch are built
     cut             `HandoverCut`          `CutReport` (the chair only): arm ... resume, or abort
     abort           {handover, reason}     {} ; drops what was prepared, never after a commit
     release         {handover}             {} ; a frozen source ends its process
@@ -170,6 +170,8 @@ class SessionReport(Message):
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
     micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
     quick_hash: Hash = "sha256"  #: of those that it has, on its processor
+    unverified: list[str] = []  #: what could not be checked, so that bit identity is not promised
+    notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
 
 
 class LaunchSpec(Message):
@@ -260,6 +262,14 @@ class HandoverJoin(Message):
     standing: bool = False  #: all ranks stand in a spoilt step: that step, or the next, is the boundary
     back_to: Snapshot | None = None  #: this member's, where all ranks go back to one
     damage: str = ""  #: spoils the transfer on purpose; agents refuse it unless started to allow it
+
+
+class Joined(Message):
+    """The reply to `join`: what this member has compared between a source and its spare."""
+
+    verified: list[str] = []  #: compared and equal, e.g. "the next batch of loader"
+    unverified: list[str] = []  #: could not be compared
+    differs: list[str] = []  #: compared and different
 
 
 class MeetRequest(Message):

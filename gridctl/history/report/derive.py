@@ -211,6 +211,7 @@ def _gate(record: Record) -> facts.Gate:
 
 def _plans(folded: _Folded) -> Iterator[facts.Planned]:
     applied = {run.plan: run.id for run in folded.runs}
+    unverified = {run.plan: run.unverified for run in folded.runs}
     for record, plan in folded.plans.values():
         moves = [f"rank {m.rank} from {m.origin or m.source.node} to {m.target.node}" for m in plan.moves]
         yield facts.Planned(
@@ -222,7 +223,7 @@ def _plans(folded: _Folded) -> Iterator[facts.Planned]:
             pause_s=plan.cost.pause_s,
             comparison=plan.cost.comparison,
             accepted=[f"{blocker.code}: {blocker.text}" for blocker in plan.blockers],
-            notes=plan.notes,
+            notes=[*(f"unverified: {t}" for t in unverified.get(plan.id) or plan.unverified), *plan.notes],
         )
 
 
