@@ -66,15 +66,15 @@ def make_step(group: Any, fsdp: bool, text: Text) -> Callable[[], None]:
 def main() -> None:
     out, backend, steps, fsdp = sys.argv[1], sys.argv[2], int(sys.argv[3]), "--fsdp" in sys.argv
     torch.set_num_threads(1)
-    dist.init_process_group("grid" if backend == "both" else backend)
+    dist.init_process_group("gloo" if backend == "both" else backend)
     text = Text(7000 + dist.get_rank())
     jobs = {backend: make_step(None, fsdp, text)}
     if backend == "both":
         jobs = {
-            "grid": make_step(None, fsdp, text),
+            "grid": make_step(dist.new_group(backend="grid"), fsdp, text),
             "gloo": make_step(dist.new_group(backend="gloo"), fsdp, text),
         }
-    aside = dist.new_group(backend="gloo")
+    aside = dist.new_group()
     times: dict[str, list[float]] = {name: [] for name in jobs}
     counted = 0
     for number in range(-WARM_STEPS, steps):

@@ -68,7 +68,7 @@ def test_a_preflight_finds_all_that_stands_in_the_way(trained: TrainingFleet) ->
     assert "own.seen: set cannot be moved" in found["state-cannot-move"].text
     assert "reads something of the kind Loader that is not registered" in found["unregistered-loader"].text
     assert found["foreign-group"].text.startswith(
-        "a process group of the backend gloo: a spare cannot join it"
+        "a process group of the backend other: a spare cannot join it"
     )
     run.discard(handover.targets[1])
     handover.end()

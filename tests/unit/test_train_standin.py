@@ -1,15 +1,15 @@
 """Every collective that torch offers, on a stand-in: answered as a real group would, without peers."""
 
+import subprocess
+import sys
 from datetime import timedelta
 
-import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 from torch.nn.parallel import DistributedDataParallel
 
-from gridagent.train import group as groups
-from gridagent.train.group import COLLECTIVES, ForwardingGroup, GroupError, GroupRegistry, check_torch
+from gridagent.train.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
 from gridagent.train.standin import StandInGroup, StandInStore
 
 
@@ -20,16 +20,22 @@ def test_every_forwarded_collective_has_a_stand_in() -> None:
 
 
 def test_this_torch_is_known() -> None:
-    check_torch()
+    assert unknown_methods() == []
 
 
-def test_an_unknown_collective_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Newer(dist.ProcessGroup):
-        def all_reduce_sparse(self) -> None: ...
-
-    monkeypatch.setattr(groups, "ProcessGroup", Newer)
-    with pytest.raises(GroupError, match=r"does not forward: all_reduce_sparse\. Use a tested version"):
-        check_torch()
+def test_an_unknown_method_fails_only_when_it_is_called() -> None:
+    script = """
+import torch.distributed as dist
+dist.ProcessGroup.all_reduce_sparse = lambda self: None
+import gridagent.train
+dist.init_process_group("grid", store=dist.HashStore(), rank=0, world_size=1)
+dist.barrier()
+print("trained", flush=True)
+dist.group.WORLD.all_reduce_sparse()
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert done.stdout == "trained\n"
+    assert "GroupError: ProcessGroup.all_reduce_sparse of torch" in done.stderr
 
 
 def one_rank(name: str, standin: StandInGroup | None) -> ForwardingGroup:

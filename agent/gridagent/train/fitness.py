@@ -37,7 +37,7 @@ def all_fit(session: "Session", fit: bool) -> bool:
     while missing := [rank for rank, key in keys.items() if not store.check([key])]:
         waited_s = time.monotonic() - begun_s
         late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} did not come to session.attempt()"
-        if waited_s > world.timeout.total_seconds():
+        if waited_s > getattr(world, "timeout", dist.default_pg_timeout).total_seconds():
             raise SessionError(f"{late}: it must enclose the step on every rank")
         if waited_s > _MEET_S and not told:
             told = True

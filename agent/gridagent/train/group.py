@@ -1,7 +1,7 @@
 """Process groups whose inside can be exchanged while DDP, FSDP2 and meshes keep the outside.
 
-`dist.init_process_group("grid")`, and every `new_group` and device mesh after it, come out of
-`_create` below: each gets a `ForwardingGroup` around an inner group of epoch e. To change the
+The default group, and every `new_group` and device mesh after it, come out of `GroupRegistry.create`
+(see backend.py): each gets a `ForwardingGroup` around an inner group of epoch e. To change the
 membership of the job, the groups of epoch e+1 are built beside those of e (`GroupRegistry.build`)
 and exchanged in one go (`GroupRegistry.switch`).
 
@@ -11,6 +11,7 @@ under the method names below; `ProcessGroup` itself cannot be asked for its name
 hence the overridden names.
 """
 
+import inspect
 import os
 import threading
 import weakref
@@ -76,19 +77,6 @@ class GroupError(RuntimeError):
     """A process group cannot do what was asked of it; the message says what to do."""
 
 
-def check_torch() -> None:
-    """Raises `GroupError` if this torch has a collective that is not forwarded (or lacks gloo)."""
-    known = _NOT_COLLECTIVES.union(COLLECTIVES)
-    unknown = [name for name in dir(ProcessGroup) if not name.startswith("__") and name not in known]
-    if unknown:
-        raise GroupError(
-            f"torch {torch.__version__} has process group methods that gridagent does not forward: "
-            f"{', '.join(unknown)}. Use a tested version (see constraints.txt) or a newer gridctl-agent."
-        )
-    if not dist.is_gloo_available():
-        raise GroupError(f"torch {torch.__version__} was built without gloo, which gridagent needs")
-
-
 @untraced
 class _WaitedWork(dist.Work):
     """Work that counts as completed once somebody waited for it.
@@ -126,6 +114,7 @@ class ForwardingGroup(ProcessGroup):
         self.ranks = ranks
         self.timeout = timeout
         self.inner: Any = None
+        self.cuda_backend = "gloo"  #: or "nccl"; CPU tensors always go through gloo
         self._my_rank = rank
         self._name = name
         self._desc = "undefined"
@@ -193,9 +182,12 @@ class ForwardingGroup(ProcessGroup):
     getRank, getSize = rank, size
 
     def getBackendName(self) -> str:
-        return "grid"
+        return "grid"  # for "gloo", DDP's logger in C++ would reach past us for the backend's object
 
-    _get_backend_name = name = getBackendName
+    def name(self) -> str:
+        return self.cuda_backend
+
+    _get_backend_name = name
 
     @property
     def group_name(self) -> str:  # type: ignore[override]
@@ -223,7 +215,7 @@ class ForwardingGroup(ProcessGroup):
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu")]  # DCP's async_save asks whether there is a backend for it
+        return [torch.device("cpu"), *[torch.device("cuda")] * torch.cuda.is_available()]
 
     def _get_backend(self, device: torch.device) -> Any:
         return self._live()._get_backend(device)
@@ -258,8 +250,27 @@ def _forwarder(method: str) -> Callable[..., Any]:
     return call
 
 
+def _refuser(method: str) -> Callable[..., Any]:
+    def call(*_args: Any, **_kwargs: Any) -> Any:
+        raise GroupError(
+            f"ProcessGroup.{method} of torch {torch.__version__} is not supported by this gridagent. "
+            "Use a tested version of torch (see constraints.txt) or a newer gridagent."
+        )
+
+    return call
+
+
+def unknown_methods() -> list[str]:
+    """Return the methods of this torch's `ProcessGroup` that are neither forwarded nor known to be local."""
+    known = _NOT_COLLECTIVES.union(COLLECTIVES)
+    names = (name for name in dir(ProcessGroup) if not name.startswith("__") and name not in known)
+    return [name for name in names if inspect.isroutine(getattr(ProcessGroup, name))]
+
+
 for _method in COLLECTIVES:
     setattr(ForwardingGroup, _method, _forwarder(_method))
+for _method in unknown_methods():
+    setattr(ForwardingGroup, _method, _refuser(_method))
 untraced(ForwardingGroup)
 
 
@@ -292,17 +303,18 @@ class GroupRegistry:
                 return found
         return {}
 
-    def create(self, options: Any, _backend_options: Any = None) -> ForwardingGroup:
-        """torch's factory call for one group (extended API)."""
+    def create(self, options: Any, cuda_backend: str = "gloo") -> ForwardingGroup:
+        """Make one group: torch's factory call (extended API). backend.py supplies `cuda_backend`."""
         if self.tolerance is not None and self.tolerance.failure:
             raise StepAborted("no group can be made now: a peer is gone")
         ranks = list(options.global_ranks_in_group) or list(range(options.group_size))
         name = str(options.group_id)
         group = ForwardingGroup(self, name, ranks, options.group_rank, options.timeout)
+        group.cuda_backend = cuda_backend
         if self.standin is not None:
             group.inner = self.standin(options.group_rank, options.group_size)
         else:
-            group.inner = inner_group(options.store, options.group_rank, options.group_size, options.timeout)
+            group.inner = inner_group(options.store, group.rank(), group.size(), group.timeout, cuda_backend)
         self._groups[name] = weakref.ref(group)
         self.created += 1
         return group
@@ -321,8 +333,9 @@ class GroupRegistry:
 
     def strangers(self) -> str:
         """A group of this process that is none of ours, in words; "" if there is none."""
-        groups = dist.distributed_c10d._world.pg_map
-        names = [group.name() for group in groups if not isinstance(group, ForwardingGroup)]
+        groups = c10d._world.pg_map.items()
+        # A "fake" group, such as an unused mesh axis, has no connections to replace.
+        names = [n for group, (n, _) in groups if n != "fake" and not isinstance(group, ForwardingGroup)]
         return f"a process group of the backend {names[0]}" if names else ""
 
     def in_flight(self) -> int:
@@ -335,7 +348,11 @@ class GroupRegistry:
         """
         return {
             group.key: inner_group(
-                PrefixStore(f"group/{group.group_name}", store), group.rank(), group.size(), timeout
+                PrefixStore(f"group/{group.group_name}", store),
+                group.rank(),
+                group.size(),
+                timeout,
+                group.cuda_backend,
             )
             for group in self.groups()
         }
@@ -374,11 +391,18 @@ class GroupRegistry:
                 raise GroupError("a hand-over kept the process groups closed for 120 s")
 
 
-def inner_group(store: Store, rank: int, size: int, timeout: timedelta) -> ProcessGroup:
-    """A full `ProcessGroup` with gloo behind CPU tensors and, where CUDA is, nccl behind CUDA ones.
+def default_cuda_backend() -> str:
+    """Return what the backend "grid" stands for here. GRIDAGENT_CUDA_INNER=gloo avoids nccl."""
+    wanted = os.environ.get("GRIDAGENT_CUDA_INNER", "nccl") != "gloo"
+    return "nccl" if wanted and torch.cuda.is_available() else "gloo"
 
-    nccl is written on this seam and has never run with more than one rank. GRIDAGENT_CUDA_INNER=gloo
-    takes gloo for CUDA tensors too.
+
+def inner_group(
+    store: Store, rank: int, size: int, timeout: timedelta, cuda_backend: str = "gloo"
+) -> ProcessGroup:
+    """A full `ProcessGroup` with gloo behind CPU tensors and, where CUDA is, `cuda_backend` behind CUDA ones.
+
+    nccl is written on this seam and has never run with more than one rank.
     """
     group = ProcessGroup(store, rank, size)
     group._set_default_backend(ProcessGroup.BackendType.GLOO)
@@ -386,11 +410,11 @@ def inner_group(store: Store, rank: int, size: int, timeout: timedelta) -> Proce
     options._timeout = timeout
     options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
     with sockets.noting(group):
-        gloo = ProcessGroupGloo(PrefixStore("gloo", store), rank, size, options)
+        gloo = ProcessGroupGloo(store, rank, size, options)  # torch's own keys: a peer may have no agent
     gloo._set_sequence_number_for_group()
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
     if torch.cuda.is_available():
-        if os.environ.get("GRIDAGENT_CUDA_INNER", "nccl") == "gloo":
+        if "gloo" in (cuda_backend, default_cuda_backend()):
             group._register_backend(torch.device("cuda"), ProcessGroup.BackendType.GLOO, gloo)
         else:
             _add_nccl(group, store, rank, size, timeout)
@@ -410,9 +434,3 @@ def _add_nccl(group: ProcessGroup, store: Store, rank: int, size: int, timeout: 
 def node_address() -> str:
     """The address of this node that peers reach, where every listener binds."""
     return os.environ.get("GRIDAGENT_ADDR") or "127.0.0.1"
-
-
-def register(registry: GroupRegistry) -> None:
-    """Makes "grid" known to torch. Raises `GroupError` on a torch that is not fully forwarded."""
-    check_torch()
-    dist.Backend.register_backend("grid", registry.create, extended_api=True, devices=["cpu", "cuda"])

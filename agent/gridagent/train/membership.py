@@ -61,7 +61,7 @@ class NextEpoch:
             (world,) = registry.groups()
             left = [rank for rank in world.ranks if rank not in adopters]
             places = {rank: left.index(adopters.get(rank, rank)) for rank in world.ranks}
-            among = inner_group(store, places[world.rank()], len(left), timeout)
+            among = inner_group(store, places[world.rank()], len(left), timeout, world.cuda_backend)
             self._inners = {world.key: ShrunkGroup(among, places)}
         else:
             self._inners = registry.build(store, timeout)

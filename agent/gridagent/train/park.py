@@ -20,7 +20,7 @@ import torch
 from gridagent import wire
 from gridagent.environment import OF_THE_JOB, status_on_leaving
 from gridagent.script import script_of
-from gridagent.train import CONTEXT, Session  # noqa: F401  (importing makes "grid" known and torch warm)
+from gridagent.train import CONTEXT, backend
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover import refuse_other
 from gridagent.train.link import LinkError
@@ -91,6 +91,7 @@ def become(order: wire.Specialise) -> int:
     )
     if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
         torch.set_num_threads(int(threads))
+    backend.take_over()
     buckets = _buckets(order.buckets)
     CONTEXT.registry.standin = lambda rank, size: StandInGroup(rank, size, buckets)
     install_rendezvous(launch.world_size, launch.rank)

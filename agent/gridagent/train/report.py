@@ -23,7 +23,7 @@ def describe(session: "Session") -> wire.SessionReport:
         found = [*session.state.blockers(void=session.attempts.void), *session.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
         if strange := CONTEXT.registry.strangers():
-            text = f"{strange}: a spare cannot join it. Make it with the backend grid, or with none named"
+            text = f"{strange}: a spare cannot join it. Make it with gloo or nccl, or with none named"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if session.attempts.void and (why := objection(session)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))

@@ -58,12 +58,14 @@ class Session:
 
     Give everything that training changes: model(s), optimizer(s), LR scheduler, grad scaler, EMA,
     loader, generators, and dicts of your own. `loader` is the name for the data loader.
-    Raises `SessionError` if the process group is not "grid", `StateError` for an object of no known kind.
+    Raises `SessionError` without a process group of ours, `StateError` for an object of no known kind.
     """
 
     def __init__(self, **objects: Any) -> None:
-        if not dist.is_initialized() or not isinstance(dist.group.WORLD, ForwardingGroup):
-            raise SessionError('call torch.distributed.init_process_group("grid") before making a Session')
+        if not dist.is_initialized():
+            raise SessionError("call torch.distributed.init_process_group() before making a Session")
+        if os.environ.get("GRIDAGENT_SOCKET") and not isinstance(dist.group.WORLD, ForwardingGroup):
+            raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
         if CONTEXT.session is not None:
             raise SessionError("this process has a Session already")
         self.state = RankState(objects)

@@ -26,6 +26,8 @@ def _done(value: Any) -> Any:
 class StandInGroup:
     """The inner group of a spare. Outputs have the right shapes; nothing leaves the process."""
 
+    supports_splitting = False  #: torch asks when `init_process_group` is given a `device_id`
+
     def __init__(self, rank: int, size: int, buckets: list[list[int]] | None = None) -> None:
         self._rank = rank
         self._size = size
@@ -200,7 +202,7 @@ class StandInStore(Store):
 
 
 def install_rendezvous(world_size: int, rank: int) -> None:
-    """From now on `init_process_group("grid")` in this process finds a stand-in store, not MASTER_ADDR."""
+    """From now on `init_process_group` in this process finds a stand-in store, not MASTER_ADDR."""
     rendezvous: Any = importlib.import_module(
         "torch.distributed.rendezvous"
     )  # the package has a function of that name
@@ -209,5 +211,5 @@ def install_rendezvous(world_size: int, rank: int) -> None:
         yield StandInStore(world_size), rank, world_size
 
     # torch offers no way to replace a handler; "env" is what a script without init_method asks for.
-    for scheme in ("env", "tcp"):
+    for scheme in ("env", "tcp", "file"):
         rendezvous._rendezvous_handlers[scheme] = handler

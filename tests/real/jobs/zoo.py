@@ -434,7 +434,8 @@ def blocked() -> Training:
     """All that a pre-flight must find."""
     model = DDP(net())
     model.module.anchor = torch.ones(3)
-    dist.new_group(backend="gloo")
+    dist.Backend.register_backend("other", dist.ProcessGroupGloo, devices=["cpu"])
+    dist.new_group(backend="other")
     return Training(model, adamw(model), keep_gradients=True, more={"own": {"seen": {1, 2}}})
 
 
