@@ -84,10 +84,7 @@ def demo(
             f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
             " others"
         )
-    if find_spec("torch") is None:
-        raise GridctlError(
-            f"the demo trains for real, and {sys.executable} has no torch: install gridctl[demo]"
-        )
+    _require_packages("demo", "torch", "numpy")
 
     def carry_out(client: "Client", plan: Plan) -> str:
         if console:
@@ -106,6 +103,16 @@ def demo(
     present(_page(report), output)
     if not _identical(report):
         raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _require_packages(extra: str, *modules: str) -> None:
+    """Raise `GridctlError` naming each of `modules` that is not installed; `extra` installs them."""
+    if missing := [module for module in modules if find_spec(module) is None]:
+        # By path, not by name: an index may offer somebody else's package under ours.
+        raise GridctlError(
+            f"the demo trains a real model, and {sys.executable} has no {' and no '.join(missing)}:"
+            f" in a clone of gridctl, run `pip install -c constraints.txt '.[{extra}]'`"
+        )
 
 
 def _at_the_console(client: "Client") -> str:

@@ -8,7 +8,6 @@ import contextlib
 import os
 import shutil
 import signal
-import socket
 import sys
 import tempfile
 import time
@@ -76,7 +75,7 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     os.environ.update({name: fleet.environ[name] for name in ("GRIDCTL_HOME", "GRIDCTL_DEMO")})
     progress.at(8, "a warm spare and a job of three nodes")
     fleet.start_spares(options.ranks_per_node)
-    fleet.start_job("demo", free_port(), fsdp=options.fsdp, damaged=FAULTY, damage=options.sabotage)
+    fleet.start_job("demo", fsdp=options.fsdp, damaged=FAULTY, damage=options.sabotage)
     client = ensure_running(fleet.home)
     progress.at(12, "the controller is up; the job compiles its first steps")
     fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps")
@@ -97,7 +96,7 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     incident = client.one("incident", plan.incident, Incident)
     client.stop()
     progress.at(72, "the same job again, undisturbed")
-    fleet.start_job("control", free_port(), fsdp=options.fsdp)
+    fleet.start_job("control", fsdp=options.fsdp)
     fleet.stop_job("control", stop)
     progress.at(98, "comparing every step")
     return _report(fleet, plan, cut, incident, (ended.started_unix_s, ended_s))
@@ -178,15 +177,6 @@ def recording() -> Path:
         if (file := folder / "ecc-storm.jsonl.gz").is_file():
             return file
     raise DemoError("recordings/ecc-storm.jsonl.gz is missing; make it with recordings/make_ecc_storm.py")
-
-
-def free_port() -> int:
-    """A port of rank 0's node that nobody listens on at the moment."""
-    from gridctl.demo.fleet import address
-
-    with socket.socket() as probe:
-        probe.bind((address("n1"), 0))
-        return int(probe.getsockname()[1])
 
 
 @contextlib.contextmanager

@@ -7,4 +7,6 @@ class DemoError(GridctlError):
     """The demo could not be carried through; `tail` is the end of the log that tells why."""
 
     def __init__(self, what: str, tail: str = "") -> None:
-        super().__init__(f"{what}\n{tail}".rstrip())
+        super().__init__(what)
+        if tail:
+            self.add_note(tail)  # a message is printed as one escaped line, a note line by line

@@ -4,10 +4,12 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from gridctl.demo.errors import DemoError
@@ -19,11 +21,32 @@ NODES = ("n1", "n2", "n3", "n4")
 SPARE = "n4"
 READY_S = 90.0
 POLL_S = 0.1
+PORT_ATTEMPTS = 5
+RANK_0_GRACE_S = 10.0
+TAIL_LINES = 40
 
 
 def address(node: str) -> str:
     """Every node has its own address on the loopback network."""
     return f"127.0.0.{10 + NODES.index(node)}"
+
+
+def free_port() -> int:
+    """Return a port that is unused now. Another process may take it before rank 0 binds it."""
+    with socket.socket() as probe:
+        probe.bind(("", 0))  # torch's store binds every address, so the port must be free on all
+        return int(probe.getsockname()[1])
+
+
+@dataclass
+class _Job:
+    """How a job is started, and the rendezvous ports tried so far."""
+
+    name: str
+    fsdp: bool
+    damaged: str
+    damage: str
+    ports: list[int] = field(default_factory=list)
 
 
 class DemoFleet:
@@ -34,7 +57,8 @@ class DemoFleet:
         self.home = Home.at(root / "operator")
         self.ranks_per_node = ranks_per_node
         self.world_size = ranks_per_node * 3
-        self._children: list[tuple[str, subprocess.Popen[bytes]]] = []
+        self._children: dict[str, subprocess.Popen[bytes]] = {}
+        self._job_by_child: dict[str, _Job] = {}
         self.environ = {**os.environ, "GRIDCTL_HOME": str(root / "operator"), "GRIDCTL_DEMO": str(root)}
         self.environ.update(OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="1", TMPDIR=str(root))
         for name in (
@@ -95,24 +119,57 @@ class DemoFleet:
             words = [*_gridagent("park"), "--home", str(self.root / SPARE)]
             self._spawn(f"spare {index}", words, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
 
-    def start_job(self, job: str, port: int, *, fsdp: bool, damaged: str = "", damage: str = "") -> None:
-        """Starts one rank a process, `ranks_per_node` on each of the first three nodes."""
-        folder = self.root / job
-        folder.mkdir()
+    def start_job(self, job: str, *, fsdp: bool, damaged: str = "", damage: str = "") -> None:
+        """Start one process a rank, `ranks_per_node` on each of the first three nodes.
+
+        If the rendezvous port turns out to be taken, `wait` starts the job again on another.
+        """
+        (self.root / job).mkdir()
+        self._start_ranks(_Job(job, fsdp, damaged, damage))
+
+    def _start_ranks(self, job: _Job) -> None:
+        folder = self.root / job.name
+        job.ports.append(free_port())
         for rank in range(self.world_size):
             node, local_rank = NODES[rank // self.ranks_per_node], rank % self.ranks_per_node
-            words = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job, "--"]
+            words = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name, "--"]
             words += [sys.executable, "-m", "gridctl.demo.train", str(folder), str(folder / "stop")]
             environ = {
                 "RANK": str(rank),
                 "WORLD_SIZE": str(self.world_size),
                 "LOCAL_RANK": str(local_rank),
                 "MASTER_ADDR": address("n1"),
-                "MASTER_PORT": str(port),
+                "MASTER_PORT": str(job.ports[-1]),
                 "CUDA_VISIBLE_DEVICES": str(local_rank),
-                "GRIDAGENT_DAMAGE": damage if node == damaged else "",
+                "GRIDAGENT_DAMAGE": job.damage if node == job.damaged else "",
             }
-            self._spawn(f"{job} rank {rank}", words + (["--fsdp"] if fsdp else []), node, environ)
+            name = f"{job.name} rank {rank}"
+            self._spawn(name, words + (["--fsdp"] if job.fsdp else []), node, environ)
+            self._job_by_child[name] = job
+
+    def _port_was_taken(self, job: _Job) -> bool:
+        """Return whether a job that has lost a rank failed because rank 0 could not bind its port."""
+        if self.step(job.name) >= 0:
+            return False
+        name = f"{job.name} rank 0"
+        # Another rank may fail first, on reaching whatever else listens there.
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self._children[name].wait(RANK_0_GRACE_S)
+        return "address already in use" in self.tail(name).lower()
+
+    def _restart(self, job: _Job) -> None:
+        """Start a job again on another port. Raises `DemoError` after `PORT_ATTEMPTS` ports."""
+        if len(job.ports) >= PORT_ATTEMPTS:
+            raise DemoError(
+                f"job {job.name} found each of the ports {', '.join(map(str, job.ports))} taken:"
+                " `ss -tanp` shows by what; run the demo again when fewer are in use",
+                self.tail(f"{job.name} rank 0"),
+            )
+        for rank in range(self.world_size):
+            child = self._children[f"{job.name} rank {rank}"]
+            child.kill()
+            child.wait()
+        self._start_ranks(job)
 
     def step(self, job: str) -> int:
         """The newest step that every rank of the job has written down; -1 before the first."""
@@ -137,19 +194,26 @@ class DemoFleet:
         """Waits until `ready()`; raises `DemoError` at the deadline, or if a process failed meanwhile."""
         until_s = time.monotonic() + timeout_s
         while not ready():
-            for name, child in self._children:
-                if child.poll() not in (None, 0):
-                    raise DemoError(
-                        f"{name} ended with {child.returncode} while waiting for {what}", self.tail(name)
-                    )
+            failed = [name for name, child in self._children.items() if child.poll() not in (None, 0)]
+            if failed:
+                name = failed[0]
+                failed_job = self._job_by_child.get(name)
+                if failed_job is None or not self._port_was_taken(failed_job):
+                    code = self._children[name].returncode
+                    raise DemoError(f"{name} ended with {code} while waiting for {what}", self.tail(name))
+                self._restart(failed_job)
+                until_s = time.monotonic() + timeout_s
             if time.monotonic() > until_s:
                 raise DemoError(f"{what} took longer than {timeout_s:.0f} s", self.tail(job or "agent n1"))
             time.sleep(POLL_S)
 
     def tail(self, name: str) -> str:
-        """The end of what a child wrote, for an error message."""
-        logs = sorted(self.root.glob(f"{name.replace(' ', '-')}*.log"))
-        return "\n".join(log.read_text(errors="replace")[-1500:] for log in logs)
+        """Return the last lines written by each child whose name begins with `name`, under that name."""
+        lines = []
+        for log in sorted(self.root.glob(f"{name.replace(' ', '-')}*.log")):
+            if last := log.read_text(errors="replace").splitlines()[-TAIL_LINES:]:
+                lines += [f"last output of {log.stem.replace('-', ' ')}:", *(f"  {line}" for line in last)]
+        return "\n".join(lines)
 
     def _spawn(self, name: str, words: list[str], node: str, environ: dict[str, str] | None = None) -> None:
         with (self.root / f"{name.replace(' ', '-')}.log").open("wb") as log:
@@ -162,7 +226,7 @@ class DemoFleet:
                 stderr=log,
                 start_new_session=True,
             )
-        self._children.append((name, child))
+        self._children[name] = child
 
     def close(self) -> None:
         """Ends every process that was started here, also those that our children started."""
@@ -173,9 +237,11 @@ class DemoFleet:
                     os.kill(pid, number)
             until_s = time.monotonic() + 5.0
             while time.monotonic() < until_s and any(True for _ in self._living()):
-                for _, child in self._children:
-                    child.poll()
                 time.sleep(0.05)
+        for child in self._children.values():
+            child.kill()  # one that has only just been started may not have shown the mark yet
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                child.wait(5.0)
 
     def _living(self) -> Iterator[int]:
         """Processes whose environment carries this demo's mark: a spare's agent may start further ones."""

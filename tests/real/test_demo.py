@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -14,16 +15,18 @@ from pathlib import Path
 import pytest
 
 from gridctl.cli.exits import Exit
+from gridctl.demo import DemoError, fleet, recording
 
 DEADLINE_S = 400.0
 
 
-def demo(folder: Path, *words: str) -> "subprocess.Popen[str]":
+def demo(folder: Path, *words: str, setup: str = "") -> "subprocess.Popen[str]":
+    """Start `gridctl demo`; its process runs the Python code `setup` first."""
     environ = {
         name: value for name, value in os.environ.items() if not name.startswith(("GRIDCTL_", "GRIDAGENT_"))
     }
     environ.update(TMPDIR=str(folder), PYTHONUNBUFFERED="1")
-    command = [sys.executable, "-c", "from gridctl.cli import main; main()", "demo", *words]
+    command = [sys.executable, "-c", f"{setup}\nfrom gridctl.cli import main; main()", "demo", *words]
     return subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
@@ -113,6 +116,67 @@ def test_a_folder_too_deep_for_sockets_is_named(folder: Path) -> None:
     _, narration = child.communicate(timeout=DEADLINE_S)
     assert (child.returncode, "set TMPDIR to a shorter one" in narration) == (Exit.ERROR, True), narration
     assert list(deep.iterdir()) == []
+
+
+@pytest.mark.parametrize("missing", [["torch"], ["numpy"], ["torch", "numpy"]], ids="+".join)
+def test_a_missing_package_is_named_before_anything_starts(folder: Path, missing: list[str]) -> None:
+    hide = f"import sys; sys.modules.update(dict.fromkeys({missing}))"
+    child = demo(folder, "--yes", "--reason", "a test", setup=hide)
+    _, narration = child.communicate(timeout=DEADLINE_S)
+    assert child.returncode == Exit.ERROR
+    (line,) = narration.splitlines()
+    assert [name for name in ("torch", "numpy") if f"no {name}" in line] == missing
+    assert "'.[demo]'" in line
+    assert list(folder.iterdir()) == []
+
+
+def test_the_traceback_of_a_child_is_printed_as_lines(folder: Path, tmp_path: Path) -> None:
+    (tmp_path / "numpy.py").write_text('raise RuntimeError("a broken numpy \\x1b[2J")')
+    for_children = f"import os; os.environ['PYTHONPATH'] = {str(tmp_path)!r}"
+    child = demo(folder, "--yes", "--reason", "a test", setup=for_children)
+    _, narration = child.communicate(timeout=DEADLINE_S)
+    assert child.returncode == Exit.ERROR
+    lines = narration.splitlines()
+    assert "  Traceback (most recent call last):" in lines, narration
+    assert "  RuntimeError: a broken numpy \\x1b[2J" in lines, narration  # controls still act on nothing
+    assert left_over(folder) == []
+
+
+@pytest.fixture
+def agents(folder: Path) -> Iterator[fleet.DemoFleet]:
+    with contextlib.closing(fleet.DemoFleet(folder, ranks_per_node=1)) as started:
+        started.found(recording())
+        started.start_agents(drill=False)
+        yield started
+
+
+@pytest.fixture
+def taken_port() -> Iterator[int]:
+    with socket.create_server((fleet.address("n1"), 0)) as listener:
+        yield listener.getsockname()[1]
+
+
+def test_a_job_whose_port_is_taken_starts_on_another(
+    agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ports, free_port = [taken_port], fleet.free_port
+    monkeypatch.setattr(fleet, "free_port", lambda: ports.pop() if ports else free_port())
+    agents.start_job("demo", fsdp=False)
+    agents.stop_job("demo", 2)
+    assert ports == []
+    for rank in range(3):
+        assert [row[0] for row in fleet.read_log(agents.root / "demo", rank)] == [0, 1]
+
+
+def test_the_demo_gives_up_when_every_port_is_taken(
+    agents: fleet.DemoFleet, taken_port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fleet, "free_port", lambda: taken_port)
+    monkeypatch.setattr(fleet, "PORT_ATTEMPTS", 2)
+    agents.start_job("demo", fsdp=False)
+    with pytest.raises(DemoError, match=f"ports {taken_port}, {taken_port} taken") as raised:
+        agents.stop_job("demo", 2)
+    assert "EADDRINUSE" in raised.value.__notes__[0]
 
 
 def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
