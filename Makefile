@@ -12,9 +12,15 @@ WORKERS ?= 2
 # iproute2, for a partition; Slurm.
 TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
 	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge
+# The extras of the frameworks that the demo and the tests run. Not torchtitan: docs/install.md says why.
+FRAMEWORKS := trainer lightning accelerate
+# The one that ARGS names, as `--framework NAME` or `--framework=NAME`.
+FRAMEWORK := $(filter $(FRAMEWORKS),$(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS))))))
+INSTALL := $(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt
+comma := ,
 
 # Without a terminal nobody can confirm the swap, and the fleet is the demo's own.
-demo: .venv/ready
+demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
@@ -49,13 +55,26 @@ ci:
 clean:
 	rm -rf .venv .pytest_cache .mypy_cache .ruff_cache .hypothesis .import_linter_cache dist build
 
-# Made anew whenever what is to be installed has changed; otherwise a re-run costs nothing.
-.venv/ready: pyproject.toml agent/pyproject.toml constraints.txt
+.venv/pyvenv.cfg:
 	@test -n "$(PYTHON)" || { echo "Python 3.11, 3.12 or 3.13 is needed; make PYTHON=/path/to/python names one" >&2; exit 1; }
+	$(PYTHON) -m venv .venv
+
+# Each stamp is made anew whenever what is to be installed has changed; otherwise a re-run costs nothing.
+# What `make demo` needs: no framework and no test tool.
+.venv/with-demo: pyproject.toml constraints.txt | .venv/pyvenv.cfg
 	@echo "installing into .venv: the first time takes a few minutes" >&2
-	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install -q --disable-pip-version-check -c constraints.txt -e './agent[torch,nvml]' -e '.[demo,dev]'
+	$(INSTALL) -e '.[demo,nvml]'
 	@touch $@
+
+$(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
+	$(INSTALL) -e '.[$*]'
+	@touch $@
+
+# What every other target needs: the demo's packages, the frameworks and the test tools.
+.venv/ready: pyproject.toml constraints.txt | .venv/pyvenv.cfg
+	@echo "installing the test tools and frameworks into .venv: the first time takes a few minutes" >&2
+	$(INSTALL) -e '.[demo,nvml,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
+	@touch .venv/with-demo $(FRAMEWORKS:%=.venv/with-%) $@
 
 # The oldest DuckDB that an export is made for, beside ours: a wheel of 20 MB.
 .venv/duckdb-1: .venv/ready
