@@ -17,6 +17,7 @@ from gridagent.wire import (
     SessionReport,
     Shadow,
     Specialise,
+    Startup,
     plain,
 )
 from gridctl.model.fleet import Node
@@ -77,7 +78,7 @@ class Steps:
         """In their order."""
         steps = [self._preflight(), self._engage(), self._cordon(), *self._fetch()]
         if self.parked:
-            steps += [self._reserve(), self._specialise(), self._shadow()]
+            steps += [self._startup(), self._reserve(), self._specialise(), self._shadow()]
         if self.selection.runbook != "standby-add":
             steps += [
                 self._open(),
@@ -137,6 +138,17 @@ class Steps:
             inverse=[Call(node=name, url=url, kind="node.uncordon", deadline_s=15.0)],
             deadline_s=BUSY_S + 15.0,
         )
+
+    def _startup(self) -> Step | None:
+        """Return the step that sends start-up recordings; None if there are none. The spares stay parked."""
+        calls = []
+        for move in (self.selection.moves[at] for at in self.parked if self.reports[at].startup_bytes):
+            order = Startup(self.handover, self.selection.job.name, (move.source, move.target))
+            calls += [self._call(member, "handover.startup", plain(order)) for member in order.members]
+        text = (
+            "the spare(s) receive what the rank's collectives returned at start-up, from process to process"
+        )
+        return Step(name="startup", text=text, calls=calls, deadline_s=45.0, hasty=True) if calls else None
 
     def _reserve(self) -> Step:
         """Has no call of its own: its inverse parks one for each that undoing `specialise` has retired."""

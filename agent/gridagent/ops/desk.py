@@ -71,10 +71,9 @@ class Hold:
         ):
             raise Refused("run-over", f"run {request.run} has let go of this node; make a new plan")
         others = [e for e in running if e.request.run != request.run and e.request.kind not in BESIDE]
-        # A rank that hangs never answers this one, and must be reached by the next run.
-        others = [
-            e for e in others if not (e.request.kind == "handover.shadow" and e.request.run in self._over)
-        ]
+        # A rank that hangs never answers these, and must be reached by the next run.
+        copies = ("handover.startup", "handover.shadow")
+        others = [e for e in others if not (e.request.kind in copies and e.request.run in self._over)]
         held = self.run if time.monotonic() < self._until_s else ""
         if others or held not in ("", request.run):
             run = others[0].request.run if others else held

@@ -32,6 +32,7 @@ from gridagent.wire import (
     Resume,
     Shadow,
     Specialise,
+    Startup,
     plain,
 )
 
@@ -72,6 +73,7 @@ class _Told(msgspec.Struct):
 
 #: Kind -> what its args must be, besides `session`.
 RELAYED: dict[str, type[msgspec.Struct]] = {
+    "handover.startup": Startup,
     "handover.specialise": Specialise,
     "handover.shadow": Shadow,
     "handover.open": HandoverOpen,
@@ -184,7 +186,7 @@ class Handovers:
         """Takes the members of an open or join over, until its time to live is over; whose a spare is."""
         now_s = time.monotonic()
         self._members = {key: known for key, known in self._members.items() if known[0] > now_s}
-        if request.kind in ("handover.shadow", "handover.open", "handover.join"):
+        if request.kind in ("handover.startup", "handover.shadow", "handover.open", "handover.join"):
             told = msgspec.convert(request.args, _Told)
             if told.ttl_s > age_s:
                 self._members[told.handover] = (now_s + told.ttl_s - age_s, told.members)

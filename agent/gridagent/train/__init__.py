@@ -2,7 +2,7 @@
 
 import os
 
-from gridagent.train import backend
+from gridagent.train import backend, object_collectives
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.group import GroupError
@@ -13,5 +13,7 @@ from gridagent.train.tolerance import StepAborted
 __all__ = ["CONTEXT", "GroupError", "Session", "SessionError", "StateError", "StepAborted"]
 
 backend.register(CONTEXT.registry)
+object_collectives.install()
 if os.environ.get("GRIDAGENT_SOCKET"):
     backend.take_over()
+    CONTEXT.registry.recording.enabled = True

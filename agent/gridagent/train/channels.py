@@ -55,7 +55,7 @@ class Channels:
         """Another member wants a channel to us. Raises `HandoverError` if it has no part in this."""
         party = f"{request.role}:{request.rank}"
         known = any((m.role, m.rank) == (request.role, request.rank) for m in self._members)
-        if not known or request.purpose not in ("star", "state", "shadow"):
+        if not known or request.purpose not in ("star", "state", "shadow", "startup"):
             raise HandoverError(f"{party} has no part in hand-over {self._handover}")
         listener = self.listen()
         self._met[request.public_key] = f"{request.purpose} {party}"

@@ -11,6 +11,7 @@ under the method names below; `ProcessGroup` itself cannot be asked for its name
 hence the overridden names.
 """
 
+import functools
 import inspect
 import os
 import threading
@@ -26,6 +27,7 @@ from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train import sockets
+from gridagent.train.startup import Recording
 from gridagent.train.tolerance import StepAborted, Tolerance
 from gridagent.train.untraced import untraced
 
@@ -82,16 +84,21 @@ class _WaitedWork(dist.Work):
     """Work that counts as completed once somebody waited for it.
 
     gloo's reduce-scatters finish inside `wait()` and never report completion by themselves.
+    `then` is called after the first wait.
     """
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: Any, then: Callable[[], object] | None = None) -> None:
         super().__init__()
         self._work = work
+        self._then = then
         self._waited = False
 
-    def wait(self, *args: Any) -> bool:
-        done = bool(self._work.wait(*args))
+    def wait(self, *args: Any, **kwargs: Any) -> bool:
+        done = bool(self._work.wait(*args, **kwargs))
         self._waited = True
+        then, self._then = self._then, None
+        if then is not None:
+            then()
         return done
 
     def is_completed(self) -> bool:
@@ -99,6 +106,15 @@ class _WaitedWork(dist.Work):
 
     def get_future(self) -> Any:
         return self._work.get_future()
+
+    def is_success(self) -> bool:
+        return bool(self._work.is_success())
+
+    def result(self) -> Any:
+        return self._work.result()
+
+    def _source_rank(self) -> int:
+        return int(self._work._source_rank())
 
 
 class ForwardingGroup(ProcessGroup):
@@ -127,7 +143,19 @@ class ForwardingGroup(ProcessGroup):
         registry.methods.add(method)
         if registry.gate_closed:
             registry.wait_open()
-        tolerance = registry.tolerance
+        if registry.standin is not None:
+            answer = functools.partial(self._run, method, args, kwargs)
+            return registry.recording.replay_tensors(self, method, args, answer)
+        record = registry.recording.record_tensors(self, method, args)
+        work = self._run(method, args, kwargs)
+        if record is None or work is None:
+            return work
+        return _WaitedWork(
+            work, lambda: None if registry.tolerance and registry.tolerance.failure else record()
+        )
+
+    def _run(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        tolerance = self.registry.tolerance
         if tolerance is None or not (tolerance.armed or tolerance.failure):
             return self._remember(self._start(method, args, kwargs))
         if tolerance.failure:
@@ -285,6 +313,7 @@ class GroupRegistry:
         self.gate_closed = False
         self._gate = threading.Condition()
         self.standin: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
+        self.recording = Recording()
         self.tolerance: Tolerance | None = None  #: what becomes of failures, where steps are attempts
 
     def tolerate(self) -> Tolerance:

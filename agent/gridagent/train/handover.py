@@ -159,7 +159,9 @@ class Handovers:
         except (SealedError, LinkError, HandoverError, StateError, RuntimeError, ValueError) as error:
             driver.drop()
             raise HandoverError(f"cannot join hand-over {order.handover}: {error}") from error
-        return {}
+        modules = self._session.state.modules.values()
+        made_up = CONTEXT.registry.recording.unverified(modules) if order.me.role == "target" else []
+        return wire.plain(wire.Joined(unverified=made_up))
 
     def _check_epoch(self, epoch: int) -> None:
         if self._session.shadows.follower is not None:  # other ranks may have moved since it warmed up

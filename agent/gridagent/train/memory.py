@@ -296,6 +296,7 @@ class Memory:
         self.sharded = replica == 0  #: our parameters and optimizer are not the ward's
         self._group: weakref.ref[Any] | None = None  #: over which the last letter went
         self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: of the message that we send, of the one that comes
+        self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
 
     @property
@@ -322,11 +323,12 @@ class Memory:
         if self._group is None or self._group() is not inner:
             self._group = weakref.ref(inner)  # weak: whoever holds it holds its sockets
             self._room = [_ROOM_BYTES, _ROOM_BYTES]
+            self._recorded_bytes = 0
             self.keeper.forget_sent()
         del inner
         letter = self.keeper.write(step)
         try:
-            self.keeper.take(step, self._swap(letter))
+            self.keeper.take(step, self._swap_with_recording(letter))
         except StateError as error:
             _log.warning("rank %s: %s", session.rank, error)
 
@@ -359,6 +361,22 @@ class Memory:
         """This process holds its rank no longer."""
         if self._marks is not None:
             self._marks.remove()
+
+    def _swap_with_recording(self, letter: bytes) -> bytes:
+        """`_swap`, followed by the start-up recording where that has grown: a dead rank's spare needs it."""
+        session, recording = self._session, CONTEXT.registry.recording
+        ward, grown = (session.rank - self.shift) % session.world_size, recording.size_bytes
+        ours = recording.dump() if grown != self._recorded_bytes else b""
+        self._recorded_bytes = grown
+        data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter)
+        sizes = len(ours), int.from_bytes(data[:_HEAD_BYTES], "little")
+        if any(sizes):
+            out, came = (torch.empty(size, dtype=torch.uint8) for size in sizes)
+            memory_of(out)[:] = ours
+            self._pass(out, self.buddy, came, ward, _TAG + 2)
+            if came.numel():
+                recording.peer = (ward, bytes(memory_of(came)))
+        return data[_HEAD_BYTES:]
 
     def _swap(self, letter: bytes) -> bytes:
         """Sends `letter` to the buddy and returns the ward's. One message where the room suffices."""

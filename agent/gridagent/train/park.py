@@ -6,6 +6,7 @@ runs the script in this very process, against stand-in groups, until it is warm.
 """
 
 import gc
+import importlib
 import os
 import queue
 import runpy
@@ -20,11 +21,12 @@ import torch
 from gridagent import wire
 from gridagent.environment import OF_THE_JOB, status_on_leaving
 from gridagent.script import script_of
-from gridagent.train import CONTEXT, backend
+from gridagent.train import CONTEXT, backend, fake_dcp
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover import refuse_other
 from gridagent.train.link import LinkError
 from gridagent.train.standin import StandInGroup, install_rendezvous
+from gridagent.train.startup_transfer import Receiver
 
 _WARM_TIMEOUT_S = 600.0
 _SETTLE_S = 2.0
@@ -38,6 +40,7 @@ def main() -> int:
         return 2
     numeric_facts()
     orders: queue.SimpleQueue[wire.Specialise | None] = queue.SimpleQueue()
+    recordings = Receiver()
 
     def specialise(args: dict[str, Any]) -> Any:
         if CONTEXT.spare is not None:
@@ -45,6 +48,7 @@ def main() -> int:
                 f"this spare is already rank {CONTEXT.spare.launch.rank} of {CONTEXT.spare.launch.job}"
             )
         CONTEXT.spare = msgspec.convert(args, wire.Specialise)
+        CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
         orders.put(CONTEXT.spare)
         CONTEXT.warm.wait(_WARM_TIMEOUT_S)
         if CONTEXT.failed or CONTEXT.session is None:
@@ -63,8 +67,10 @@ def main() -> int:
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}
+    link.handlers |= {"startup": recordings.receive, "meet": recordings.meet}
     # The first optimizer imports half of torch, which takes seconds: not while a job stands.
     torch.optim.SGD([torch.zeros(1)]).step()
+    importlib.import_module("torch.distributed.checkpoint")
     gc.freeze()
     order = orders.get()
     if order is None:
@@ -94,6 +100,7 @@ def become(order: wire.Specialise) -> int:
     backend.take_over()
     buckets = _buckets(order.buckets)
     CONTEXT.registry.standin = lambda rank, size: StandInGroup(rank, size, buckets)
+    fake_dcp.install(lambda: CONTEXT.registry.standin is not None)
     install_rendezvous(launch.world_size, launch.rank)
     try:
         os.chdir(launch.cwd)

@@ -54,6 +54,8 @@ def describe(session: "Session") -> wire.SessionReport:
         environment=CONTEXT.environment,
         blockers=blockers,
         portions=session.portioning.counts,
+        startup_bytes=CONTEXT.registry.recording.size_bytes + len(CONTEXT.registry.recording.peer[1]),
+        unverified=CONTEXT.registry.recording.unverified(session.state.modules.values()),
         quick_hash=known_hashes()[0],
         micro_batch_s=session.portioning.micro_batch_s,
         step_s_median=statistics.median(session.step_times_s) if session.step_times_s else 0.0,

@@ -29,6 +29,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.names import job_flaw
+from gridagent.train import startup_transfer
 from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
@@ -43,6 +44,7 @@ from gridagent.train.report import describe
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
+from gridagent.train.startup import Phase
 from gridagent.train.state import RankState, StateError, digests
 
 _log = logging.getLogger("gridagent.train")
@@ -102,6 +104,7 @@ class Session:
         self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
         self.saver, self.portioning = Saver(self), Portioning(self)
         CONTEXT.registry.methods.clear()
+        CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
         self._connect()
@@ -118,6 +121,7 @@ class Session:
                 "describe": lambda _args: wire.plain(self.at_boundary(self.report)),
                 "digest": lambda _args: self.at_boundary(self._digest),
                 "shadow": self.shadows.begin,
+                "startup": lambda args: startup_transfer.send(self.rank, args),
                 "replicate": self.snapshots.replicate,
                 "portions": self.portioning.order,
                 "checkpoint": self.saver.order,
@@ -196,6 +200,7 @@ class Session:
         now_s = time.perf_counter()
         step_s, self._last_s = now_s - self._last_s, now_s
         self.step += 1
+        CONTEXT.registry.recording.phase = Phase.TRAINING
         self._taken = 0
         if self.attempts.used:
             self.attempts.ended()

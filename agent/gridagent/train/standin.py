@@ -3,7 +3,8 @@
 A spare runs the user's script for the rank that it will take: model, optimizer, DDP or FSDP2, and a
 few whole iterations, so that buckets, allocator, kernels and optimizer state exist before the pause.
 The stand-in reports the real rank and size and completes every collective at once, as if each peer
-had sent what we sent. The values are of no account: the restored state overwrites them all.
+had sent what we sent. The restored state overwrites those values; what the script keeps from its start-up
+is replayed (startup.py).
 """
 
 import importlib
@@ -21,6 +22,23 @@ def _done(value: Any) -> Any:
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(value)
     return _create_work_from_future(future)
+
+
+class _Received(dist.Work):
+    """A finished receive from any source."""
+
+    def __init__(self, source: int) -> None:
+        super().__init__()
+        self._source = source
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def _source_rank(self) -> int:
+        return self._source
 
 
 class StandInGroup:
@@ -102,11 +120,21 @@ class StandInGroup:
 
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
-    def all_to_all_single(self, output: Tensor, own: Tensor, *_: Any, **__: Any) -> Any:
-        _copy_what_fits(output, own)
+    def all_to_all_single(
+        self, output: Tensor, own: Tensor, output_splits: list[int], splits: list[int], *_: Any, **__: Any
+    ) -> Any:
+        """Every peer sends what this rank sends to itself, so exchanged counts fit the data that follows."""
+        mine = self._split(own, splits)[self._rank].clone()
+        for part in self._split(output, output_splits):
+            _copy_what_fits(part, mine)
         return _done([output])
 
     alltoall_base = all_to_all_single
+
+    def _split(self, tensor: Tensor, splits: list[int]) -> tuple[Tensor, ...]:
+        return (
+            tensor.detach().split_with_sizes(splits) if splits else tensor.detach().tensor_split(self._size)
+        )
 
     def alltoall(self, outputs: list[Tensor], inputs: list[Tensor], *_: Any, **__: Any) -> Any:
         for output in outputs:
@@ -120,14 +148,21 @@ class StandInGroup:
         return _done(outputs)
 
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], *_: Any, **__: Any) -> Any:
-        for output, parts in zip(outputs, inputs, strict=False):  # empty unless we are the root
-            output.copy_(parts[self._rank])
+        for output in outputs:  # `inputs` is empty unless we are the root
+            output.detach().copy_(inputs[0][self._rank] if inputs else torch.zeros(()))
         return _done(outputs)
 
     def send(self, tensors: list[Tensor], *_: Any, **__: Any) -> Any:
         return _done(tensors)
 
-    recv = recv_anysource = send
+    def recv(self, tensors: list[Tensor], *_: Any, **__: Any) -> Any:
+        for tensor in tensors:
+            tensor.detach().zero_()
+        return _done(tensors)
+
+    def recv_anysource(self, tensors: list[Tensor], *_: Any, **__: Any) -> Any:
+        self.recv(tensors)
+        return _Received((self._rank + 1) % self._size)
 
     def barrier(self, *_: Any, **__: Any) -> Any:
         return _done([])
@@ -157,9 +192,12 @@ class StandInGroup:
 
 
 def _copy_what_fits(output: Tensor, own: Tensor) -> None:
-    count = min(output.numel(), own.numel())
-    output.zero_()
-    output.view(-1)[:count].copy_(own.reshape(-1)[:count])
+    """Fill `output` with `own`, repeated or cut: indices stay in their range."""
+    if own.numel():
+        repeated = own.detach().reshape(-1).repeat(-(-output.numel() // own.numel()))
+        output.detach().copy_(repeated[: output.numel()].view(output.shape))
+    else:
+        output.detach().zero_()
 
 
 class StandInStore(Store):

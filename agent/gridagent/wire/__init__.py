@@ -75,6 +75,7 @@ from gridagent.wire.session import (
     SessionReport,
     Shadow,
     Specialise,
+    Startup,
     StepEntry,
     ToSession,
 )
@@ -153,6 +154,7 @@ __all__ = [
     "Sought",
     "SpareStatus",
     "Specialise",
+    "Startup",
     "StepEntry",
     "StreamRecord",
     "Terms",

@@ -137,7 +137,7 @@ class FreezeReply(Message):
 class OpRequest(Message):
     """POST /v1/ops. Journaled before its effect; the same id twice is answered from the journal.
 
-    kinds: handover.specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt|
+    kinds: handover.startup|specialise|shadow|open|join|cut|abort|release|retire and job.replicate|interrupt|
     checkpoint|probe|resume (args: see `Command`, plus `session`), rank.kill {session, step},
     snapshot.list|expect|fetch|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run

@@ -102,6 +102,7 @@ class Command(Message, tag="command"):
 
     Kinds and their args (a struct below, as a dict) -> value of the reply:
     describe        {}                     `SessionReport`
+    startup         `Startup`              {} once the spare has the recording
     specialise      `Specialise`           `SessionReport`, once warmed up (parked spares only)
     open            `HandoverOpen`         `ChairOffer` (the chair only): listens, hosts the new store
     meet            `MeetRequest`          `MeetReply`: key agreement for one sealed channel
@@ -170,6 +171,7 @@ class SessionReport(Message):
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
     micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
     quick_hash: Hash = "sha256"  #: of those that it has, on its processor
+    startup_bytes: int = 0  #: size of the start-up recordings that it holds, see `Startup`
     unverified: list[str] = []  #: what could not be checked, so that bit identity is not promised
     notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
 
@@ -212,6 +214,15 @@ class Member(Message):
     mark: str = ""  #: of a rank that a deputy stands for: see `RankStatus.mark`
     state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
     adopts: int = -1  #: of a survivor: the dead rank whose batches it takes on; that one gets no process
+
+
+class Startup(Message):
+    """A parked spare receives what a rank's collectives returned at start-up. Both get the same order."""
+
+    handover: str
+    job: str
+    members: tuple[Member, Member]  #: source, target
+    ttl_s: float = 30.0
 
 
 class Shadow(Message):
@@ -282,7 +293,7 @@ class MeetRequest(Message):
     handover: str
     role: str  #: role of the caller
     rank: int  #: rank of the caller
-    purpose: str  #: "star" (member -> chair), "state" or "shadow" (source -> target)
+    purpose: str  #: "star" (member -> chair), "state", "shadow" or "startup" (source -> target)
     to_session: str  #: session id of the process that is to be met
     public_key: bytes  #: 32 bytes, X25519
 

@@ -1,0 +1,88 @@
+"""Results are replayed by call site, and a call without a recorded result gets a safe local answer."""
+
+import random
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import torch
+
+from gridagent.train.group import ForwardingGroup, GroupRegistry
+from gridagent.train.standin import StandInGroup
+from gridagent.train.startup import Phase
+
+
+class Peers(StandInGroup):
+    """In the place of a live rank's connections: rank 0 sends other numbers each time."""
+
+    def broadcast(self, tensors: list[torch.Tensor], *_: Any, **__: Any) -> Any:
+        return super().broadcast([tensor.random_(1, 1 << 40) for tensor in tensors])
+
+
+def group_of(recorded: bytes | None, rank: int = 1) -> ForwardingGroup:
+    """Return a live rank's group, or a spare's that has loaded `recorded`."""
+    registry = GroupRegistry()
+    group = ForwardingGroup(registry, "0", [0, 1, 2], rank, timedelta(seconds=1))
+    registry.recording.enabled = True
+    group.inner = Peers(rank, 3) if recorded is None else StandInGroup(rank, 3)
+    if recorded is not None:
+        registry.standin = StandInGroup
+        registry.recording.load(recorded)
+    return group
+
+
+#: Module code, like a script's: a call site's stack ends there.
+SCRIPT = compile(
+    "\n".join(
+        f"for _ in range(calls[{site}]): t = torch.full(({site} + 1,), -7);"
+        f" group.broadcast([t], 0).wait(); got[{site}].append(t.tolist())"
+        for site in range(5)
+    ),
+    "script.py",
+    "exec",
+)
+
+
+def run(group: ForwardingGroup, calls: list[int]) -> list[list[list[int]]]:
+    got: list[list[list[int]]] = [[] for _ in calls]
+    exec(SCRIPT, {"torch": torch, "group": group, "calls": calls, "got": got})
+    return got
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_spare_that_takes_other_branches_gets_each_sites_own_results(seed: int) -> None:
+    draw = random.Random(seed)
+    live_calls, spare_calls = ([draw.randrange(3) for _ in range(5)] for _ in range(2))
+    live = group_of(None)
+    wanted = run(live, live_calls)
+    spare = group_of(live.registry.recording.dump())
+    for site, results in enumerate(run(spare, spare_calls)):
+        assert results == [*wanted[site], *[[0] * (site + 1)] * 2][: spare_calls[site]]
+    missed = [site + 1 for site in range(5) if spare_calls[site] > live_calls[site]]
+    texts = spare.registry.recording.unverified([])
+    assert [int(text.split("script.py:")[1].split()[0]) for text in texts] == missed
+
+
+def test_during_training_a_site_is_recorded_once_and_answers_every_call() -> None:
+    live = group_of(None)
+    live.registry.recording.phase = Phase.TRAINING
+    first = run(live, [1, 0, 0, 0, 0])[0]
+    recorded = live.registry.recording.dump()
+    run(live, [50, 0, 0, 0, 0])
+    assert live.registry.recording.dump() == recorded
+    spare = group_of(recorded)
+    spare.registry.recording.phase = Phase.TRAINING
+    assert run(spare, [3, 0, 0, 0, 0])[0] == first * 3
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_fake_all_to_all_delivers_the_counts_that_it_has_announced(seed: int) -> None:
+    draw = random.Random(seed)
+    rank, counts = draw.randrange(3), torch.tensor([draw.randrange(4) for _ in range(3)])
+    fake, coming = StandInGroup(rank, 3), torch.full((3,), -1)
+    fake.all_to_all_single(coming, counts, [], [])
+    destinations = torch.full((int(coming.sum()),), -1)
+    fake.all_to_all_single(
+        destinations, torch.arange(3).repeat_interleave(counts), coming.tolist(), counts.tolist()
+    )
+    assert destinations.tolist() == [rank] * (3 * int(counts[rank]))
