@@ -18,7 +18,13 @@ from gridagent.wire import Seat
 #: Within a slot, the exit status of a process that gridctl has sent away: 0 would be the training's end.
 EXIT_LEFT = 76
 #: What gridagent itself reads and a job decides: a spare forgets its own and takes the rank's.
-OF_THE_JOB = ("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO")
+OF_THE_JOB = (
+    "GRIDAGENT_RECOVERY",
+    "GRIDAGENT_HOLD_S",
+    "GRIDAGENT_CUDA_INNER",
+    "GRIDAGENT_TENANT",
+    "GRIDAGENT_AUTO",
+)
 
 CARRIED = (
     "RANK",

@@ -48,7 +48,7 @@ GRACE_S = 2.0
 #: Ended sessions that the status still shows.
 ENDED_MAX = 64
 MARK_BYTES_MAX = 96
-MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}")
+MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}( begun)?")
 #: Marks of unknown sessions that the status tells.
 MARKS_MAX = 32
 #: What a process wrote down last is of no use to a job that has long ended.

@@ -184,13 +184,20 @@ def drill(
 ) -> Iterator[Drill]:
     """`faults`: MOMENT:RANK, where a rank kills itself once `strike` says so (jobs/faults.py)."""
     words = [*["attempt"] * attempts, *(f"fault=kill:{its.replace(':', ':told:')}" for its in faults)]
-    it = Drill(fleet, job, words, policy)
-    try:
+    with supervised(Drill(fleet, job, words, policy)) as it:
         for _ in range(spares):
             it.park()
         it.run.wait_step(4)
         it.run.wait_sessions()
         it.release()
+        yield it
+
+
+@contextmanager
+def supervised(it: Drill) -> Iterator[Drill]:
+    """Show the logs if the test fails, and leave the fleet as it was."""
+    fleet = it.fleet
+    try:
         yield it
         assert verify(it.home.journal).ok
     except BaseException:

@@ -232,7 +232,7 @@ class TrainingFleet(Fleet):
         return run
 
     def _new(self, job: Job) -> Run:
-        run = Run(self, job, f"j{self._next()}-{job.kind}")
+        run = Run(self, job, f"j{self._next()}-{Path(job.kind).stem}")
         self.runs.append(run)
         return run
 

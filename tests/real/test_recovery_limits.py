@@ -23,14 +23,15 @@ def job_of(kind: str, *args: str) -> Job:
 #: (job, fault, how it ends, words of the reason)
 CASES = [
     # what the dead rank alone had, and changed after its last vote
-    (job_of("best0"), "kill:late:9:0", "refused", "changes totals between the vote and end_step"),
+    (job_of("best0"), "kill:late:9:0", "recovered", ""),
+    (job_of("best0"), "kill:tail:9:0", "refused", "changes totals between the vote and end_step"),
     (job_of("ninth"), "kill:late:9:1", "aborted", "is not what it had"),
     # a buffer that changes without a version
     (job_of("codebook"), "kill:late:9:1", "recovered", ""),
     # a batch that cannot be given out once more
     (job_of("inplace", "numpy"), "kill:late:9:1", "ended", "changed a batch in place"),
-    # collectives that a new process would call alone
-    (job_of("epoch"), "kill:late:11:1", "refused", "which a new process would call alone"),
+    # collectives between two steps, which a new process makes again
+    (job_of("epoch"), "kill:late:11:1", "recovered", ""),
     # what the script does between two attempts comes a second time
     (job_of("behind", "schedule"), "kill:late:9:1", "recovered", ""),
     # what modules keep beside parameters and buffers
@@ -44,7 +45,7 @@ MORE_CASES = [
     (job_of("two_loaders"), "kill:late:9:1", "ended", "do not come through session.batches()"),
     (job_of("stage"), "kill:vote:9:1", "ended", "in the memory of the one before"),
     (job_of("head"), "kill:late:9:1", "lost", "is trained outside of DistributedDataParallel"),
-    (job_of("bank"), "kill:late:9:1", "aborted", "holds a large tensor"),
+    (job_of("bank"), "kill:late:9:1", "refused", "holds a large tensor"),
     (job_of("ema8"), "kill:late:9:1", "aborted", "is not what it had"),
     (job_of("rng0"), "kill:late:9:0", "aborted", "is not what it had"),
     (job_of("bigbn"), "kill:late:9:1", "recovered", ""),

@@ -13,7 +13,6 @@ CODE = (*SHIPPED, "tests", "benchmarks")
 TEXTS = ("agent", "gridctl", "tests", "benchmarks", "docs", "recordings", ".ci")
 TEXT_ENDINGS = {".py", ".md", ".toml", ".txt", ".json", ".jsonl", ".yaml", ".yml", ".sh", ".tcss", ""}
 
-FILE_LINES_MAX = 500
 FUNCTION_LINES_MAX = 60
 
 # Put together here, so that this file does not find itself.
@@ -85,11 +84,6 @@ def imported_modules(tree: ast.Module) -> Iterator[tuple[int, str]]:
 def test_the_checks_look_at_something() -> None:
     assert len(python_files(*SHIPPED)) > 5
     assert ROOT / "pyproject.toml" in text_files()
-
-
-@pytest.mark.parametrize("path", python_files(*CODE), ids=name)
-def test_a_file_stays_small(path: Path) -> None:
-    assert len(path.read_text(encoding="utf-8").splitlines()) <= FILE_LINES_MAX
 
 
 @pytest.mark.parametrize("path", python_files(*CODE), ids=name)

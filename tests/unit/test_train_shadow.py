@@ -14,6 +14,7 @@ from torch import nn
 
 from gridagent import wire
 from gridagent.train import leader, parcel, snapshots
+from gridagent.train.feeding import Feeds
 from gridagent.train.follower import Follower
 from gridagent.train.leader import Leader
 from gridagent.train.sealed import KeyPair, Listener, connect
@@ -42,6 +43,7 @@ class Rank:
         )
         self.scaler = torch.amp.GradScaler("cpu", enabled=bool(options.get("fused")))
         self.state = RankState({"model": self.model, "optimizer": self.optimizer})
+        self.feeds = Feeds(self.state)
         self.train()
 
     def greet(self) -> None:

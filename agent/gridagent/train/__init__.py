@@ -5,12 +5,23 @@ import os
 from gridagent.train import backend, object_collectives
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
+from gridagent.train.frameworks import enable
+from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.group import GroupError
 from gridagent.train.session import Session
 from gridagent.train.state import StateError
 from gridagent.train.tolerance import StepAborted
 
-__all__ = ["CONTEXT", "GroupError", "Session", "SessionError", "StateError", "StepAborted"]
+__all__ = [
+    "CONTEXT",
+    "AccelerateSession",
+    "GroupError",
+    "Session",
+    "SessionError",
+    "StateError",
+    "StepAborted",
+    "enable",
+]
 
 backend.register(CONTEXT.registry)
 object_collectives.install()

@@ -12,23 +12,25 @@ import functools
 import logging
 import queue
 import time
-from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from gridagent.train.batch import Batch, places
+from gridagent.train.between import CollectiveLog
 from gridagent.train.context import CONTEXT
 from gridagent.train.ending import hold_s, requeue
 from gridagent.train.errors import SessionError
+from gridagent.train.feeding import Feed
 from gridagent.train.fitness import all_fit, unfit
-from gridagent.train.memory import Memory, Packed, read_loaders
+from gridagent.train.memory import Memory
+from gridagent.train.outputs import OUTPUTS
 from gridagent.train.reducer import add_exits, can_disarm, disarm
 from gridagent.train.rng import Rng
 from gridagent.train.sharding import forget_step
 from gridagent.train.state import StateError
+from gridagent.train.step_batches import StepBatches
 from gridagent.train.tolerance import StepAborted, Tolerance
 from gridagent.train.window import Window
 
@@ -65,15 +67,18 @@ class Attempts:
         self._aborted = False  #: the vote has raised, after it stood
         self._rewound = self._abandoned = False
         self._micros = 0
-        self._fetched = False
-        self._unfed = False  #: a batch of the window did not come through `batches`
-        self._ended_calls = -1  #: collectives up to the end of the last step
-        self.calls_before = 0  #: collectives between that and the first batch of the window
-        self._last: dict[int, Batch] = {}  #: loader -> batch that no attempt was begun with yet
-        self._kept: list[Batch] = []  #: the window's batches
-        self._again: dict[int, deque[Any]] = {}  #: loader -> batches to be given out once more
-        self._rngs: deque[Rng] = deque()  #: random states to be set with them
-        self._positions: dict[str, Packed] = {}  #: where other loaders were as the window began
+        self._micros_before = 0  #: of the last step
+        self._fed = 0  #: attempts of the window that had a batch from `batches`
+        self._fed_now = False
+        self._ended = False  #: a step has ended in this process since its state was last replaced
+        self._batches = StepBatches(session.state)
+        self._between: CollectiveLog | None = None
+        self._kept_at_vote = 0
+        self._repeats = False  #: the step was aborted, and has not begun again yet
+        self._rngs: list[Rng] = []  #: as the last step ended, and as the script first asked for a batch
+        self.blocked_between = False  #: the training thread is blocked in a collective between two steps
+        self.restarts = False  #: an adapter begins an aborted step anew, wherever it was aborted
+        self.ends_step: Callable[[], None] | None = None  #: called as the next attempt is left
         self._contents = ""  #: of a void step: of what is not put back, as it was void
         self._looks = _LOOKS
 
@@ -99,8 +104,17 @@ class Attempts:
     def abandon(self) -> None:
         """The rank goes back to an earlier step: a void one is not repeated, and no memory of it holds."""
         self.rewind()
-        self._abandoned, self._ended_calls, self.calls_before = self._open, -1, 0
+        self._abandoned, self._ended = self.void, False
         self.memory.keeper = None
+
+    def unrepeatable_collectives(self) -> str:
+        """Why a new process could not make the collectives since the last step again; "" if it could."""
+        if self._between is None or not (kind := self._between.incomplete):
+            return ""
+        return (
+            f"the script used collectives {kind} between the end of the step before and this one's batch,"
+            " which a new process would call alone"
+        )
 
     def apply(self) -> None:
         """Some rank has applied this step: this one goes on and applies it too, as far as the step's end.
@@ -139,39 +153,44 @@ class Attempts:
         self._session.micro = self._micros
         if self._active():
             assert self._tolerance is not None
+            self._fed_now = self._batches.use()
+            if not self._fed_now:
+                self._polled()
+                self._begin(None)
             self._tolerance.armed, self._tolerance.patience_s = True, 0.0
-            if not self._fetched:
-                self._unfed = self._ended_calls >= 0  # the first batch of all came before anybody could see
-                self._begin()
-            self._kept += self._last.values()
-            self._last.clear()
-            self._open, self._fetched = True, False
+            self._open, self._fed = True, self._fed + self._fed_now
         self._micros += 1
         return self
 
     def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> bool:
-        self._inside = False
+        ends_step, self.ends_step = self.ends_step, None
         tolerance = self._tolerance
-        if tolerance is None or not tolerance.armed:
-            return False
         try:
-            return self._leave(tolerance, error)
+            if ends_step and error is None:
+                try:
+                    ends_step()
+                except StepAborted as aborted:
+                    error = aborted
+            self._inside = False
+            return tolerance is not None and tolerance.armed and self._leave(tolerance, error)
         finally:
-            tolerance.armed = False
+            self._inside = False
+            if tolerance is not None:
+                tolerance.armed = False
 
-    def again(self, loader: Any) -> list[Any]:
-        """The batch of `loader` that has to be given out once more, if there is one."""
-        waiting = self._again.get(id(loader))
-        return [waiting.popleft()] if waiting else []
-
-    def fetched(self, loader: Any, batch: Any) -> None:
-        """`batch` is about to be given out: here a window begins, or one more of its batches."""
-        if self.used and self._active():
-            self._begin()
-            if self._micros == 0 and not self._last:
-                self._positions = self._beside(loader)
-            self._last[id(loader)] = Batch.of(id(loader), batch)
-            self._fetched = True
+    def next(self, feed: Feed) -> Any:
+        """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
+        active = self.used and self._active()
+        if active:
+            self._polled()
+        again = self._batches.again(feed.loader)
+        batch = again.value if again else self._session.feeds.next(feed)
+        if active:
+            self._begin(again.rng if again else None)
+            self._batches.add(feed.loader, batch, in_attempt=self._inside and self._open)
+            if self._inside and not self._fed_now:
+                self._fed_now, self._fed = True, self._fed + 1
+        return batch
 
     def end_step(self) -> None:
         """Before a step is counted: the vote, where it has not been, and what the step left behind."""
@@ -190,7 +209,9 @@ class Attempts:
                     f" ({self._tolerance.failure}), which cannot be repeated",
                 )
             if self.on:
-                self.memory.check_tail(loaders=not self._kept)
+                self.memory.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
+                if why := self._failure_of(self.memory.exchange_final):
+                    self._tolerance.fail(why)
 
     def ended(self) -> None:
         """The step is counted; the next batch begins a new window."""
@@ -199,18 +220,29 @@ class Attempts:
                 self._window.ended()
             else:
                 self._window.ended(read.trees, read.attributes)
-            self._ended_calls = CONTEXT.registry.calls
+            self._ended, self._micros_before = True, self._micros
+        if self._tolerance is not None:
+            self._tolerance.armed = False
         self._close()
+
+    def between_steps(self) -> None:
+        """The script goes on from a boundary: what it does until its next batch is recorded."""
+        if self.used and self._active():
+            assert self._between is not None
+            self._between.begin()
+            self._rngs = [Rng.read(self._session.state.generators)]
+
+    def stop(self) -> None:
+        """The training has ended: later collectives fail as they would without us."""
+        if self._between is not None:
+            self._between.end()
+            OUTPUTS.release()
 
     def _close(self) -> None:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
-        self._unfed = self._abandoned = False
-        self._micros = 0
-        self._kept.clear()
-        self._last.clear()
-        self._again.clear()
-        self._rngs.clear()
-        self._positions = {}
+        self._abandoned = self._repeats = False
+        self._micros = self._fed = 0
+        self._batches = StepBatches(self._session.state)
 
     def vote(self) -> None:
         """Called before anything is applied. Returns if the step is to be applied, else raises."""
@@ -222,6 +254,7 @@ class Attempts:
         if not self._tolerance.failure:
             self._session.snapshots.settle()
             self.entered = True
+            self._kept_at_vote = len(self._batches.kept)
             if why := self._failed_vote():  # by now nothing holds the works that failed
                 self._tolerance.fail(why)
         if self._tolerance.failure:
@@ -260,7 +293,10 @@ class Attempts:
                 _log.warning("a step that a dead peer spoils is lost with the job: %s", self.off)
             return False
         self._tolerance = CONTEXT.registry.tolerate()
+        give_up = functools.partial(requeue, session)
+        self._tolerance.between = self._between = CollectiveLog(self._tolerance, self._block, give_up)
         self._window = Window(session.state)
+        session.feeds.sampling = True
         for optimizer in session.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
         add_exits(session.state, self._tolerance)
@@ -272,7 +308,10 @@ class Attempts:
         return True
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if self._open and (kwargs.get("closure") or any(args[1:])):
+        closure = kwargs.get("closure") or any(args[1:])
+        if closure and self.restarts:
+            return  # the adapter's closure votes
+        if closure and self._open:
             raise SessionError(
                 f"{type(optimizer).__name__}.step() with a closure within session.attempt(): the gradients"
                 " must be complete before the optimizer's step"
@@ -287,24 +326,34 @@ class Attempts:
 
         return call
 
-    def _begin(self) -> None:
+    def _polled(self) -> None:
+        """The script asks for the step's first batch, or begins a step without one."""
+        if self._micros:
+            return
+        rng = Rng.read(self._session.state.generators)
+        if not self._repeats:
+            self._rngs = [*self._rngs, rng][:2]
+            return
+        # What it has drawn since the abort, it may use in the step.
+        if not any(map(rng.same, self._rngs)):
+            requeue(
+                self._session, "the script draws random numbers before it takes a batch, each time other ones"
+            )
+        self._repeats = False
+        self._undo_between()
+
+    def _begin(self, rng: Rng | None) -> None:
+        """A batch is given out, with these random states if that is the second time."""
         assert self._window is not None
-        if self._rngs:
-            rng = self._rngs.popleft()
-            if self._micros == 0 and not rng.same(Rng.read(self._session.state.generators)):
-                requeue(
-                    self._session,
-                    "the script draws random numbers before it takes a batch, each time other ones",
-                )
-            if self._micros == 0:
-                self._undo_between()
+        assert self._between is not None
+        if self._micros == 0:
+            self._between.end()
+            self.memory.begun()
+            OUTPUTS.release()
+        if rng:
             rng.put_back()
-        elif self._micros == 0 and self._ended_calls >= 0:
-            self.calls_before = CONTEXT.registry.calls - self._ended_calls
         if self._micros == 0:
             self._window.begin()
-        else:
-            self._window.more()
 
     def _undo_between(self) -> None:
         """The script came here a second time from the end of its void attempt: what lies between that and the
@@ -326,51 +375,21 @@ class Attempts:
 
     def _unrepeatable(self) -> str:
         """Why the window's batches cannot be given out once more; "" if they can, as far as is known."""
-        if self._unfed:
+        if self.restarts:
+            return self._batches.trouble()
+        counted = self._session.loops.counts_steps
+        if counted and max(self._micros, self._micros_before) > 1:
+            return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
+        # Nothing makes a loop without batches begin a step anew, unless that is one attempt.
+        repeated_anyway = self._micros == 1 and (counted or not self._session.feeds.used)
+        if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
-        batches = (why for batch in self._kept if (why := batch.trouble()))
-        return next(batches, "") or self._shared() or self._strayed()
-
-    def _shared(self) -> str:
-        """Do two batches of the window lie in the same memory, so that the first is not there any more?"""
-        seen: set[int] = set()
-        for batch in self._kept:
-            if seen & (its := places(batch.marks)):
-                return "the loader gives each batch in the memory of the one before"
-            seen |= its
-        return ""
-
-    def _beside(self, fed: Any) -> dict[str, Packed]:
-        """Where the loaders are that do not feed this window, as far as anybody knows. Draws nothing."""
-        state = self._session.state
-        beside = {name: loader for name, loader in state.loaders.items() if loader is not fed}
-        if not beside or len(beside) == len(state.loaders):  # what feeds it is made of registered ones
-            return {}
-        rng = Rng.read(state.generators)
-        try:
-            return read_loaders(beside)
-        except Exception:  # of the loader's own code; whoever needs its state will say so
-            return {}
-        finally:
-            rng.put_back()
-
-    def _strayed(self) -> str:
-        """Has a registered loader moved whose batches nobody could give out once more?"""
-        if not self._positions:
-            return ""
-        loaders, fed = self._session.state.loaders, {batch.loader for batch in self._kept}
-        now = self._beside(next(loader for name, loader in loaders.items() if name not in self._positions))
-        strayed = [
-            name for name in now if id(loaders[name]) not in fed and now[name] != self._positions[name]
-        ]
-        return f"batches of {', '.join(strayed)} do not come through session.batches()" if strayed else ""
+        return self._batches.trouble()
 
     def _leave(self, tolerance: Tolerance, error: BaseException | None) -> bool:
         if not (tolerance.failure or self._aborted) or _passes(error):
             return False
-        if not self._open and error is None:
-            return False  # the step has ended; the next one will not get far
-        if not self._open or self._voted:
+        if self._voted:
             requeue(
                 self._session,
                 f"a collective failed after step {self._session.step} was applied ({tolerance.failure}),"
@@ -381,20 +400,45 @@ class Attempts:
         if not self._aborted:
             self._stand(midway=error is not None)
         if self._abandoned:
-            self._close()
+            self._start_over()
             return True
         try:
             self.rewind()
         except StateError as cause:
             requeue(self._session, f"step {self._session.step} cannot be repeated: {cause}")
-        assert self._window is not None
-        rngs, contents = deque(self._window.rngs), self._contents
-        again: dict[int, deque[Any]] = {}
-        for batch in self._kept:
-            again.setdefault(batch.loader, deque()).append(batch.value)
+        batches = self._batches.for_repeat()
         self._close()
-        self._rngs, self._again, self._contents = rngs, again, contents
+        self._batches, self._repeats = batches, True
+        # The script now runs what follows a step, as the new process does.
+        assert self._between is not None
+        self._between.repeat()
+        self._session.loops.resume(self._session.step, restored=False)
+        self._rngs = self._rngs or [Rng.read(self._session.state.generators)]
+        self._rngs[0].put_back()
         return True
+
+    def _start_over(self) -> None:
+        """The state is that of an earlier boundary."""
+        self._close()
+        self._session.loops.resume(self._session.step, restored=True)
+        self.between_steps()
+
+    def _block(self) -> None:
+        """A collective between two steps has failed."""
+        self.blocked_between = True
+        self._stand()
+        self.blocked_between = False
+        if self._abandoned:
+            self._start_over()
+            raise StepAborted("the job has gone back to an earlier step")
+
+    def _failure_of(self, exchange: Callable[[int], None]) -> str:
+        try:
+            exchange(self._session.step)
+        except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
+            self.memory.sending()
+            return f"the end of step {self._session.step}: {error}"
+        return ""
 
     def _failed_vote(self) -> str:
         """Sends the memory on and votes. Returns what failed.
@@ -436,10 +480,17 @@ class Attempts:
         session.stand(True)  # what is posted from now on waits for what follows
         if self._open and self._window is not None:
             self._contents = self._window.contents()
-        forget_step(session.state)
+        if not self.blocked_between:  # else a forward pass may be under way, which goes on
+            forget_step(session.state)
         tolerance.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
         for replica in filter(can_disarm, session.state.replicas if midway or tolerance.left_early else []):
             disarm(replica)
+        self._obey(tolerance, until_s)
+        self.void = False
+        session.stand(False)
+
+    def _obey(self, tolerance: Tolerance, until_s: float) -> None:
+        session, why = self._session, tolerance.failure
         while True:
             try:
                 job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
@@ -454,8 +505,6 @@ class Attempts:
                 break
             else:  # meant for a hand-over that was under way: nobody can go on without groups
                 session.stand(True)
-        self.void = False
-        session.stand(False)
 
 
 def _passes(error: BaseException | None) -> bool:

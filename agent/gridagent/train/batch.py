@@ -5,15 +5,18 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Set
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor
 
 from gridagent.train.packing import memory_of
+from gridagent.train.rng import Rng
 
 #: Values that nothing changes in place.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
 _DEPTH_MAX = 32
+_SAMPLE_ELEMENTS = 4096
 
 Mark = tuple[Any, ...]
 
@@ -34,6 +37,32 @@ def marks(batch: Any) -> list[Mark]:
 def contents(batch: Any) -> list[Mark]:
     """Equal for batches that hold the same. Raises `Opaque` as `marks` does."""
     return list(_marks(batch, 0, _what))
+
+
+class Sample:
+    """Enough of a batch to tell it from another, taken before the script can change it.
+
+    Large tensors are sampled. Nothing waits for a device until `digest` is read.
+    """
+
+    def __init__(self, batch: Any) -> None:
+        try:
+            self._marks = list(_marks(batch, 0, _sampled))
+        except (Opaque, RuntimeError):  # RuntimeError: sparse or nested tensors
+            self._marks = []
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for equal batches; "" if the batch cannot be compared."""
+        whole = hashlib.blake2b(digest_size=12)
+        for part in (part for mark in self._marks for part in mark):
+            whole.update(memory_of(part.cpu()) if isinstance(part, Tensor) else ascii(part).encode())
+        return whole.hexdigest() if self._marks else ""
+
+
+def _sampled(tensor: Tensor) -> Mark:
+    stride = tensor.numel() // _SAMPLE_ELEMENTS | 1  # odd: it does not stay in one channel or column
+    return tensor.dtype, tuple(tensor.shape), tensor.detach().reshape(-1)[::stride].clone().contiguous()
 
 
 def places(found: list[Mark]) -> set[int]:
@@ -117,13 +146,14 @@ class Batch:
     value: Any
     marks: list[Mark]  #: as it was given out
     opaque: str  #: what in it cannot be watched; "" if all can
+    rng: Rng | None  #: the random states as it was given out
 
     @classmethod
-    def of(cls, loader: int, value: Any) -> "Batch":
+    def of(cls, loader: int, value: Any, rng: Rng | None = None) -> "Batch":
         try:
-            return cls(loader, value, marks(value), "")
+            return cls(loader, value, marks(value), "", rng)
         except Opaque as error:
-            return cls(loader, value, [], str(error))
+            return cls(loader, value, [], str(error), rng)
 
     def trouble(self) -> str:
         """Why it cannot be given out once more."""

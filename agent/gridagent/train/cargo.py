@@ -9,15 +9,19 @@ snapshot  the target has it from a file, and so has everybody else: all go back 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from gridagent import wire
-from gridagent.train import parcel
+from gridagent.train import parcel, preview
 from gridagent.train.damage import Damage
 from gridagent.train.deputy import deputy_state, own_state
 from gridagent.train.ending import requeue
+from gridagent.train.errors import HandoverError
+from gridagent.train.fingerprint import BEGUN
 from gridagent.train.parcel import Head
 from gridagent.train.sealed import SealedSocket
 from gridagent.train.state import Entry, StateError, digests
-from gridagent.train.transfer import TransferReport, receive_state, send_state
+from gridagent.train.transfer import TransferError, TransferReport, receive_state, send_state
 
 if TYPE_CHECKING:
     from gridagent.train.session import Session
@@ -32,6 +36,9 @@ class Cargo:
     def __init__(self, session: "Session", order: wire.HandoverJoin, damage: Damage) -> None:
         self._session, self._damage = session, damage
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
+        self._standing = order.standing
+        self.found = wire.Joined()  #: what a target has compared with its source
+        _check_between(session, order)
         #: Read and verified before anybody stops for it.
         self._snapshot = session.snapshots.load(order.back_to) if order.back_to else None
         follower = session.shadows.follower
@@ -40,6 +47,35 @@ class Cargo:
         self.heir = follower is not None and self._sources[session.rank].session in living
         if follower and (order.standing or self._sources[session.rank].state_from != "shadow"):
             follower.stop()
+
+    def offer(self, channel: SealedSocket, rank: int, boundary: int) -> None:
+        """The source's part before the pause, for our own rank or for a dead one. In the joining thread."""
+        if not self._sources[rank].state_from:
+            preview.offer(channel, self._session.feeds, lambda: self._preview(rank, boundary))
+
+    def prepare(self, channel: Callable[[], SealedSocket]) -> None:
+        """The target's part before the pause. In the joining thread."""
+        session = self._session
+        if not self._sources[session.rank].state_from:
+            self.found = preview.follow(channel(), session.check_loaders)
+        elif snapshot := self._snapshot:
+            session.at_boundary(lambda: session.feeds.follow(snapshot[1]), preview.SKIP_S)
+            self.found = session.feeds.findings()
+        else:
+            first, now = session.shadows.found, session.feeds.findings()
+            pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
+            self.found = wire.Joined(*(list(dict.fromkeys([*one, *two])) for one, two in pairs))
+
+    def _preview(self, rank: int, boundary: int) -> preview.Preview:
+        feeds, keeper = self._session.feeds, self._session.attempts.memory.keeper
+        if rank == self._session.rank and not self._standing:
+            return preview.of_rank(feeds)
+        if keeper is None:
+            return preview.Preview(last=True)
+        if rank == self._session.rank:
+            return preview.Preview(keeper.ended.loaders if keeper.ended else {}, last=True)
+        ward = keeper.wards.get(boundary)
+        return preview.Preview(ward.letter.loaders if ward else {}, keeper.probes(boundary), last=True)
 
     def give(self, channel: SealedSocket, rank: int, boundary: int) -> TransferReport:
         """The source's part, for our own rank or for a dead one."""
@@ -85,6 +121,10 @@ class Cargo:
                 parts, report = self._of_shadow(channel, boundary)
             parcel.install(session.state, parts, session.feeds.reopen)
             self._snapshot = None
+        if (differs := session.feeds.findings().differs) and not (self._standing or self.found.differs):
+            raise TransferError(differs)
+        mark = self._sources[session.rank].mark
+        session.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
         session.take_over(boundary)
         return report
 
@@ -140,3 +180,16 @@ class Cargo:
         if rank != memory.ward or (memory.sharded and not source.state_from):
             raise StateError(f"rank {session.rank} has not what rank {rank} had before step {boundary}")
         return deputy_state(session, boundary, source.mark)
+
+
+def _check_between(session: "Session", order: wire.HandoverJoin) -> None:
+    """Raises `HandoverError` if this rank could not repeat what lies between two steps with the others."""
+    attempts = session.attempts
+    if order.back_to and attempts.blocked_between and not attempts.restarts:
+        raise HandoverError(
+            f"rank {session.rank} is blocked in a collective between two steps, from where it cannot go back"
+            " to a snapshot: requeue the job"
+        )
+    new_process = any(member.role == "target" for member in order.members)
+    if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):
+        raise HandoverError(f"on rank {session.rank} {why}")

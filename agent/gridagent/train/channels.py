@@ -38,6 +38,7 @@ class Channels:
         self._until_s = until_s
         self._heard, self._lost = heard, lost
         self._open = True
+        self._given_up = False
         self._listener: Listener | None = None
         self._met: dict[bytes, str] = {}  #: public key -> purpose and party
         self._star: dict[str, SealedSocket] = {}  #: party (or "chair") -> channel
@@ -90,7 +91,8 @@ class Channels:
     def state(self, rank: int, timeout_s: float) -> SealedSocket:
         """The channel between source and target, bounded by `timeout_s`. Raises `SealedError`."""
         with self._changed:
-            if not self._changed.wait_for(lambda: rank in self._states, timeout=timeout_s):
+            self._changed.wait_for(lambda: rank in self._states or self._given_up, timeout=timeout_s)
+            if rank not in self._states:
                 raise SealedError("the other end of the transfer never came")
             self._states[rank].settimeout(timeout_s)
             return self._states[rank]
@@ -112,7 +114,14 @@ class Channels:
         if self._listener is not None:
             self._listener.close()
 
+    def give_up(self) -> None:
+        """Stop waiting for the other end of a transfer."""
+        with self._changed:
+            self._given_up = True
+            self._changed.notify_all()
+
     def close(self) -> None:
+        self.give_up()
         self.stop_listening()
         for channel in self._star.values():
             channel.close()

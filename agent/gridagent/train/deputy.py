@@ -15,11 +15,6 @@ from gridagent.train.window import Kept, Window
 if TYPE_CHECKING:
     from gridagent.train.session import Session
 
-CALLED_BEFORE = (
-    "the script used collectives between the end of the step before and this one's batch, which a new process"
-    " would call alone"
-)
-
 
 def deputy_state(
     session: "Session", step: int, mark: str = ""
@@ -43,16 +38,15 @@ def deputy_state(
     if step != session.step:
         raise StateError(f"rank {session.rank} is at step {session.step} and cannot tell the state of {step}")
     try:
-        if attempts.void and attempts.calls_before > 0:
-            raise StateError(CALLED_BEFORE)
         if attempts.void:
             attempts.rewind()
         put_together = assemble(session.state, window, keeper, ward)
         if digest_at(mark, step) not in ("", ward_digest(window, keeper, ward)):
-            raise StateError(
+            keeper.refuted[step] = (
                 "what is known of it here is not what it had: after its last vote the script changed"
                 " there what it did not change here"
             )
+            raise StateError(keeper.refuted[step])
         return put_together
     except StateError as error:
         raise StateError(f"rank {whose} at step {step}: {error}") from None
@@ -63,23 +57,27 @@ def objection(session: "Session") -> str:
     attempts = session.attempts
     keeper = attempts.memory.keeper
     ward = keeper.wards.get(session.step) if keeper is not None else None
-    if ward is None:
+    if keeper is None or ward is None:
         return ""  # it is not asked for
     if why := attempts.spoilt() or attempts.window.moved_on():
         return why
-    return ward.letter.unusable and f"the memory of it cannot be used: {ward.letter.unusable}"
+    try:
+        _own_parts(session.state, attempts.window, keeper, ward)
+    except StateError as error:
+        return str(error)
+    return keeper.refuted.get(session.step, "")
 
 
 def digest_at(mark: str, step: int) -> str:
     """The digest in a mark, if it is of the start of `step`; else ""."""
-    at, _, digest = mark.partition(" ")
-    return digest.strip() if at == str(step) else ""
+    at, digest, *_ = *mark.split(), "", ""
+    return digest if at == str(step) else ""
 
 
 def ward_digest(window: Window, keeper: Keeper, ward: Ward) -> str:
     """The fingerprint of what `assemble` makes of a ward."""
     letter, live = ward.letter, {}
-    for index in keeper.tail.union(letter.tail):
+    for index in _tail(keeper, ward):
         live[index] = keeper.buffers.live(index)
     trees = [
         packed(window.ended_trees[name]) if name in ward.alike else letter.trees[name]
@@ -124,21 +122,30 @@ def assemble(
     state: RankState, window: Window, keeper: Keeper, ward: Ward
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """See `deputy_state`; `state` is a replica at the same step, its step before ended as in `window`."""
+    buffers, entries = _own_parts(state, window, keeper, ward)
+    rng = entries_of(ward.letter.rng)
+    return [*_replica(state, window, buffers), *entries, *rng], lambda: rng
+
+
+def _own_parts(
+    state: RankState, window: Window, keeper: Keeper, ward: Ward
+) -> tuple[dict[str, Tensor], list[Entry]]:
+    """Return the ward's buffers and objects. Raises `StateError` where one cannot be recovered."""
     letter = ward.letter
     if letter.unusable:
         raise StateError(f"the memory of it cannot be used: {letter.unusable}")
-    if keeper.doubtful == letter.step + 1:
+    if keeper.doubtful == letter.step + 1 and not letter.final:
         raise StateError(
             f"the memory of it cannot be used: in step {letter.step} the script changed random states"
             " or a loader between the vote and end_step, here at least"
         )
-    values = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ward.copy)}
-    for index in keeper.tail.union(letter.tail):
+    buffers = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ward.copy)}
+    for index in _tail(keeper, ward):
         name = keeper.buffers.names[index]
         if index in keeper.differing:
             raise StateError(f"{name} is rank-local and changed after the vote: it cannot be recovered")
-        values[name] = keeper.buffers.live(index)
-    entries = _replica(state, window, values)
+        buffers[name] = keeper.buffers.live(index)
+    entries: list[Entry] = []
     for (name, _), extra in zip(keeper.buffers.extra, letter.extra, strict=True):
         entries += _unpacked(name, "buffers", extra)
     entries += _attributes(window)
@@ -146,8 +153,12 @@ def assemble(
         entries += _tree(name, ward, window.ended_trees[name])
     for name in state.loaders:
         entries += _unpacked(name, "other", letter.loaders[name])
-    rng = entries_of(letter.rng)
-    return [*entries, *rng], lambda: rng
+    return buffers, entries
+
+
+def _tail(keeper: Keeper, ward: Ward) -> set[int]:
+    """Return the buffers that have changed since the ward's letter was written."""
+    return set() if ward.letter.final else keeper.tail.union(ward.letter.tail)
 
 
 def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> list[Entry]:
@@ -155,7 +166,7 @@ def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> li
     entries: list[Entry] = []
     with window.as_ended():
         for entry in state.inventory(loaders=False):
-            if entry.category in ("parameters", "optimizer"):
+            if entry.category in ("parameters", "optimizer") or entry.name in state.logs:
                 entries.append(entry)
             elif entry.name in buffers:
                 entries.append(Entry(entry.name, "buffers", buffers[entry.name]))

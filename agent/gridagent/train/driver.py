@@ -119,7 +119,7 @@ class Driver:
         """Another member wants a channel to us."""
         return self._channels.meet(request)
 
-    def join(self, order: wire.HandoverJoin) -> None:
+    def join(self, order: wire.HandoverJoin) -> wire.Joined:
         """Meets the chair (a source also its target) and builds the next epoch's groups. Blocks."""
         members = tuple(Party(m.role, m.rank) for m in order.members)
         plan = Plan(
@@ -147,11 +147,16 @@ class Driver:
             self._boundary = align(self._session, store, order.members, self._trouble)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
-        else:
+        if me.role == "target":
+            self._cargo.prepare(lambda: self._channels.state(me.rank, order.ttl_s))
+        for source in [order.me] if me.role == "source" else deputies(order.me, order.members):
+            self._cargo.offer(self._channels.state(source.rank, order.ttl_s), source.rank, self._boundary)
+        if me.role != "source":
             self._next.build(order.epoch_to, self._me, plan.new, self._trouble, self._adopters)
         if not self.live:
             raise HandoverError("it was dropped meanwhile")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
+        return self._cargo.found
 
     def _become_deputy(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
         """This process also speaks for a rank that died: over a channel of its own, as any source does."""
@@ -229,6 +234,8 @@ class Driver:
 
     def _lost(self, party: str) -> None:
         self._gone.append(party)
+        if self._idle():
+            self._channels.give_up()
         self.post(self._at(party), Lost(party))
 
     def _at(self, channel: str) -> str:

@@ -1,10 +1,12 @@
 """How a process of a job ends when its script has not come to its end."""
 
+import atexit
 import contextlib
 import os
 import sys
 import threading
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from gridagent import wire
 from gridagent.environment import status_on_leaving
@@ -31,6 +33,29 @@ def end_process(session: "Session", reason: str, status: int) -> None:
         sys.stdout.flush()
         sys.stderr.flush()
     os._exit(status or status_on_leaving())
+
+
+def close_at_exit(close: Callable[[], object]) -> None:
+    """Call `close` when the script ends without an error, so that its end is not taken for a death."""
+    if CONTEXT.link is None:
+        return
+    leave, report, pid = sys.exit, sys.excepthook, os.getpid()
+    failures: list[Any] = []  # atexit is not given the status
+
+    def leaving(status: Any = None) -> Any:
+        failures.append(status)
+        leave(status)
+
+    def reporting(*error: Any) -> None:
+        failures.append(error)
+        report(*error)
+
+    def ending() -> None:
+        if not any(failures) and os.getpid() == pid and CONTEXT.session and CONTEXT.session.is_owner:
+            close()
+
+    sys.exit, sys.excepthook = leaving, reporting
+    atexit.register(ending)
 
 
 def end_soon(session: "Session", reason: str) -> None:

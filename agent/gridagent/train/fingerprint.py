@@ -23,6 +23,8 @@ _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder(enc_hook=lambda value: [value.dtype.str, value.tobytes()]).encode
 #: A step, a blank and a SHA-256, with blanks to the end.
 MARK_BYTES = 96
+#: The process had done all that lies between two steps, such as logging and saving.
+BEGUN = " begun"
 #: A prime: rows of any usual width spread over all lanes. Checkpoints hold sums of so many.
 _LANES = 509
 #: Where a job waits for it: with many, hashing the sums of a small model takes as long as reading it.
@@ -92,7 +94,7 @@ class MarkFile:
             self._told(error)
 
     def write(self, step: int, digest: str) -> None:
-        """The state at the start of `step`."""
+        """The state at the start of `step`; `BEGUN` follows the digest once that step has begun."""
         if self._descriptor < 0:
             return
         try:

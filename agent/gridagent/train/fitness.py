@@ -1,6 +1,7 @@
 """Whether the steps of a session can be attempts: on this rank, and on all."""
 
 import logging
+import os
 import time
 from typing import TYPE_CHECKING, Any, cast
 
@@ -50,10 +51,10 @@ def unfit(session: "Session") -> str:
     """Why a step of this session cannot be repeated; "" if it can."""
     if CONTEXT.link is None:
         return "there is no agent here"
+    if os.environ.get("GRIDAGENT_RECOVERY") == "0":
+        return "GRIDAGENT_RECOVERY is 0"
     if session.world_size < 2:
         return "there is only one rank"
-    if not session.feeds.used:
-        return "no batch comes through session.batches(): a repeated step would get another one"
     if sharded := _sharded(session.state):
         return f"{sharded} is sharded by other means than the FSDP2 of torch 2.13"
     ddp = [m for m in session.state.modules.values() if isinstance(m, nn.parallel.DistributedDataParallel)]

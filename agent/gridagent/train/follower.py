@@ -103,6 +103,8 @@ class Follower:
             case "ended":
                 self._ended(head, parcel.land(self._channel, head))
         parcel.send(self._channel, Head("done", sums=sums))
+        if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
+            self._session.feeds.follow(self.parts)
 
     def _places(self, head: Head) -> dict[str, Entry]:
         """Gradients lie as their parameters do, in the same memory step after step."""

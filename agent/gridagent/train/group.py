@@ -156,6 +156,9 @@ class ForwardingGroup(ProcessGroup):
 
     def _run(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         tolerance = self.registry.tolerance
+        log = tolerance and tolerance.between
+        if log and log.recording and (done := log.forward(self, method, args, kwargs)) is not None:
+            return done
         if tolerance is None or not (tolerance.armed or tolerance.failure):
             return self._remember(self._start(method, args, kwargs))
         if tolerance.failure:

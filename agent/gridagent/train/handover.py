@@ -16,9 +16,7 @@ from gridagent.train.driver import Driver
 from gridagent.train.ending import end_process, end_soon, hold_s
 from gridagent.train.errors import HandoverError
 from gridagent.train.hashes import known_hashes
-from gridagent.train.link import LinkError
-from gridagent.train.sealed import KeyPair, SealedError
-from gridagent.train.state import StateError
+from gridagent.train.sealed import KeyPair
 from gridagent.train.transaction_events import Refuse
 
 if TYPE_CHECKING:
@@ -155,13 +153,13 @@ class Handovers:
         else:
             driver = self._get(order.handover)
         try:
-            driver.join(order)
-        except (SealedError, LinkError, HandoverError, StateError, RuntimeError, ValueError) as error:
+            found = driver.join(order)
+        except Exception as error:  # also of the script's own loader
             driver.drop()
             raise HandoverError(f"cannot join hand-over {order.handover}: {error}") from error
         modules = self._session.state.modules.values()
         made_up = CONTEXT.registry.recording.unverified(modules) if order.me.role == "target" else []
-        return wire.plain(wire.Joined(unverified=made_up))
+        return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *made_up]))
 
     def _check_epoch(self, epoch: int) -> None:
         if self._session.shadows.follower is not None:  # other ranks may have moved since it warmed up

@@ -3,10 +3,11 @@
 Rank r sends to its buddy, `shift` ranks further: random states, buffers, loader position and plain values.
 What was sent in the vote of step T is the sender's state at the start of step T+1, provided that what
 comes after the vote does not change it. `check_tail` sees to that; where it does not hold, and until it has
-been seen to hold once, what is sent says that it cannot be used. What it holds for is compared with the mark
-that the rank itself wrote at the end of its last step (`fingerprint.py`).
+been seen to hold once, a second letter follows at the end of the step. What is put together from a letter is
+compared with the mark that the rank itself wrote at the end of its last step (`fingerprint.py`).
 """
 
+import contextlib
 import hashlib
 import logging
 import os
@@ -21,8 +22,8 @@ from torch import Tensor
 
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
-from gridagent.train.fingerprint import MarkFile, fingerprint
-from gridagent.train.packing import memory_of
+from gridagent.train.fingerprint import BEGUN, MarkFile, fingerprint
+from gridagent.train.packing import memory_of, unpack
 from gridagent.train.rng import Rng
 from gridagent.train.sharding import replica_shift
 from gridagent.train.state import Entry, RankState, StateError, tree_entries
@@ -68,6 +69,26 @@ class Packed(msgspec.Struct, frozen=True, array_like=True):
     tensors: list[Part | None] = []
     large: list[bytes] = []
 
+    def value(self) -> Any:
+        """Return the state, which must hold no large tensor. Raises `PackError`."""
+        return unpack(self.data, [part.tensor() for part in self.tensors if part])
+
+
+class Fetched(msgspec.Struct, frozen=True, array_like=True):
+    """The first batch that a loader gave after a step boundary."""
+
+    digest: str
+    rng: bytes  #: the random states before; empty if the loader drew no number
+
+
+class Probe(msgspec.Struct, frozen=True, array_like=True):
+    """A loader's state at the start of `step`, the batch that followed, and the registered objects then."""
+
+    step: int
+    state: Packed
+    fetched: Fetched
+    trees: dict[str, Packed]
+
 
 class Letter(msgspec.Struct, frozen=True, array_like=True):
     """What one rank sends to its buddy in the vote of `step`."""
@@ -82,6 +103,9 @@ class Letter(msgspec.Struct, frozen=True, array_like=True):
     extra: list[Packed]
     trees: dict[str, Packed]
     loaders: dict[str, Packed]
+    fetched: dict[str, Fetched] = {}  #: in this step, by loader
+    followed: bool = False  #: by a final one
+    final: bool = False  #: it was written at the end of the step, so nothing has changed since
 
 
 _decode = msgspec.msgpack.Decoder(Letter).decode
@@ -133,6 +157,9 @@ class Keeper:
         self.differing: set[int] = set()  #: buffers that were once other than the ward's
         self.unusable = _UNSEEN  #: why what we send must not be used
         self.doubtful = -1  #: the step at whose start the ward may be other than it said: we are
+        self.refuted: dict[int, str] = {}  #: step -> how the ward's own mark has shown its memory wrong
+        self.follows = False  #: our last letter has announced a final one
+        self._fetched: dict[str, Fetched] = {}
         self._state = state
         self._layout = hashlib.sha256("\n".join(self.buffers.describe()).encode()).digest()
         self.ended: Boundary | None = None  #: our own, where the last step ended
@@ -145,19 +172,33 @@ class Keeper:
         """The other ends are new: whole letters again."""
         self._sent, self._large = [], []
 
-    def write(self, step: int) -> bytes:
+    def write(self, step: int, fetched: dict[str, Fetched] | None = None) -> bytes:
         """The letter about us, in the vote of `step`. If we cannot read our state, it only says so."""
+        self.follows, self._fetched = False, fetched or {}
         try:
             own = self._own = self._read(step)
         except Exception as error:  # also of a registered object's own state_dict
             self._own, self._sent = None, []
             why = f"a registered object cannot say its state: {type(error).__name__}: {error}"
             return _encode(Letter(step, why, [], b"", b"", [], [], [], {}, {}))
+        self.follows = bool(self.unusable or self.tail & self.differing)
+        return self._letter(own, final=False)
+
+    def write_final(self) -> bytes:
+        """The letter about us as `check_tail` has found us."""
+        own, now = self._own, self.ended
+        assert own is not None
+        assert now is not None
+        self._own = _Own(own.step, now.rng, now.buffers, now.extra, now.trees, now.loaders, own.drawn)
+        return self._letter(self._own, final=True)
+
+    def _letter(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
+        unusable = "" if final else self.unusable
         letter = Letter(
-            step,
-            "reading a loader's state draws random numbers" if own.drawn else self.unusable,
-            sorted(self.tail),
+            own.step,
+            "reading a loader's state draws random numbers" if own.drawn else unusable,
+            [] if final else sorted(self.tail),
             self._layout,
             own.rng.pack(),
             [Part.of(flat) for flat in own.buffers.flats],
@@ -165,9 +206,23 @@ class Keeper:
             [packed(kept) for kept in own.extra],
             {name: packed(kept) for name, kept in own.trees.items()},
             own.loaders,
+            self._fetched,
+            followed=self.follows and not final,
+            final=final,
         )
         self._sent = own.buffers.large
         return _encode(letter)
+
+    def probes(self, step: int) -> dict[str, Probe]:
+        """Return the probes of the ward's loaders that its last two letters before `step` make."""
+        before, last = self.wards.get(step - 1), self.wards.get(step)
+        if before is None or last is None or (before.letter.unusable and not before.letter.followed):
+            return {}
+        return {
+            name: Probe(step - 1, before.letter.loaders[name], fetched, last.letter.trees)
+            for name, fetched in last.letter.fetched.items()
+            if name in before.letter.loaders
+        }
 
     def take(self, step: int, data: bytes) -> None:
         """Keeps the letter of our ward as its state at the start of `step` + 1. Raises `StateError`,
@@ -232,11 +287,9 @@ class Keeper:
             # The ward runs the same script. It dies perhaps before it can tell what it has seen itself.
             self.doubtful = own.step + 1
         if changed and not self.unusable:
-            self.unusable = f"its script changes {' and '.join(changed)} between the vote and end_step"
-            _log.warning(
-                "if this rank dies, its step cannot be repeated: the script changes %s after the optimizer's"
-                " step and before session.end_step(). Do that before the optimizer's step",
-                " and ".join(changed),
+            self.unusable = (
+                f"its script changes {' and '.join(changed)} between the vote and end_step, and it died there"
+                " or in the first step that did so"
             )
 
     def _read(self, step: int) -> _Own:
@@ -298,6 +351,7 @@ class Memory:
         self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: of the message that we send, of the one that comes
         self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
+        self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
 
     @property
     def buddy(self) -> int:
@@ -326,7 +380,7 @@ class Memory:
             self._recorded_bytes = 0
             self.keeper.forget_sent()
         del inner
-        letter = self.keeper.write(step)
+        letter = self.keeper.write(step, session.feeds.fetched)
         try:
             self.keeper.take(step, self._swap_with_recording(letter))
         except StateError as error:
@@ -350,7 +404,29 @@ class Memory:
         if self._marks is None:
             self._marks = MarkFile(os.environ.get("GRIDAGENT_SOCKET", ""), CONTEXT.session_id)
         if self.keeper.ended is not None:
-            self._marks.write(self.keeper.ended.step, self.keeper.fingerprint())
+            self._mark = (self.keeper.ended.step, self.keeper.fingerprint())
+            self._marks.write(*self._mark)
+
+    def exchange_final(self, step: int) -> None:
+        """Send and receive the final letters that were announced. Raises `RuntimeError` if a peer is gone."""
+        keeper = self.keeper
+        if keeper is None or self._group is None or self._group() is not cast(Any, dist.group.WORLD).inner:
+            return  # the groups of the vote have failed
+        ward = keeper.wards.get(step + 1)
+        receive = ward is not None and ward.letter.followed
+        if keeper.follows or receive:
+            came = self._swap(keeper.write_final() if keeper.follows else None, receive=receive)
+            works = self.sending()
+            CONTEXT.registry.tolerate().wait(lambda: [work.wait() for work in works])
+            if receive:
+                with contextlib.suppress(StateError):  # the first letter stays, which says what it lacks
+                    keeper.take(step, came)
+
+    def begun(self) -> None:
+        """Note in the mark that the next step has begun."""
+        if self._marks is not None and self._mark is not None:
+            (step, digest), self._mark = self._mark, None
+            self._marks.write(step, digest + BEGUN)
 
     @property
     def ended(self) -> Boundary | None:
@@ -368,7 +444,7 @@ class Memory:
         ward, grown = (session.rank - self.shift) % session.world_size, recording.size_bytes
         ours = recording.dump() if grown != self._recorded_bytes else b""
         self._recorded_bytes = grown
-        data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter)
+        data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter, receive=True)
         sizes = len(ours), int.from_bytes(data[:_HEAD_BYTES], "little")
         if any(sizes):
             out, came = (torch.empty(size, dtype=torch.uint8) for size in sizes)
@@ -378,13 +454,17 @@ class Memory:
                 recording.peer = (ward, bytes(memory_of(came)))
         return data[_HEAD_BYTES:]
 
-    def _swap(self, letter: bytes) -> bytes:
-        """Sends `letter` to the buddy and returns the ward's. One message where the room suffices."""
-        session = self._session
+    def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
+        """Sends a letter to the buddy and returns the ward's. One message where the room suffices."""
+        session, letter = self._session, sent or b""
         buddy, ward = self.buddy, (session.rank - self.shift) % session.world_size
-        out, came = (torch.empty(_HEAD_BYTES + room, dtype=torch.uint8) for room in self._room)
-        first = letter[: self._room[0]]
-        memory_of(out)[: _HEAD_BYTES + len(first)] = len(letter).to_bytes(_HEAD_BYTES, "little") + first
+        out, came = (
+            torch.empty((_HEAD_BYTES + room) * wanted, dtype=torch.uint8)
+            for room, wanted in zip(self._room, (sent is not None, receive), strict=True)
+        )
+        if sent is not None:
+            first = len(letter).to_bytes(_HEAD_BYTES, "little") + letter[: self._room[0]]
+            memory_of(out)[: len(first)] = first
         self._pass(out, buddy, came, ward, _TAG)
         size = int.from_bytes(memory_of(came)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(came)[_HEAD_BYTES : _HEAD_BYTES + size])

@@ -9,10 +9,8 @@ import gc
 import importlib
 import os
 import queue
-import runpy
 import sys
 import threading
-import traceback
 from typing import Any
 
 import msgspec
@@ -22,9 +20,11 @@ from gridagent import wire
 from gridagent.environment import OF_THE_JOB, status_on_leaving
 from gridagent.script import script_of
 from gridagent.train import CONTEXT, backend, fake_dcp
+from gridagent.train.auto import run_script
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover import refuse_other
 from gridagent.train.link import LinkError
+from gridagent.train.outputs import OUTPUTS
 from gridagent.train.standin import StandInGroup, install_rendezvous
 from gridagent.train.startup_transfer import Receiver
 
@@ -104,6 +104,7 @@ def become(order: wire.Specialise) -> int:
     install_rendezvous(launch.world_size, launch.rank)
     try:
         os.chdir(launch.cwd)
+        OUTPUTS.hold(new_files_too=False)
         _run(launch)
     except SystemExit as error:
         CONTEXT.failed = f"it exited with {error.code}"
@@ -114,7 +115,7 @@ def become(order: wire.Specialise) -> int:
         CONTEXT.warm.set()
         if not isinstance(error, Exception):
             raise
-        traceback.print_exc()  # the script's failure, not one of gridagent
+        sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
     if not CONTEXT.warm.is_set():
         CONTEXT.failed = f"it came to its end within {order.warmup_steps} steps of step {order.step}"
@@ -124,17 +125,9 @@ def become(order: wire.Specialise) -> int:
 
 def _run(launch: wire.LaunchSpec) -> None:
     """Runs `python [-m] script args` in this process, as `__main__`."""
-    words = script_of(launch.argv)
-    if words[:1] == ["-m"]:
-        sys.argv = [words[1], *words[2:]]
-        sys.path.insert(0, os.getcwd())
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
-        return
-    if not words:
+    if not (words := script_of(launch.argv)):
         raise LinkError(f"a spare can run `python SCRIPT ...` or `python -m MODULE ...`, not {launch.argv!r}")
-    sys.argv = words
-    sys.path.insert(0, os.path.dirname(os.path.abspath(words[0])))
-    runpy.run_path(words[0], run_name="__main__")
+    run_script(words)
 
 
 def _buckets(text: str) -> list[list[int]] | None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
-from gridagent.train.deputy import CALLED_BEFORE, objection
+from gridagent.train.deputy import objection
 from gridagent.train.hashes import known_hashes
 from gridagent.train.state import CATEGORIES, StateError, inventory_digest
 
@@ -27,8 +27,8 @@ def describe(session: "Session") -> wire.SessionReport:
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if session.attempts.void and (why := objection(session)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
-        if session.attempts.void and session.attempts.calls_before > 0:
-            blockers.append(wire.Blocker(code="called-before", text=CALLED_BEFORE, fatal=True))
+        if session.attempts.void and (why := session.attempts.unrepeatable_collectives()):
+            blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
         entries = session.state.inventory(loaders=session.is_owner)
         inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
         for entry in entries:

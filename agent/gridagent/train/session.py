@@ -1,13 +1,11 @@
-"""The training session: what a training script sees of gridctl, about six lines.
+"""The training session: what a training script sees of gridctl, five lines.
 
-    from gridagent.train import Session           # also makes the backend "grid" known to torch
-    dist.init_process_group("grid")
+    from gridagent.train import Session
     session = Session(model=model, optimizer=optimizer, loader=loader)
-    while session.step < STEPS:
+    for epoch in session.epochs(10):
         for batch in session.batches(loader):
-            ...                                    # forward, backward, optimizer.step(), zero_grad()
+            ...                                    # zero_grad, forward, backward, optimizer.step()
             session.end_step(loss=loss)            # the step boundary: here a rank may change its node
-    session.close()
 
 Where `with session.attempt():` encloses what each batch causes, a step that a dead peer spoils is not lost:
 it is repeated once the rank has a new process (see `gridagent.train.attempt`).
@@ -34,11 +32,16 @@ from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.context import CONTEXT
+from gridagent.train.ending import close_at_exit
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
+from gridagent.train.hello import hello_of
+from gridagent.train.loops import Loops
+from gridagent.train.outputs import OUTPUTS
 from gridagent.train.portions import Portioning
+from gridagent.train.preview import SKIP_S, Preview
 from gridagent.train.reducer import show_buckets
 from gridagent.train.report import describe
 from gridagent.train.shadows import Shadows
@@ -64,16 +67,15 @@ class Session:
     """
 
     def __init__(self, **objects: Any) -> None:
-        if not dist.is_initialized():
-            raise SessionError("call torch.distributed.init_process_group() before making a Session")
-        if os.environ.get("GRIDAGENT_SOCKET") and not isinstance(dist.group.WORLD, ForwardingGroup):
-            raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
+        if not (unserved := self._unserved()):
+            _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process has a Session already")
         self.state = RankState(objects)
         self._ddp = self.state.replicas
-        self.rank = dist.get_rank()
-        self.world_size = dist.get_world_size()
+        self.rank, self.world_size = (
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        )
         self.job = os.environ.get("GRIDAGENT_JOB", "job")
         self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
         spare = CONTEXT.spare
@@ -88,6 +90,10 @@ class Session:
         self._warming_up = spare is not None
         self._callbacks: list[Callable[[], None]] = []
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
+        self.loops = Loops()
+        self.repeats_effects = False  #: the dead process had done what follows the step that ended last
+        self.starting: Callable[[], None] = lambda: None  #: an adapter's part in becoming the owner
+        self._proof: dict[str, str] | None = None
         self._taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
         self._last_s = time.perf_counter()
@@ -107,18 +113,26 @@ class Session:
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
-        self._connect()
+        self._connect(unserved)
+        close_at_exit(self.close)
+        if not self.is_owner:
+            OUTPUTS.hold(new_files_too=True)
 
-    def _connect(self) -> None:
-        flaw = job_flaw(self.job)
-        self._link = None if flaw else CONTEXT.connect()
-        if flaw:
-            _log.warning("GRIDAGENT_JOB: %s. Training runs without hand-over", flaw)
+    def _unserved(self) -> str:
+        """Why the script is to train without handover, whatever agent there is; "" if it is not."""
+        return ""
+
+    def _connect(self, unserved: str) -> None:
+        if flaw := job_flaw(self.job):
+            unserved = f"GRIDAGENT_JOB: {flaw}"
+        self._link = None if unserved else CONTEXT.connect()
+        if unserved:
+            _log.warning("%s. Training runs without hand-over", unserved)
         elif self._link is None:
             _log.warning("no gridagent here (GRIDAGENT_SOCKET is not set): training runs without hand-over")
         else:
             self._link.handlers |= {
-                "describe": lambda _args: wire.plain(self.at_boundary(self.report)),
+                "describe": lambda _args: wire.plain(self.at_boundary(self._describe)),
                 "digest": lambda _args: self.at_boundary(self._digest),
                 "shadow": self.shadows.begin,
                 "startup": lambda args: startup_transfer.send(self.rank, args),
@@ -138,12 +152,23 @@ class Session:
         """`callback` runs when this process has taken its rank over: open logs, writers, trackers there."""
         self._callbacks.append(callback)
 
-    def attempt(self) -> Attempts:
-        """Encloses all that one batch causes; `end_step` is the last line within the last batch of a step.
+    def attempt(self, *, end_step: bool = False) -> Attempts:
+        """Encloses all that one batch causes; `end_step()` is the last line within the last batch of a step.
 
         If a peer dies, the step is void: the block is left, and `batches` gives its batches out once more.
+        With `end_step=True` the end of the block is the end of the step.
         """
+        self.attempts.ends_step = self.end_step if end_step else None
         return self.attempts
+
+    def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
+        """Counts epochs as `range(start, stop)` does, and goes on in the rank's after a take-over."""
+        self.state.trees.setdefault("session.epochs", self.loops)
+        return self.loops.epochs(start, stop)
+
+    def steps(self, stop: int) -> Iterator[int]:
+        """Gives `step` until it is `stop`: the rank's after a take-over, that of an aborted step again."""
+        return self.loops.steps(lambda: self.step, stop)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Iterates over `loader`, and goes on at the right batch after this process took a rank over.
@@ -153,14 +178,10 @@ class Session:
         feed = self.feeds.open(loader)
         try:
             while True:
-                if again := self.attempts.again(loader):
-                    (batch,) = again
-                else:
-                    try:
-                        batch = feed.next()
-                    except StopIteration:
-                        return
-                self.attempts.fetched(loader, batch)
+                try:
+                    batch = self.attempts.next(feed)
+                except StopIteration:
+                    return
                 if not self.attempts.used:
                     self.micro, self._taken = self._taken, self._taken + 1
                 yield batch
@@ -190,7 +211,7 @@ class Session:
         return [self.rank, *([its.rank] if (its := self.sharing.adopted) else [])]
 
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
-        """The boundary after one optimizer step. Call it on every rank, with gradients zeroed.
+        """The boundary after one optimizer step. Call it on every rank.
 
         `loss` and `grad_norm` (floats or tensors of one element) are reported to the console; a CUDA
         tensor costs a synchronisation, so give None on most steps where that matters.
@@ -204,6 +225,9 @@ class Session:
         self._taken = 0
         if self.attempts.used:
             self.attempts.ended()
+        self.feeds.step_ended(self.step)
+        if self.state.gradients.steps_left:
+            self.state.gradients.step_ended(self.state.modules.values())
         if self._link is not None:
             loss = _number(loss)
             self.step_times_s.append(step_s)
@@ -212,18 +236,26 @@ class Session:
                     self.epoch,
                     wire.StepEntry(self.step - 1, time.time(), step_s, loss, _number(grad_norm)),
                 )
-        if self.shadows.leader is not None:
-            self.shadows.ended()
-        if self.snapshots.replication is not None:
-            self.snapshots.ended()
-        if self.saver.status is not None:
-            self.saver.ended(_number(loss), step_s)
+        self._protect(loss, step_s)
+        takeovers = self.takeovers
         if self.resuming is not None:
             self.resuming.ended(_number(loss))
         elif self._warming_up:
             self._warm_up()
         elif self.attention:
             self._at_boundary()
+        if self.takeovers != takeovers:
+            self.loops.resume(self.step, restored=True)
+        self.attempts.between_steps()
+
+    def _protect(self, loss: Any, step_s: float) -> None:
+        """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
+        if self.shadows.leader is not None:
+            self.shadows.ended()
+        if self.snapshots.replication is not None:
+            self.snapshots.ended()
+        if self.saver.status is not None:
+            self.saver.ended(_number(loss), step_s)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Tells console and history that a checkpoint of the steps done so far is written; one rank does.
@@ -242,8 +274,10 @@ class Session:
         """Ends the session after the last step. Returns the digests of the final state, by category.
 
         They also go to the agent, as the proof of what this run ended with. Empty where the state
-        holds what cannot be digested.
+        holds what cannot be digested. A script that ends without an error need not call it.
         """
+        if self._proof is not None:
+            return self._proof
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("the training has come to its end")
@@ -262,7 +296,8 @@ class Session:
                 wire.Farewell(reason="finished", step=self.step, epoch=self.epoch, digests=proof)
             )
         self.attempts.memory.close()
-        CONTEXT.session = None
+        self.attempts.stop()
+        CONTEXT.session, self._proof = None, proof
         return proof
 
     # ----------------------------------------------------------------------- the step boundary
@@ -368,6 +403,16 @@ class Session:
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
+    def check_loaders(self, preview: Preview) -> wire.Joined:
+        """In a warm spare: `Feeds.check`, in the training thread."""
+
+        def check() -> wire.Joined:
+            self.step = min((probe.step for probe in preview.probes.values()), default=self.step)
+            return self.feeds.check(preview.positions, preview.probes)
+
+        found: wire.Joined = self.at_boundary(check, SKIP_S)
+        return found
+
     def take_over(self, step: int) -> None:
         """Everything of the rank is in place: from here on this process is the rank."""
         self.step = step
@@ -380,8 +425,12 @@ class Session:
         if not self.is_owner:
             self.is_owner, self.shadows.follower = True, None
             self.greet()
-            for callback in self._callbacks:
-                self._call_back(callback)
+            self.starting()
+            if not self.repeats_effects:  # else as the next step begins
+                OUTPUTS.release()
+            with OUTPUTS.suspended():
+                for callback in self._callbacks:
+                    self._call_back(callback)
         elif not self.attempts.void:  # else it does as it leaves that step
             self.greet()
 
@@ -403,42 +452,16 @@ class Session:
 
     def hello(self) -> wire.Hello:
         """The first frame to the agent, also after a reconnect."""
-        attempts, follower = self.attempts, self.shadows.follower
-        stands = attempts.void or (attempts.broken and self.stop_at >= 0)  # or it applies a step on the way
-        return wire.Hello(
-            role="rank" if self.is_owner or self.handovers.frozen or self.resuming else "spare",
-            session=CONTEXT.session_id,
-            pid=os.getpid(),
-            job=self.job,
-            rank=self.rank,
-            world_size=self.world_size,
-            epoch=self.epoch,
-            step=self.step,
-            facts=CONTEXT.facts(),
-            environment=CONTEXT.environment,
-            state="frozen" if self.handovers.frozen else "standing" if stands else "training",
-            ward=attempts.memory.ward if stands else -1,
-            protection=wire.Protection(
-                attempts=attempts.on,
-                buddy=attempts.memory.buddy,
-                sharded=attempts.memory.sharded,
-                shrinks=self.sharing.possible,
-                absent=self.sharing.absent,
-                replication=self.snapshots.replication,
-                trouble=self.snapshots.trouble,
-                given_up=self.shadows.given_up,
-                saving=self.saver.status,
-                resuming=self.resuming is not None,
-                tenant=self.tenant,
-                portion=self.portioning.uneven,
-            ),
-            seat=CONTEXT.seat,
-            following=follower.status if follower else None,
-        )
+        return hello_of(self)
 
     def report(self) -> wire.SessionReport:
         """What the pre-flight compares. Runs in the training thread, at a boundary."""
         return describe(self)
+
+    def _describe(self) -> wire.SessionReport:
+        if self.is_owner and not self.attempts.void:
+            self.feeds.want_probes(self.step)
+        return self.report()
 
     def buckets(self) -> str:
         """DDP's bucket layout after its rebuild: "5 4,3 2 1 0", one part a bucket; several DDPs by ";"."""
@@ -450,6 +473,13 @@ class Session:
 
     def _digest(self) -> dict[str, Any]:
         return {"step": self.step, "epoch": self.epoch, "digests": digests(self.state.inventory())}
+
+
+def _check_group() -> None:
+    if not dist.is_initialized():
+        raise SessionError("call torch.distributed.init_process_group() before making a Session")
+    if os.environ.get("GRIDAGENT_SOCKET") and not isinstance(dist.group.WORLD, ForwardingGroup):
+        raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
 
 
 def _number(value: Any) -> float | None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gridagent import wire
+from gridagent.train import preview
 from gridagent.train.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
@@ -28,6 +29,7 @@ class Shadows:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
         self.given_up: list[str] = []  #: sessions of spares; a frozen one cannot say so itself
+        self.found = wire.Joined()  #: what a follower has compared with its rank as it began
         self._led = ""
         self._session = session
         self._channels: Channels | None = None
@@ -45,6 +47,9 @@ class Shadows:
         channels.call(CONTEXT.link, target, "shadow", source)
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
         try:
+            feeds = self._session.feeds
+            if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
+                raise HandoverError(f"{'; '.join(differs)}. A new plan says so, and can be applied")
             leader: Leader = self._session.at_boundary(
                 lambda: self._lead(channel, target.session), order.ttl_s
             )
@@ -101,7 +106,9 @@ class Shadows:
             standby=order.standby,
         )
         try:
-            self.follower = Follower(session, channels.state(source.rank, MEET_TIMEOUT_S), status)
+            channel = channels.state(source.rank, MEET_TIMEOUT_S)
+            self.found = preview.follow(channel, session.check_loaders)
+            self.follower = Follower(session, channel, status)
         finally:
             channels.stop_listening()
         self.follower.start()

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from gridagent.train.context import CONTEXT
 from gridagent.train.feeding import Feed
 from gridagent.train.group import COLLECTIVES, GroupError
-from gridagent.train.packing import unpack
+from gridagent.train.loaders import adapt
 from gridagent.train.rng import Rng
 from gridagent.train.state import StateError
 
@@ -96,10 +96,8 @@ class Shares:
         own = Rng.read(state.generators)
         try:
             (position,) = ward.letter.loaders.values()
-            loader = self.loader_of(rank)
-            loader.load_state_dict(
-                unpack(position.data, [part.tensor() for part in position.tensors if part])
-            )
+            loader = adapt(self.loader_of(rank))
+            loader.load_state_dict(position.value())
             return _Adopted(
                 rank, Feed(loader), replace(Rng.unpack(ward.letter.rng), generators=own.generators)
             )

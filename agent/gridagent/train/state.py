@@ -11,7 +11,7 @@ import gc
 import hashlib
 import random
 import sys
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -20,7 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from gridagent.train.attributes import Attributes, derived, has_extra_state, unwrap
+from gridagent.train.gradients import GradientWatch
 from gridagent.train.hashes import hash_of
+from gridagent.train.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.optimizers import further, indexed, keep_zeroed, kept_elsewhere, set_further, zeroed
 from gridagent.train.packing import PackError, memory_of, pack, put_back, unpack
 from gridagent.train.rng import Rng, scramble
@@ -86,6 +88,11 @@ class RankState:
         self.trees: dict[str, Any] = {}  #: objects with state_dict/load_state_dict, or dicts
         self.loaders: dict[str, Any] = {}  #: same, but reading their state may have side effects
         self.generators: dict[str, torch.Generator] = {}
+        #: Append-only and alike on all ranks: not kept for an aborted step, and a replica gives its own.
+        self.logs: dict[str, Any] = {}
+        #: Returns the attributes of modules that a registered object moves, as "model/path.name".
+        self.moved_otherwise: Callable[[], set[str]] = set
+        self.gradients = GradientWatch()
         given = {name: value for name, value in (objects or {}).items() if value is not None}
         #: ids of all that moves by itself wherever else it hangs
         self._known = {its for value in given.values() for its in _ids(value)}
@@ -105,16 +112,14 @@ class RankState:
             self.attributes[name] = Attributes(value, self._known)
         elif isinstance(value, torch.Generator):
             self.generators[name] = value
+        elif is_loader(name, value):
+            self.loaders[name] = adapt(value)
         elif isinstance(value, dict) or (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-            (
-                self.loaders
-                if name == "loader" or (hasattr(value, "__iter__") and not isinstance(value, dict))
-                else self.trees
-            )[name] = value
+            self.trees[name] = value
         else:
             raise StateError(
                 f"{name}: a {type(value).__name__} cannot be registered. Give a module, an optimizer, a "
-                "torch.Generator, a dict, or an object with state_dict() and load_state_dict()"
+                "torch.Generator, a DataLoader, a dict, or an object with state_dict() and load_state_dict()"
             )
 
     # ---------------------------------------------------------------------------------------- reading
@@ -156,7 +161,7 @@ class RankState:
             entries += attribute_entries(name, attributes.now())
         for name, optimizer in self.optimizers.items():
             entries += _optimizer_entries(name, optimizer)
-        for name, tree in self.trees.items():
+        for name, tree in {**self.trees, **self.logs}.items():
             entries += tree_entries(name, "other", tree if isinstance(tree, dict) else tree.state_dict())
         if loaders:
             for name, loader in self.loaders.items():
@@ -174,29 +179,28 @@ class RankState:
         `void`: the gradients are those of a void step, which are thrown away.
         """
         found: list[tuple[str, str, bool]] = []
-        loose = set()
+        loose, moved = set(), self.moved_otherwise()
         for name, module in self.modules.items():
-            for path in _loose_tensors(name, unwrap(module)):
+            for path in (path for path in _loose_tensors(name, unwrap(module)) if path not in moved):
                 loose.add(path)
                 text = f"{path} is a tensor that is neither parameter nor buffer: register_buffer() it"
                 found.append(("unregistered-tensor", text, True))
-            for parameter_name, parameter in () if void else unwrap(module).named_parameters():
-                if parameter.grad is not None and bool(local(parameter.grad).any()):
-                    where = f"{name}/{parameter_name} has a gradient at the boundary"
-                    text = f"{where}: call optimizer.zero_grad() before session.end_step()"
-                    found.append(("gradient-at-boundary", text, True))
-                    break
+            if not void and (left := self.gradients.carried(unwrap(module))):
+                text = f"{name}/{left} keeps its gradient from step to step: call zero_grad() in each step"
+                found.append(("gradient-at-boundary", text, True))
         return found + self._unregistered() + self.caveats(loose)
 
     def caveats(self, loose: Collection[str] = ()) -> list[tuple[str, str, bool]]:
         """Those of the `blockers` that are about what no copy of the state has. Reads no tensor."""
         found: list[tuple[str, str, bool]] = []
+        loose = self.moved_otherwise().union(loose)
         for name, its in self.attributes.items():
             told = {f"{name}/{where}": why for where, why in its.strayed().items()}
             found += [("changed-attribute", f"{p} {why}", False) for p, why in told.items() if p not in loose]
         found += self._communication()
         for name, loader in self.loaders.items():
-            if getattr(loader, "num_workers", 0):
+            workers = getattr(unwrapped(loader), "num_workers", 0)
+            if workers and not isinstance(loader, ReplayedLoader):
                 text = f"{name} has workers with random state: seed each sample, or use num_workers=0"
                 found.append(("loader-workers", text, False))
         return found
@@ -249,7 +253,7 @@ class RankState:
             for name, module in self.modules.items():
                 _apply_extra_state(name, unwrap(module), received)
             self.apply_optimizers(received)
-            for name, tree in {**self.trees, **self.loaders}.items():
+            for name, tree in {**self.trees, **self.logs, **self.loaders}.items():
                 if isinstance(tree, dict):
                     put_back(*_packed(name, received), tree, name, fill=True, landed=_landed(received))
                 else:

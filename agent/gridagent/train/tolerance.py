@@ -41,8 +41,8 @@ _PEERS_LOOKED_AT = 16
 #: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
 #: Collectives whose first argument is nothing but output: what they did not receive is zeros.
-_OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
-                 "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
+OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
+                "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
 #: A caller below one of these files is torch's own machinery, which no exception may reach.
 _INSIDE = (
     "/torch/nn/parallel/",
@@ -74,6 +74,7 @@ class Tolerance:
         self._aborted = threading.Event()
         self._waits = Waits()
         self.trainer = threading.get_ident()  #: the training thread
+        self.between: Any = None  #: the `CollectiveLog` of what lies between two steps
         self.armed = False  #: a step is an attempt just now
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
@@ -97,7 +98,7 @@ class Tolerance:
 
     def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
         """A future that has the value of `inner`, or the first argument once anything has failed."""
-        devices: Any = list({tensor.device for tensor in _tensors(args) if tensor.is_cuda})
+        devices: Any = list({tensor.device for tensor in tensors_in(args) if tensor.is_cuda})
         ours: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
         def failed(_why: str) -> None:
@@ -306,18 +307,19 @@ def finished_work(args: tuple[Any, ...]) -> Any:
 
 def fill(method: str, args: tuple[Any, ...]) -> None:
     """Zeros where a collective would have written what peers sent."""
-    if args and method.startswith(_OUTPUT_FIRST):
+    if args and method.startswith(OUTPUT_FIRST):
         with torch.no_grad():
-            for tensor in _tensors(args[0]):
+            for tensor in tensors_in(args[0]):
                 tensor.zero_()
 
 
-def _tensors(value: Any) -> Iterator[Tensor]:
+def tensors_in(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors of a collective's arguments."""
     if isinstance(value, Tensor):
         yield value
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _tensors(item)
+            yield from tensors_in(item)
 
 
 def _caller(frame: FrameType | None) -> FrameType | None:
@@ -335,7 +337,7 @@ def is_bucket_layout(frame: FrameType | None, args: tuple[Any, ...]) -> bool:
     frame = _caller(frame)
     if frame is None or not frame.f_code.co_filename.endswith(DDP_FILE):
         return False
-    tensors = list(_tensors(args[0])) if args else []
+    tensors = list(tensors_in(args[0])) if args else []
     of_buffers = any(word in frame.f_code.co_name for word in ("sync", "broadcast"))
     return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
 

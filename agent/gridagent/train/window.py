@@ -234,7 +234,7 @@ class Window:
     """One rank's state as the window of the step that runs began."""
 
     def __init__(self, state: RankState) -> None:
-        self.rngs: list[Rng] = []  #: as each batch of the window was given out
+        self._rng = Rng.read(state.generators)
         self.buffers = Buffers(state)
         self._state = state
         self._parameters = _parameters(state)
@@ -310,7 +310,7 @@ class Window:
 
     def _keep(self) -> None:
         state = self._state
-        self.rngs = [Rng.read(state.generators)]
+        self._rng = Rng.read(state.generators)
         self._copy = self.buffers.copy()
         self._extra = [Kept.of(name, module.get_extra_state()) for name, module in self.buffers.extra]
         self._trees = keep_trees(state)
@@ -360,10 +360,6 @@ class Window:
         for optimizer, groups in zip(self._state.optimizers.values(), groups_of, strict=True):
             put_back_groups(optimizer, groups)
 
-    def more(self) -> None:
-        """Another batch of the same window."""
-        self.rngs.append(Rng.read(self._state.generators))
-
     def rewind(self) -> None:
         """Puts everything back to where the window began. Raises `StateError` if that cannot be done."""
         state = self._state
@@ -389,7 +385,7 @@ class Window:
         self.buffers.put_back(self._copy)
         for (_, module), kept in zip(self.buffers.extra, self._extra, strict=True):
             module.set_extra_state(unpack(kept.packed, kept.values()))
-        self.rngs[0].put_back()
+        self._rng.put_back()
 
 
 def _trouble(read: Callable[[], None]) -> str:

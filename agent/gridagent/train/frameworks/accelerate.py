@@ -1,0 +1,129 @@
+"""Loops on Accelerate: the session finds what was prepared, serves the loader, and ends steps by itself."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch.distributed as dist
+
+from gridagent.train.attempt import Attempts
+from gridagent.train.errors import SessionError
+from gridagent.train.frameworks.notices import NOTICES, untested, version_of
+from gridagent.train.frameworks.run import wrap
+from gridagent.train.loaders import LoaderSettings
+from gridagent.train.session import Session
+from gridagent.train.state import RankState
+
+_PRIVATE = "_models _optimizers _schedulers _dataloaders _custom_objects step gradient_state"
+
+
+class AccelerateSession(Session):
+    """A session of everything that `accelerator.prepare()` has returned. Make it after that call.
+
+    `for batch in loader` stays as it is. A step ends where the loop's body, or its `attempt()`, ends after
+    the optimizer has stepped.
+
+    Args:
+        accelerator: the script's.
+        loader: the prepared training loader; by default the first that was prepared.
+        objects: further state, as for `Session`.
+    """
+
+    def __init__(self, accelerator: Any, *, loader: Any = None, **objects: Any) -> None:
+        self._loader: Any = None
+        self._stepped, self._loss = False, None
+        self._why_not = untested("accelerate", needs=[(accelerator, _PRIVATE)]) or _unsupported(accelerator)
+        if not self._why_not:
+            if loader is None and not accelerator._dataloaders:
+                raise SessionError(
+                    "make the AccelerateSession after accelerator.prepare(model, optimizer, loader)"
+                )
+            self._loader = accelerator._dataloaders[0] if loader is None else loader
+            objects = {**_prepared(accelerator, self._loader), **objects}
+            for optimizer in accelerator._optimizers:
+                wrap(optimizer, "step", lambda step, *a, **k: self._step(accelerator, step, *a, **k))
+            wrap(accelerator, "backward", self._backward)
+        super().__init__(**objects)
+        if self._loader is not None:
+            wrap(type(self._loader), "__iter__", self._iterate)
+        if self.is_owner and self._link is not None:
+            NOTICES.say(
+                f"serving accelerate {version_of('accelerate')}: rank {self.rank} of {self.job} can move"
+            )
+
+    def _unserved(self) -> str:
+        return self._why_not or ("" if dist.is_initialized() else "the script does not train distributed")
+
+    def attempt(self, *, end_step: bool = False) -> Attempts:
+        """Enclose the loop's body, so that a step is repeated if a peer dies in it."""
+        attempts = super().attempt()
+        attempts.ends_step = self.end_step if end_step else self._end_if_stepped
+        self._stepped = False  # an aborted step may have set it
+        return attempts
+
+    def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
+        self._stepped = False
+        super().end_step(self._loss if loss is None else loss, grad_norm)
+
+    def batches(self, loader: Any) -> Iterator[Any]:
+        final = None
+        for batch in super().batches(loader):
+            # A step's batches may come a second time, and only the last of them ends the epoch.
+            if loader is self._loader and hasattr(loader, "end_of_dataloader"):
+                final = self.state.loaders["loader"].last if loader.end_of_dataloader else final
+                loader.end_of_dataloader = batch is final
+            yield batch
+            self._end_if_stepped()
+
+    def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        return self.batches(loader) if loader is self._loader and self._proof is None else iterate(loader)
+
+    def _step(self, accelerator: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = step(*args, **kwargs)
+        self._stepped |= accelerator.sync_gradients
+        return result
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, **kwargs: Any) -> Any:
+        self._loss = loss.detach() if loss.numel() == 1 else None
+        return backward(loss, **kwargs)
+
+    def _end_if_stepped(self) -> None:
+        if self._stepped:
+            self.end_step()
+
+
+def _unsupported(accelerator: Any) -> str:
+    kind = accelerator.distributed_type.value
+    return f"{kind} is not supported" if kind in ("DEEPSPEED", "MEGATRON_LM") else ""
+
+
+def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
+    """Return what the accelerator knows, by the names for `Session`."""
+    # It keeps the modules inside DistributedDataParallel.
+    replicas = RankState({str(i): model for i, model in enumerate(accelerator._models)}).replicas
+    wrapped = {id(replica.module): replica for replica in replicas}
+    kinds = {
+        "model": [wrapped.get(id(model), model) for model in accelerator._models],
+        "optimizer": [optimizer.optimizer for optimizer in accelerator._optimizers],
+        "scheduler": [scheduler.scheduler for scheduler in accelerator._schedulers],
+        "custom": accelerator._custom_objects,
+        "scaler": [accelerator.scaler],
+        "loader": [loader],
+        "accelerator": [_Accumulation(accelerator)],
+        "other_loaders": [
+            LoaderSettings([other for other in accelerator._dataloaders if other is not loader])
+        ],
+    }
+    return {f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)}
+
+
+class _Accumulation:
+    """Where the accelerator is in accumulating gradients."""
+
+    def __init__(self, accelerator: Any) -> None:
+        self._accelerator = accelerator
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"step": self._accelerator.step, "sync": self._accelerator.sync_gradients}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._accelerator.step, self._accelerator.sync_gradients = state["step"], state["sync"]

@@ -1,0 +1,393 @@
+"""Lightning's `Trainer.fit`, under both of its package names.
+
+A step ends just before the callbacks' `on_train_batch_end`; logging, validation and checkpoints lie between
+two steps. Lightning keeps its position in attributes, so its loop goes on wherever they are set to.
+"""
+
+import contextlib
+import csv
+import functools
+import importlib
+import os
+import time
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from torch import nn
+
+from gridagent.train.feeding import Feed
+from gridagent.train.frameworks.lightning_state import Fetcher, Results
+from gridagent.train.frameworks.notices import NOTICES, untested
+from gridagent.train.frameworks.objects import ObjectState, PlainValues
+from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
+
+#: What Lightning and torchmetrics keep on modules for their own use.
+_MODULE_INTERNALS = (
+    *("forward", "_trainer", "_metric_attributes", "_current_fx_name", "_compiler_ctx", "training_step"),
+    *("validation_step", "_param_requires_grad_state", "_defaults", "_cache", "_hparams_initial"),
+)
+_START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
+
+
+def install(package: ModuleType) -> None:
+    """Serve the first `Trainer.fit()` of this process."""
+    hooks = importlib.import_module(f"{package.__name__}.trainer.call")
+    needs = [(package.Trainer, "_run_stage"), (hooks, "_call_setup_hook _call_callback_hooks")]
+    if why := untested(package.__name__.partition(".")[0], needs=needs):
+        keep_out(package.Trainer, "fit", why)
+        return
+    adapter = _Adapter(package, hooks)
+    wrap(hooks, "_call_setup_hook", adapter.setup)
+    wrap(hooks, "_call_callback_hooks", adapter.call_callbacks)
+    wrap(package.Trainer, "_run_stage", adapter.run_stage)
+
+
+class _Adapter:
+    """What happens before there is a session, and outside the served run."""
+
+    def __init__(self, package: ModuleType, hooks: ModuleType) -> None:
+        self.package, self.hooks = package, hooks
+        self.rank_zero_only = package.utilities.rank_zero_only
+        self._callbacks: ObjectState | None = None
+        self._run: _FitRun | None = None
+
+    def setup(self, setup: Callable[[Any], None], trainer: Any) -> None:
+        if is_warming() or os.environ.get("GRIDAGENT_RESUME") == "1":
+            self.rank_zero_only.rank = max(1, trainer.global_rank)  # loggers then open and write nothing
+        if not Run.count:
+            bars = self.package.callbacks.ProgressBar
+            parts = [part for part in (*trainer.callbacks, *trainer.loggers) if not isinstance(part, bars)]
+            named = {f"{index} {type(part).__name__}": part for index, part in enumerate(parts)}
+            self._callbacks = ObjectState(named, known=[id(trainer), id(trainer.lightning_module)])
+        setup(trainer)
+
+    def call_callbacks(
+        self, call: Callable[..., None], trainer: Any, hook: str, *args: Any, **kwargs: Any
+    ) -> None:
+        if hook == "on_train_batch_end" and self._run is not None:
+            self._run.batch_ended(args[0])
+        # `setup` may build parts of the model, as the script's own start-up code does.
+        if hook == "setup" or not is_warming():
+            call(trainer, hook, *args, **kwargs)
+
+    def run_stage(self, run_stage: Callable[[Any], Any], trainer: Any) -> Any:
+        if not trainer.training:
+            return run_stage(trainer)
+        if why := unservable() or self._unsupported(trainer):
+            NOTICES.not_served(why)
+            self.rank_zero_only.rank = trainer.global_rank
+            return run_stage(trainer)
+        assert self._callbacks is not None
+        run = self._run = _FitRun(self, trainer, self._callbacks)
+        try:
+            run_stage(trainer)
+        finally:
+            self._run = None
+            run.unwrap()
+        run.session.close()
+        return None
+
+    def _unsupported(self, trainer: Any) -> str:
+        strategies, callbacks = self.package.strategies, self.package.callbacks
+        strategy = trainer.strategy
+        served = isinstance(strategy, strategies.DDPStrategy | strategies.ModelParallelStrategy)
+        if not served or isinstance(strategy, strategies.DeepSpeedStrategy):
+            return f"{type(strategy).__name__} is not supported; DDPStrategy and ModelParallelStrategy are"
+        if getattr(strategy, "_start_method", "popen") != "popen":
+            return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"
+        if any(
+            isinstance(one, callbacks.LearningRateFinder | callbacks.BatchSizeFinder)
+            for one in trainer.callbacks
+        ):
+            return "the tuner starts the training several times"
+        signature = importlib.import_module(f"{self.package.__name__}.utilities.signature_utils")
+        if signature.is_param_in_hook_signature(
+            trainer.lightning_module.training_step, "dataloader_iter", True
+        ):
+            return "a training_step that takes dataloader_iter is not supported"
+        return ""
+
+
+class _Step:
+    """What follows a step needs of it."""
+
+    def __init__(self) -> None:
+        self.output: Any = None
+        self.began_unix_s = 0.0
+
+
+class _FitRun(Run):
+    def __init__(self, adapter: _Adapter, trainer: Any, callbacks: ObjectState) -> None:
+        self._adapter, self._trainer, self._loop = adapter, trainer, trainer.fit_loop.epoch_loop
+        self._step, self._closure = _Step(), None
+        self._loader = Fetcher(trainer.fit_loop, self._opened)
+        self._feed: Feed | None = None
+        self._attempt = contextlib.ExitStack()
+        self._stepped = False
+        self._is_new = False  #: this process has taken the rank over, and has not begun a step yet
+        self._wrapped: list[tuple[Any, str, Any]] = []
+        model = trainer.strategy.model
+        kinds = {
+            "optimizer": trainer.optimizers,
+            "scheduler": [c.scheduler for c in trainer.lr_scheduler_configs],
+        }
+        connector = {"logged": trainer._logger_connector, "step": self._step}
+        objects = {
+            **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
+            "scaler": getattr(trainer.precision_plugin, "scaler", None),
+            "loader": self._loader,
+            "counters": PlainValues(self._counters(), skip=("_last_val_dl_reload_epoch",)),
+            "results": Results(adapter.package.__name__, trainer),
+            "trainer": ObjectState(connector, known=[id(trainer)]),
+            "validation": _Validation(self._loop.val_loop, trainer),
+        }
+        self._validation = objects["validation"]
+        super().__init__(
+            adapter.package.__name__.partition(".")[0],
+            model,
+            objects,
+            callbacks=callbacks,
+            step=self._loop._batches_that_stepped,
+            module_internals=_MODULE_INTERNALS,
+        )
+        self._wrap_loop()
+
+    def _counters(self) -> dict[str, Any]:
+        loop = self._loop
+        optimizer = loop.automatic_optimization.optim_progress.optimizer
+        progress = {
+            "epochs": self._trainer.fit_loop.epoch_progress,
+            "batches": loop.batch_progress,
+            "schedulers": loop.scheduler_progress,
+            "steps": optimizer.step,
+            "zero_grad": optimizer.zero_grad,
+            "manual_steps": loop.manual_optimization.optim_step_progress,
+            "validation": loop.val_loop.batch_progress,
+        }
+        trackers = {
+            f"{name}.{kind}": getattr(p, kind)
+            for name, p in progress.items()
+            for kind in ("total", "current")
+        }
+        return {**progress, **trackers, "fit": self._trainer.fit_loop, "epoch": loop, "val": loop.val_loop}
+
+    def keeps_state(self, module: nn.Module) -> bool:
+        metric = any(kind.__module__ == "torchmetrics.metric" for kind in type(module).__mro__)
+        return (
+            metric or isinstance(module, self._adapter.package.LightningModule) or super().keeps_state(module)
+        )
+
+    def _wrap_loop(self) -> None:
+        trainer, loop = self._trainer, self._loop
+        self._advance_end = loop.on_advance_end
+        wrappers: list[tuple[Any, str, Callable[..., Any]]] = [
+            (loop, "advance", self._advance),
+            (loop, "on_advance_end", lambda *_: None),  # `_advance` calls it
+            (loop, "_should_check_val_fx", lambda check, fetcher: self.session.is_owner and check(fetcher)),
+            (loop, "_update_learning_rates", self._update_learning_rates),
+            (loop.automatic_optimization, "_make_closure", self._make_closure),
+            (trainer.fit_loop, "on_run_end", self._run_end),
+            (trainer, "save_checkpoint", self._save),
+            *(
+                (optimizer, "step", functools.partial(self._optimizer_step, optimizer))
+                for optimizer in trainer.optimizers
+            ),
+        ]
+        for owner, name, wrapper in wrappers:
+            self._wrapped.append((owner, name, vars(owner).get(name)))
+            wrap(owner, name, wrapper)
+        wrap(self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists)
+
+    def unwrap(self) -> None:
+        """Give the trainer back as it was."""
+        self._loader.detach()
+        for owner, name, before in self._wrapped:
+            vars(owner).pop(name)
+            if before is not None:
+                setattr(owner, name, before)
+
+    # The loop.
+
+    def _opened(self) -> None:
+        """Lightning begins to read its loader, for the first time or for a new epoch."""
+        if self._feed is not None:
+            self.session.feeds.close(self._feed)
+        self._feed = self.session.feeds.open(self._loader)
+
+    def _advance(self, advance: Callable[[Any], None], _fetcher: Any) -> None:
+        """Do one batch and what follows it, or what follows the step that this process was restored to."""
+        module, finished = self._trainer.lightning_module, False
+        forward = vars(module).get("forward")
+        self.unmute()
+        self._is_new = False
+        with contextlib.suppress(Restart), self._attempt:
+            self._attempt.enter_context(self.session.attempt())
+            self._stepped, self._step.began_unix_s = False, time.time()
+            advance(_Batches(self._next))
+            self._advance_end(self._loader.fetcher)
+            finished = True
+        if finished:
+            return
+        # DDP calls `training_step` through a replaced `forward`, which an aborted step leaves behind.
+        vars(module).pop("forward", None)
+        vars(module).update({"forward": forward} if forward else {})
+        self._trainer.training, module._current_fx_name = True, None
+        while self.was_restored():
+            with contextlib.suppress(Restart):
+                self._after_restore()
+
+    def _next(self) -> Any:
+        assert self._feed is not None
+        return self.session.attempts.next(self._feed)
+
+    def _after_restore(self) -> None:
+        """Do what `advance` does behind the end of a step."""
+        trainer, loop, hooks = self._trainer, self._loop, self._adapter.hooks
+        (batch, *_), _ = self._loader.last
+        batch = trainer.lightning_module._on_before_batch_transfer(
+            trainer.precision_plugin.convert_input(batch)
+        )
+        arguments = (self._step.output, trainer.strategy.batch_to_device(batch), loop.batch_idx)
+        loop._results.batch, self._stepped = arguments[1], False
+        hooks._call_callback_hooks(trainer, "on_train_batch_end", *arguments)
+        hooks._call_lightning_module_hook(trainer, "on_train_batch_end", *arguments)
+        trainer._logger_connector.on_batch_end()
+        loop.batch_progress.increment_completed()
+        trainer._logger_connector.update_train_step_metrics()
+        self._advance_end(self._loader.fetcher)
+
+    def batch_ended(self, output: Any) -> None:
+        """End the step if an optimizer has stepped in this batch. Raises `Restart`."""
+        if not self._stepped:
+            return
+        self._stepped = False
+        if not self._trainer.lightning_module.automatic_optimization:
+            self._step.output = output
+        loss = output.get("loss") if isinstance(output, dict) else None
+        self.end_step(loss if loss is not None and loss.numel() == 1 else None)
+        self._attempt.close()
+
+    def _make_closure(self, make: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._closure = make(*args, **kwargs)
+        self._stepped = not self._loop._should_accumulate()  # also where a grad scaler skips the optimizer
+        return self._closure
+
+    def _optimizer_step(
+        self, optimizer: Any, step: Callable[..., Any], closure: Any = None, **kwargs: Any
+    ) -> Any:
+        """Lightning computes the gradients in the optimizer's closure. They must be complete at the vote."""
+
+        def evaluate() -> Any:
+            loss = closure() if closure else None
+            if (result := getattr(self._closure, "_result", None)) is not None:
+                self._step.output = {} if result.loss is None else result.asdict()
+            return loss
+
+        if self.session.shadows.follower is not None:
+            return step(**kwargs)  # a standby applies its rank's gradients
+        self._stepped = True
+        kind = type(optimizer)
+        if closure is None or (kind.__module__.startswith("torch.optim.") and kind.__name__ != "LBFGS"):
+            loss = evaluate()
+            step(**kwargs)
+            return loss
+
+        def evaluate_and_vote() -> Any:
+            loss = evaluate()
+            self.session.attempts.vote()
+            return loss
+
+        return step(closure=evaluate_and_vote, **kwargs)
+
+    def _update_learning_rates(self, update: Callable[..., None], **arguments: Any) -> None:
+        if self.session.is_owner or not arguments["update_plateau_schedulers"]:  # they need a validation
+            update(**arguments)
+
+    def _run_end(self, end: Callable[[], None]) -> None:
+        self.session.attempts.stop()
+        if self.session.resuming is not None:
+            self.session.resuming.closing()
+        self.unmute()
+        end()
+
+    # Callbacks and loggers.
+
+    def _save(self, save: Callable[..., None], filepath: Any, *args: Any, **kwargs: Any) -> None:
+        if not self.session.is_owner:
+            return
+        save(filepath, *args, **kwargs)
+        if self._trainer.is_global_zero and not self.muted:
+            self.session.saved(filepath)
+
+    def _file_exists(self, exists: Callable[..., bool], callback: Any, filepath: Any, trainer: Any) -> bool:
+        """A new rank 0 saves the checkpoint again that the dead one may have saved: under the same name."""
+        if self._trainer is trainer and self._is_new and os.path.exists(filepath):
+            return bool(trainer.strategy.broadcast(os.path.getmtime(filepath) < self._step.began_unix_s))
+        return exists(callback, filepath, trainer)
+
+    def start_callbacks(self) -> None:
+        trainer, self._is_new = self._trainer, True
+        self._validation.set_up()
+        for hook in _START_HOOKS:
+            self._adapter.hooks._call_callback_hooks(trainer, hook)
+
+    def unmute(self) -> None:
+        if self.muted and self.session.is_owner:
+            self._adapter.rank_zero_only.rank = self._trainer.global_rank
+            for logger in self._trainer.loggers if self._trainer.is_global_zero else ():
+                if isinstance(logger, self._adapter.package.loggers.CSVLogger):
+                    _continue_csv(logger)
+        super().unmute()
+
+
+def _continue_csv(logger: Any) -> None:
+    """Open the logger's writer without deleting the metrics so far, as it would."""
+    writer = importlib.import_module(type(logger).experiment.fget.__module__).ExperimentWriter
+    continuing = type("ExperimentWriter", (writer,), {"_check_log_dir_exists": lambda _: None})
+    experiment = logger._experiment = continuing(log_dir=logger.log_dir)
+    if experiment._fs.isfile(experiment.metrics_file_path):
+        with experiment._fs.open(experiment.metrics_file_path, "r", newline="") as file:
+            experiment.metrics_keys = next(csv.reader(file), [])
+
+
+class _Batches:
+    """Stands in for the data fetcher in `advance`, so that an aborted step gets its batches again."""
+
+    def __init__(self, take: Callable[[], Any]) -> None:
+        self._take = take
+        self.done = False
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        item, self.done = self._take()
+        return item
+
+
+class _Validation:
+    """What the validation loop keeps between its runs, and the flag by which a callback stops the run."""
+
+    def __init__(self, loop: Any, trainer: Any) -> None:
+        self._loop, self._trainer = loop, trainer
+        self._set_up = False
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "set_up": self._set_up or self._loop._combined_loader is not None,
+            "seen": dict(self._loop._seen_batches_per_dataloader),
+            "should_stop": self._trainer.should_stop,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._set_up, self._trainer.should_stop = state["set_up"], state["should_stop"]
+        self._loop._seen_batches_per_dataloader.clear()
+        self._loop._seen_batches_per_dataloader.update(state["seen"])
+
+    def set_up(self) -> None:
+        """Make the validation loaders if the other ranks have theirs: that takes collectives."""
+        if self._set_up and self._loop._combined_loader is None:
+            self._trainer.validating = True
+            self._loop.setup_data()
+            self._trainer.training = True

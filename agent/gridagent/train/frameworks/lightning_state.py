@@ -1,0 +1,110 @@
+"""Lightning's data fetcher and its running `self.log` results, as registered objects."""
+
+import importlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+
+from gridagent.train.frameworks.run import wrap
+from gridagent.train.loaders import ReplayedLoader
+
+_META = (
+    *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),
+    *("dataloader_idx", "metric_attribute"),
+)
+_VALUES = ("cumulated_batch_size", "_forward_cache", "_computed", "has_reset", "_update_count")
+
+
+class Fetcher(ReplayedLoader):
+    """The fit loop's fetcher. Its items are (what the fetcher gave, whether that was the epoch's last).
+
+    `opened` is called in the place of Lightning's `iter(fetcher)`, and must lead to `begin`.
+    """
+
+    def __init__(self, fit_loop: Any, opened: Callable[[], None]) -> None:
+        super().__init__(fit_loop)
+        self._loop, self._opening, self._attached = fit_loop, False, True
+
+        def iterate(original: Callable[[Any], Any], fetcher: Any) -> Any:
+            if not self._attached or self._opening or fetcher is not fit_loop._data_fetcher:
+                return original(fetcher)
+            opened()
+            return fetcher
+
+        fetchers = importlib.import_module(type(fit_loop).__module__.replace("fit_loop", "fetchers"))
+        wrap(fetchers._PrefetchDataFetcher, "__iter__", iterate)
+
+    @property
+    def fetcher(self) -> Any:
+        """Lightning makes a new one whenever it reloads the loaders."""
+        return self._loop._data_fetcher
+
+    def detach(self) -> None:
+        """Leave the fetcher to Lightning again."""
+        self._attached = False
+
+    def roots(self) -> list[Any]:
+        return list(getattr(self._loop._combined_loader, "flattened", ()))
+
+    def open(self, skipped: int) -> Iterator[Any]:
+        self._opening = True
+        try:
+            iter(self.fetcher)
+        finally:
+            self._opening = False
+        self.fetcher.fetched += skipped
+        return self._items(self.fetcher)
+
+    def _items(self, fetcher: Any) -> Iterator[Any]:
+        while (item := next(fetcher, None)) is not None:
+            yield (item[0], 0, 0), fetcher.done  # `advance` counts the batches itself
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**super().state_dict(), "fetched": getattr(self.fetcher, "fetched", 0)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        # After a resume from a checkpoint Lightning counts batches that it has not read.
+        self.fetcher.fetched = self._position["batches"]
+        super().load_state_dict(state)
+        self.fetcher.fetched = state["fetched"]
+        if self.fetcher.length is not None:
+            self.fetcher.done = state["fetched"] >= self.fetcher.length
+
+
+class Results:
+    """What the training loop has been given by `self.log`, with the running means of the epoch."""
+
+    def __init__(self, package: str, trainer: Any) -> None:
+        self._kinds = importlib.import_module(f"{package}.trainer.connectors.logger_connector.result")
+        self._trainer, self._results = trainer, trainer.fit_loop.epoch_loop._results
+
+    def state_dict(self) -> dict[str, Any]:
+        return {key: _described(result) for key, result in self._results.items()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        before = dict(self._results)
+        self._results.clear()  # their order is that of their collectives
+        for key, (meta, values) in state.items():
+            result: Any = before[key] if key in before else self._made(meta, values)
+            self._results[key] = result
+            device = self._trainer.strategy.root_device
+            result.__dict__.update({k: v.to(device) if torch.is_tensor(v) else v for k, v in values.items()})
+
+    def _made(self, described: tuple[Any, ...], values: dict[str, Any]) -> Any:
+        *fields, reduce_fx, syncs, rank_zero_only = described
+        meta = self._kinds._Metadata(**dict(zip(_META, fields, strict=True)), reduce_fx=reduce_fx)
+        reduce = self._trainer.strategy.reduce
+        meta.sync = self._kinds._Sync(_should=syncs, fn=reduce, rank_zero_only=rank_zero_only)
+        result = self._kinds._ResultMetric(meta, "value" in values)
+        if not result.is_tensor:
+            result.value = self._trainer.lightning_module.get_submodule(meta.metric_attribute)
+        return result
+
+
+def _described(result: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    meta, attributes = result.meta, vars(result)
+    fields = (*(getattr(meta, name) for name in _META), meta.reduce_fx.__name__)
+    names = ("value", *_VALUES) if result.is_tensor else _VALUES  # else it is a metric of the module
+    values = {name: attributes[name] for name in names if name in attributes}
+    return (*fields, meta.sync.should, meta.sync.rank_zero_only), values

@@ -1,0 +1,50 @@
+"""The one line that says whether a script is served, and the check of a framework's version."""
+
+import sys
+from collections.abc import Iterable
+from importlib import metadata
+from typing import Any
+
+#: The adapters use private parts of these, which change between minor releases.
+TESTED = {
+    "transformers": ("5.27",),
+    "accelerate": ("1.16",),
+    "lightning": ("2.6",),
+    "pytorch_lightning": ("2.6",),
+}
+
+
+class Notices:
+    """One for a process."""
+
+    def __init__(self) -> None:
+        self.given = False
+
+    def say(self, text: str) -> None:
+        """Print one line. Not by `logging`, which frameworks silence on most ranks."""
+        self.given = True
+        print(f"gridagent: {text}", file=sys.stderr, flush=True)
+
+    def not_served(self, why: str) -> None:
+        """Warn that the script runs as it would without us."""
+        self.say(f"WARNING: training goes on without handover: {why}")
+
+
+def version_of(package: str) -> str:
+    """Return the version of an imported package."""
+    return str(getattr(sys.modules.get(package), "__version__", "") or metadata.version(package))
+
+
+def untested(*packages: str, needs: Iterable[tuple[Any, str]] = ()) -> str:
+    """Return why an adapter must keep out; "" if it may. `needs`: objects and their private names."""
+    for package in packages:
+        version = version_of(package)
+        if ".".join(version.split(".")[:2]) not in TESTED[package]:
+            return f"{package} {version} is not tested with this gridagent; {', '.join(TESTED[package])} is"
+    for owner, names in needs:
+        if missing := [name for name in names.split() if not hasattr(owner, name)]:
+            return f"this build of {packages[0]} has no {missing[0]}, which gridagent uses"
+    return ""
+
+
+NOTICES = Notices()

@@ -1,0 +1,240 @@
+"""Move the attributes of objects that have no `state_dict`: callbacks, trainers, progress counters.
+
+An attribute moves once it differs from what it was at start-up. What never changes stays as the new process
+has made it, since it may belong to the place: a process id, a device, an open file.
+"""
+
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gridagent.train.packing import PackError, pack, put_back, unpack
+from gridagent.train.state import StateError
+from gridagent.train.window import Kept
+
+_PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+#: A container with more at start-up is data. It counts as unchanged while it keeps its length.
+_ITEMS_MAX = 64
+_TORCHS = frozenset(vars(nn.Module()))
+_ABSENT = object()
+
+
+def is_scripts(kind: type) -> bool:
+    """Is this class defined by the script, and not by an installed library?"""
+    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
+    if kind.__module__ == "__main__":
+        return True
+    if file is None or kind.__module__.partition(".")[0] in (*sys.stdlib_module_names, "gridagent"):
+        return False
+    return not {"site-packages", "dist-packages"} & set(Path(file).parts)
+
+
+def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
+    """Return how to read and write an object that is restored in place; None for anything else."""
+    if isinstance(value, torch.Generator):
+        return value.get_state, value.set_state
+    if isinstance(value, random.Random):
+        return value.getstate, value.setstate
+    if isinstance(value, deque):
+        return lambda: list(value), partial(_refill, value, value.extend)
+    if isinstance(value, set):
+        return lambda: sorted(value, key=repr), partial(_refill, value, value.update)
+    if hasattr(type(value), "bit_generator"):  # numpy's Generator
+        bits = value.bit_generator
+        return lambda: bits.state, lambda state: setattr(bits, "state", state)
+    if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
+        return value.state_dict, value.load_state_dict
+    if hasattr(value, "__dict__") and not callable(value) and is_scripts(type(value)):
+        return lambda: vars(value), lambda state: vars(value).update(state)
+    return None
+
+
+def _refill(container: Any, add: Callable[[Any], None], items: list[Any]) -> None:
+    container.clear()
+    add(items)
+
+
+@dataclass(frozen=True, slots=True)
+class _First:
+    """What an attribute was at start-up. `kept` is None where only its identity and length are watched."""
+
+    value: Any
+    length: int
+    kept: Kept | None
+
+
+class ObjectState:
+    """The changed attributes of several objects, as one registered object.
+
+    Args:
+        objects: by names that are equal on all ranks.
+        known: ids of objects that move by themselves, and so are not followed.
+        skip: names of attributes that never move.
+        deferred: `load_state_dict` only keeps the state, until `apply`.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        *,
+        known: Collection[int] = (),
+        skip: Collection[str] = (),
+        deferred: bool = False,
+    ) -> None:
+        self.known, self.deferred = set(known), deferred
+        self._objects, self._skip = dict(objects), _TORCHS.union(skip)
+        self._pending: dict[str, dict[str, Any]] | None = None
+        self._immovable: dict[tuple[str, str], Any] = {}
+        self._first = {(name, key): self._note(value) for name, key, value in self._attributes()}
+        # A tensor may have come out of a collective or an unseeded generator.
+        self._moving = {place for place, first in self._first.items() if isinstance(first.value, Tensor)}
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        if self._pending is not None:
+            return self._pending
+        state: dict[str, dict[str, Any]] = {}
+        for name, key, value in self._attributes():
+            if self._moves((name, key), value):
+                state.setdefault(name, {})[key] = _read(value)
+        return {name: dict(sorted(values.items())) for name, values in state.items()}
+
+    def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
+        if missing := state.keys() - self._objects.keys():
+            raise StateError(f"the rank has {', '.join(sorted(missing))}, and this process has not")
+        self._pending = state
+        if not self.deferred:
+            self.apply()
+
+    def apply(self) -> None:
+        """Set what was loaded, and put everything else back to what it was at start-up."""
+        state, self._pending, self.deferred = self._pending, None, False
+        if state is None:
+            return
+        wanted = {(name, key): value for name, values in state.items() for key, value in values.items()}
+        for name, key, value in list(self._attributes()):
+            if (name, key) not in wanted and self._moves((name, key), value):
+                self._reset(name, key)
+        for (name, key), value in wanted.items():
+            _write(vars(self._objects[name]), key, value)
+        self._moving = set(wanted)
+
+    def covered(self) -> Iterator[tuple[str, str]]:
+        """Yield (object, attribute) of all that moves if it changes."""
+        for name, key, value in self._attributes():
+            if self._packs((name, key), value):
+                yield name, key
+
+    def _attributes(self) -> Iterator[tuple[str, str, Any]]:
+        for name, owner in self._objects.items():
+            for key, value in list(vars(owner).items()):
+                if key not in self._skip and id(value) not in self.known:
+                    yield name, key, value
+
+    def _note(self, value: Any) -> _First:
+        length = len(value) if isinstance(value, list | tuple | dict | set) else -1
+        if type(value) in _PLAIN or length > _ITEMS_MAX:
+            return _First(value, length, None)
+        try:
+            return _First(value, length, Kept.of("", _read(value)))
+        except Exception:  # it cannot move; also whatever its own state_dict raises
+            return _First(value, -1, None)
+
+    def _moves(self, place: tuple[str, str], value: Any) -> bool:
+        if place not in self._moving:
+            first = self._first.get(place)
+            if first is not None and _unchanged(first, value):
+                return False
+        if not self._packs(place, value):
+            return False
+        self._moving.add(place)
+        return True
+
+    def _packs(self, place: tuple[str, str], value: Any) -> bool:
+        if type(value) in _PLAIN:
+            return True
+        if self._immovable.get(place, _ABSENT) is value:
+            return False
+        tensors: list[Tensor] = []
+        try:
+            pack(_read(value), tensors)
+        except Exception:  # as in `_note`
+            tensors = []
+        else:
+            if not any(id(tensor) in self.known for tensor in tensors):  # a list of the model's parameters
+                return True
+        self._immovable[place] = value
+        return False
+
+    def _reset(self, name: str, key: str) -> None:
+        attributes, first = vars(self._objects[name]), self._first.get((name, key))
+        if first is None:
+            del attributes[key]
+            return
+        attributes[key] = first.value
+        if first.kept is not None:
+            _write(attributes, key, unpack(first.kept.packed, [t.clone() for t in first.kept.values()]))
+
+
+class PlainValues:
+    """All numbers, flags and strings of several objects, as one registered object: a framework's counters."""
+
+    def __init__(self, objects: Mapping[str, Any], skip: Collection[str] = ()) -> None:
+        self._objects, self._skip = objects, skip
+
+    def state_dict(self) -> dict[str, dict[str, Any]]:
+        return {
+            name: {
+                key: value
+                for key, value in sorted(vars(owner).items())
+                if (type(value) in _PLAIN or isinstance(value, float)) and key not in self._skip
+            }
+            for name, owner in self._objects.items()
+        }
+
+    def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
+        for name, values in state.items():
+            vars(self._objects[name]).update(values)
+
+
+def _read(value: Any) -> Any:
+    if type(value) in _PLAIN or isinstance(value, Tensor | list | dict | tuple):
+        return value
+    return accessors[0]() if (accessors := _accessors(value)) else value
+
+
+def _write(attributes: dict[str, Any], key: str, value: Any) -> None:
+    """Set an attribute. A list or dict stays the same object, since the script may hold it too."""
+    own = attributes.get(key)
+    if not isinstance(own, Tensor | list | dict | tuple) and (accessors := _accessors(own)):
+        accessors[1](value)
+        return
+    tensors: list[Tensor] = []
+    data, holder = pack({key: value}, tensors), {key: own}
+    try:
+        put_back(data, tensors, holder, key, fill=False)
+    except PackError:  # a container class that this process has no object of yet
+        holder[key] = value
+    if isinstance(own, dict) and holder[key] is not own and isinstance(value, dict):
+        own.clear()  # a defaultdict, say, which arrives as a plain one
+        own.update(value)
+    else:
+        attributes[key] = holder[key]
+
+
+def _unchanged(first: _First, value: Any) -> bool:
+    if type(value) in _PLAIN:
+        return value is first.value or (type(value) is type(first.value) and value == first.value)
+    if first.kept is None:
+        return value is first.value and (first.length < 0 or first.length == len(value))
+    try:
+        return first.kept.same(Kept.of("", _read(value)))
+    except Exception:  # it cannot move any more
+        return False

@@ -1,0 +1,168 @@
+"""What the adapters of trainers share: a session, held-back callbacks, and the start of a new process."""
+
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from gridagent.train.attributes import unwrap
+from gridagent.train.context import CONTEXT
+from gridagent.train.frameworks.notices import NOTICES, version_of
+from gridagent.train.frameworks.objects import ObjectState, is_scripts
+from gridagent.train.group import ForwardingGroup
+from gridagent.train.outputs import OUTPUTS
+from gridagent.train.rng import Rng
+from gridagent.train.session import Session
+from gridagent.train.standin import StandInGroup
+
+_log = logging.getLogger("gridagent.train")
+
+
+class Restart(BaseException):
+    """The rank's state was replaced, so the loop's local variables are stale: enter it again."""
+
+
+def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+    """Replace `owner.name(...)` by `wrapper(original, ...)`. For a class, `self` follows `original`."""
+    original = getattr(owner, name)
+
+    @functools.wraps(original)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(original, *args, **kwargs)
+
+    call.__module__ = __name__  # by which a plan knows that it is not the script's
+    setattr(owner, name, call)
+
+
+def keep_out(trainer_class: type, method: str, why: str) -> None:
+    """Leave a framework as it is, but for a warning when its training begins."""
+
+    def warn(train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        NOTICES.not_served(why)
+        return train(*args, **kwargs)
+
+    wrap(trainer_class, method, warn)
+
+
+def is_warming() -> bool:
+    """Does this process run the script without holding a rank?"""
+    session = CONTEXT.session
+    return not session.is_owner if session else CONTEXT.registry.standin is not None
+
+
+def unservable() -> str:
+    """Return why this process cannot have a session now; "" if it can."""
+    if CONTEXT.session is not None:
+        return "the script has a Session of its own"
+    if Run.count:
+        return "only a script's first training is served, since a spare starts at the first line"
+    if not dist.is_initialized():
+        return "the script does not train distributed, so there is no process group"
+    if not isinstance(dist.group.WORLD, ForwardingGroup):
+        return "its process group was made before gridagent was enabled, or with neither gloo nor nccl"
+    return ""
+
+
+class Run:
+    """One training run of a framework. A subclass wraps the loop and calls `begin`, `end_step`, `close`."""
+
+    count = 0  #: runs of this process so far
+
+    def __init__(
+        self,
+        package: str,
+        model: nn.Module,
+        objects: Mapping[str, Any],
+        *,
+        callbacks: ObjectState,
+        step: int,
+        module_internals: Collection[str] = (),
+    ) -> None:
+        """Make the session.
+
+        Args:
+            package: the framework, for the notice.
+            model: with its DDP wrapper.
+            objects: what `Session` gets beside the model and the callbacks.
+            callbacks: their state. A new process gets it after it has started them.
+            step: steps done before this run.
+            module_internals: attributes that the framework keeps on modules, and that need not move.
+        """
+        Run.count += 1
+        self.muted = False  #: the process does not repeat effects that the rank has had already
+        self._callbacks = callbacks
+        known = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
+        callbacks.known |= known.union(map(id, objects.values()))
+        own = {path: part for path, part in unwrap(model).named_modules() if self.keeps_state(part)}
+        modules = ObjectState(own, known=callbacks.known, skip=module_internals)
+        self.session = session = Session(model=model, **objects, modules=modules, callbacks=callbacks)
+
+        def covered() -> set[str]:
+            internals = [(path, key) for path in own for key in module_internals]
+            return {f"model/{f'{path}.{key}'.lstrip('.')}" for path, key in (*modules.covered(), *internals)}
+
+        session.state.moved_otherwise = covered
+        session.attempts.restarts = True
+        session.starting = self._take_over
+        self._takeovers = session.takeovers
+        callbacks.deferred = self.muted = not session.is_owner
+        if session.is_owner:
+            session.step = step
+            place = f"rank {session.rank} of {session.job}"
+            NOTICES.say(f"serving {package} {version_of(package)} on {dist.get_backend()}: {place} can move")
+
+    def keeps_state(self, module: nn.Module) -> bool:
+        """Might this module keep lists or tensors beside its parameters and buffers?"""
+        return any(map(is_scripts, type(module).__mro__))
+
+    def start_callbacks(self) -> None:
+        """In a new process: call the hooks with which a run begins, which were held back."""
+
+    def unmute(self) -> None:
+        """Let effects through from here on."""
+        if self.muted and self.session.is_owner:
+            self.muted = False
+            OUTPUTS.release()
+
+    def end_step(self, loss: Any) -> None:
+        """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""
+        self.session.end_step(loss=loss)
+        if self.session.takeovers != self._takeovers:
+            raise Restart
+
+    def was_restored(self) -> bool:
+        """Return, once, whether the state is that of another boundary: what follows a step is due."""
+        restored, self._takeovers = self.session.takeovers != self._takeovers, self.session.takeovers
+        return restored
+
+    def _take_over(self) -> None:
+        rng = Rng.read({})
+        try:
+            with _alone():
+                self.start_callbacks()
+        except Exception:  # the rank is this process's by now
+            _log.exception("a callback failed to start on rank %s; training goes on", self.session.rank)
+        self._callbacks.apply()
+        rng.put_back()
+        if not self.session.repeats_effects:
+            self.unmute()
+
+
+@contextlib.contextmanager
+def _alone() -> Iterator[None]:
+    """Within, collectives are answered locally: the other ranks have made them long ago."""
+    registry = CONTEXT.registry
+    real = {group: group.inner for group in registry.groups()}
+    registry.standin = StandInGroup
+    for group in real:
+        group.inner = StandInGroup(group.rank(), group.size())
+    try:
+        yield
+    finally:
+        registry.standin = None
+        for group, inner in real.items():
+            group.inner = inner

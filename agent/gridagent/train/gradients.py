@@ -1,0 +1,60 @@
+"""Find out whether gradients that are left after a step are cleared before the next step uses them.
+
+Gradients do not move with a rank. That is harmless where `zero_grad` stands at the top of the loop.
+"""
+
+import weakref
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+#: Steps that are watched. A script clears its gradients alike in every step.
+_STEPS = 3
+
+
+class GradientWatch:
+    """Watches a process's first steps, and costs nothing afterwards."""
+
+    def __init__(self) -> None:
+        self.steps_left = _STEPS
+        self._left: list[tuple[Tensor, weakref.ref[Tensor]]] = []
+        self._hooks: list[Any] = []
+        self._seen: set[int] = set()
+        self._cleared = False
+        self._accumulated: set[int] = set()
+
+    def step_ended(self, modules: Iterable[nn.Module]) -> None:
+        """Judge the step that has ended, and watch the next."""
+        for hook in self._hooks:
+            hook.remove()
+        # FSDP2 computes gradients on other tensors, so no hook runs; a cleared one is a new object there.
+        self._cleared |= any(parameter.grad is not gradient() for parameter, gradient in self._left)
+        self._left, self._hooks, self._seen = [], [], set()
+        self.steps_left -= 1
+        for parameter in (p for module in modules for p in module.parameters() if self.steps_left):
+            if parameter.requires_grad and _has_gradient(parameter):
+                assert parameter.grad is not None
+                self._left.append((parameter, weakref.ref(parameter.grad)))
+                self._hooks.append(parameter.register_hook(partial(self._before_accumulation, parameter)))
+
+    def carried(self, module: nn.Module) -> str:
+        """Return a parameter whose gradient the next step would add to; "" if there is none."""
+        for name, parameter in module.named_parameters():
+            if (id(parameter) in self._accumulated or not self._cleared) and _has_gradient(parameter):
+                return name
+        return ""
+
+    def _before_accumulation(self, parameter: Tensor, _gradient: Tensor) -> None:
+        if id(parameter) not in self._seen:
+            self._seen.add(id(parameter))
+            if _has_gradient(parameter):
+                self._accumulated.add(id(parameter))
+            else:
+                self._cleared = True
+
+
+def _has_gradient(parameter: Tensor) -> bool:
+    gradient = getattr(parameter.grad, "_local_tensor", parameter.grad)
+    return gradient is not None and bool((gradient.to_dense() if gradient.is_sparse else gradient).any())

@@ -1,0 +1,111 @@
+"""Keep a process that does not hold its rank from writing the script's files.
+
+A spare runs the script from its first line. `open(log, "w")` would truncate the live rank's log, and its
+warm-up steps would add lines and checkpoints of their own. So what the script opens for writing goes to
+memory, and files that are still open when the process takes the rank over continue at their real ends.
+"""
+
+import builtins
+import contextlib
+import functools
+import io
+import os
+import sys
+import weakref
+from collections.abc import Iterator
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import torch
+
+#: These write what their caller tells them to. Other libraries write caches, which they read back.
+_ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
+_open, _save, _replace, _rename = builtins.open, torch.save, os.replace, os.rename
+
+
+class Outputs:
+    """One for a process."""
+
+    def __init__(self) -> None:
+        self.held = False
+        self._new_files_too = False
+        self._files: list[tuple[weakref.ref[Any], str]] = []
+
+    def hold(self, *, new_files_too: bool) -> None:
+        """Divert writes from now on. At start-up a script may make files that it reads later."""
+        self.held, self._new_files_too = True, new_files_too
+        # A partial does not become a method where a class keeps it.
+        self._install(functools.partial(self._open), self._save, *map(self._moving, (_replace, _rename)))
+
+    def release(self) -> None:
+        """Let writes through, and append to the real files from now on."""
+        if not self.held:
+            return
+        self.held = False
+        self._install(_open, _save, _replace, _rename)
+        files, self._files = self._files, []
+        for reference, path in files:
+            if (file := reference()) is not None and not file.closed:
+                try:
+                    file.flush()
+                    real = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666)
+                except OSError as error:
+                    print(f"gridagent: {path} is not written any more: {error.strerror}", file=sys.stderr)
+                    continue
+                os.dup2(real, file.fileno(), inheritable=False)
+                os.close(real)
+
+    @contextlib.contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Within, files that are opened are the real ones."""
+        held, self.held = self.held, False
+        try:
+            yield
+        finally:
+            self.held = held
+
+    def _install(self, opening: Any, saving: Any, replacing: Any, renaming: Any) -> None:
+        builtins.open = io.open = opening
+        torch.save, os.replace, os.rename = saving, replacing, renaming
+
+    def _diverts(self, file: Any) -> bool:
+        if not self.held or not isinstance(file, str | bytes | os.PathLike):
+            return False
+        wanted = os.path.isfile(file) or (self._new_files_too and not os.path.exists(file))
+        return wanted and _called_by_script(sys._getframe(2))
+
+    def _open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        if "r" in mode or kwargs.get("opener") or not self._diverts(file):
+            return _open(file, mode, *args, **kwargs)
+        opened = _open(file, mode, *args, **{**kwargs, "opener": lambda *_: os.memfd_create("held")})
+        self._files.append((weakref.ref(opened), os.path.abspath(os.fsdecode(file))))
+        return opened
+
+    def _save(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+        if self._diverts(f):
+            self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))  # type: ignore[arg-type]
+        else:
+            _save(obj, f, *args, **kwargs)
+
+    def _moving(self, move: Any) -> Any:
+        def call(source: Any, *args: Any, **kwargs: Any) -> None:
+            with contextlib.suppress(TypeError):
+                if self.held and os.path.abspath(os.fsdecode(source)) in (path for _, path in self._files):
+                    return  # the draft of an atomic write, which went to memory
+            move(source, *args, **kwargs)
+
+        return call
+
+
+def _called_by_script(frame: FrameType | None) -> bool:
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module.partition(".")[0] not in _ON_BEHALF:
+            installed = {"site-packages", "dist-packages"} & set(Path(frame.f_code.co_filename).parts)
+            return module == "__main__" or not (installed or module.startswith("gridagent."))
+        frame = frame.f_back
+    return False
+
+
+OUTPUTS = Outputs()

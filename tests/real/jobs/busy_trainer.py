@@ -1,0 +1,93 @@
+"""An unchanged Trainer script with much going on. usage: busy_trainer.py FOLDER [stream|fsdp]"""
+
+import os
+import sys
+from collections import deque
+from pathlib import Path
+
+import torch
+import transformers
+
+folder, kind = Path(sys.argv[1]), sys.argv[2:]
+transformers.set_seed(0)
+config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=16, n_layer=1, n_head=2)
+samples = [{"input_ids": ids} for ids in torch.randint(64, (78, 8))]  # 13 batches: the last step has one
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(samples)
+
+
+def masking(batch):
+    """Draws from the global generator, as the collator for masked language models does."""
+    ids = torch.stack([sample["input_ids"] for sample in batch])
+    return {"input_ids": ids, "labels": ids.masked_fill(torch.rand(ids.shape) < 0.3, -100)}
+
+
+class Journal(transformers.TrainerCallback):
+    """Writes every event, and steers the learning rate by what it has seen."""
+
+    def __init__(self):
+        self.recent, self.evaluations, self.pid = deque(maxlen=3), 0, os.getpid()
+
+    def on_train_begin(self, args, state, control, **kwargs):
+        self.file = (folder / f"losses-{args.process_index}.txt").open("w")
+        self.write("begin")
+
+    def write(self, *words):
+        assert self.pid == os.getpid()
+        print(*words, file=self.file, flush=True)
+
+    def on_epoch_begin(self, args, state, control, **kwargs):
+        self.write("epoch", state.epoch)
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.write("step", state.global_step, state.epoch)
+
+    def on_log(self, args, state, control, logs, **kwargs):
+        self.write({key: value for key, value in logs.items() if not key.endswith(("runtime", "second"))})
+        self.recent.append(logs.get("loss", 0.0))
+
+    def on_evaluate(self, args, state, control, optimizer, **kwargs):
+        self.evaluations += 1
+        optimizer.param_groups[0]["weight_decay"] = sum(self.recent) / 100 / self.evaluations
+
+    def on_train_end(self, args, state, control, **kwargs):
+        self.write([entry.get("loss") for entry in state.log_history], state.best_metric, state.total_flos)
+
+
+class Counting(transformers.Trainer):
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self.tokens = 0
+
+    def compute_loss(self, model, inputs, return_outputs=False, **kwargs):
+        self.tokens += int((inputs["labels"] >= 0).sum())
+        result = super().compute_loss(model, inputs, return_outputs, **kwargs)
+        return result if return_outputs else result * (1 + 1 / self.tokens)
+
+
+arguments = transformers.TrainingArguments(
+    output_dir=str(folder / "checkpoints"),
+    use_cpu=True,
+    max_steps=70,
+    learning_rate=0.01,
+    per_device_train_batch_size=2,
+    gradient_accumulation_steps=2,
+    logging_steps=4,
+    eval_strategy="epoch",
+    save_strategy="epoch",
+    save_total_limit=2,
+    metric_for_best_model="loss",
+    disable_tqdm=True,
+    accelerator_config={"dispatch_batches": False, "use_seedable_sampler": False},
+)
+Counting(
+    transformers.GPT2LMHeadModel(config),
+    arguments,
+    masking,
+    Stream() if "stream" in kind else samples,
+    samples[:12],
+    callbacks=[Journal(), transformers.EarlyStoppingCallback(20)],
+).train()

@@ -1,0 +1,93 @@
+"""Run a script that knows nothing of the tests, with its steps under a test's control.
+
+usage: steered.py FOLDER STEPS SCRIPT ARGS. The script gets FOLDER/out and ARGS. Files in FOLDER:
+
+limit     no rank goes beyond this boundary, except as far as a handover needs it
+cutover   "PHASE LENGTH": a cutover's boundary is PHASE modulo LENGTH
+kill      "RANK STEP MOMENT": that rank kills itself, once. MOMENT is step (before the vote), tail (after the
+          optimizer), ended (STEP has just ended) or collective (at its second collective after STEP)
+at-R-S    made by rank R when it waits at boundary S
+"""
+
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+from gridagent.train import CONTEXT, Session, driver
+from gridagent.train.attempt import Attempts
+from gridagent.train.auto import run_script
+from gridagent.train.between import CollectiveLog
+from gridagent.train.frameworks.run import wrap
+
+FOLDER = Path(sys.argv[1])
+#: Enough for the watch that follows a cutover.
+WATCHED_STEPS = 7
+seen = {"generation": 0, "until": 0, "collectives": 0}
+
+
+def words(name):
+    try:
+        return (FOLDER / name).read_text().split()
+    except FileNotFoundError:
+        return []
+
+
+def strike(moment, step):
+    session = CONTEXT.session
+    if session.is_owner and words("kill") == [str(session.rank), str(step), moment]:
+        (FOLDER / "kill").unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def may_go(session):
+    if session.epoch != seen["generation"]:
+        seen.update(generation=session.epoch, until=session.step + WATCHED_STEPS)
+    leader, wanted = session.shadows.leader, FOLDER / f"wanted-{session.step}"
+    if session.attention or (leader and not leader.settled.is_set()):
+        wanted.touch()
+    limit = words("limit")
+    return not limit or session.step < max(int(limit[0]), seen["until"]) or wanted.exists()
+
+
+def end_step(original, session, *args, **kwargs):
+    original(session, *args, **kwargs)
+    seen["collectives"] = 0
+    strike("ended", session.step - 1)
+    while session.is_owner and not may_go(session):
+        (FOLDER / f"at-{session.rank}-{session.step}").touch()
+        time.sleep(0.02)
+
+
+def vote(original, attempts):
+    strike("step", CONTEXT.session.step)
+    original(attempts)
+
+
+def tail(original, attempts):
+    strike("tail", CONTEXT.session.step)
+    original(attempts)
+
+
+def collective(original, *args):
+    seen["collectives"] += 1
+    if seen["collectives"] == 2:
+        strike("collective", CONTEXT.session.step - 1)
+    return original(*args)
+
+
+def start(now, original=driver.Start):
+    if (cutover := words("cutover")) and not CONTEXT.session.attempts.void:
+        phase, length = map(int, cutover)
+        now += (phase - now - CONTEXT.session.handovers._driver._chair.plan.lead_steps) % length
+    return original(now)
+
+
+wrap(Session, "end_step", end_step)
+wrap(Attempts, "vote", vote)
+wrap(Attempts, "end_step", tail)
+wrap(CollectiveLog, "forward", collective)
+driver.Start = start
+os.environ.setdefault("GROUP_RANK", os.environ["RANK"])
+run_script([sys.argv[3], str(FOLDER / "out"), *sys.argv[4:]])

@@ -1,0 +1,109 @@
+"""Loop counters, left-over gradients and held-back files: what lets a plain loop stay as it is."""
+
+import logging
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from gridagent.train import SessionError
+from gridagent.train.gradients import GradientWatch
+from gridagent.train.loops import Loops
+from gridagent.train.outputs import Outputs
+
+
+def test_a_take_over_sets_the_epoch_also_where_it_was_passed_on():
+    loops, seen = Loops(), []
+
+    def train(epoch, other):
+        if epoch == 0:
+            loops.load_state_dict({**loops.state_dict(), "epoch": 3})
+            loops.resume(30, restored=True)
+        seen.append((epoch, other))
+
+    for epoch in loops.epochs(0, 5):
+        train(epoch, 0)
+        seen.append(epoch)
+    assert seen == [(3, 0), 3, (4, 0), 4]
+
+
+def test_rewinding_an_aborted_step_does_not_rewind_the_epoch():
+    loops, seen = Loops(), []
+    for epoch in loops.epochs(1, 3):
+        loops.load_state_dict({**loops.state_dict(), "epoch": 0})
+        loops.resume(5, restored=False)
+        seen.append((epoch, loops.state_dict()["epoch"]))
+    assert seen == [(1, 1), (2, 2)]
+
+
+def test_the_state_of_another_loop_is_refused():
+    loops = Loops()
+    for _ in loops.epochs(0, 1):
+        state = loops.state_dict()
+    for _ in loops.epochs(0, 1):
+        with pytest.raises(SessionError, match="use one loop for all phases"):
+            loops.load_state_dict(state)
+
+
+def test_an_aborted_step_comes_again_and_one_that_never_ends_is_an_error():
+    loops, done, seen = Loops(), [0], []
+    for step in loops.steps(lambda: done[0], 3):
+        if step == 1 and seen == [0]:
+            loops.resume(1, restored=False)
+        else:
+            done[0] += 1
+        seen.append(step)
+    assert seen == [0, 0, 1, 2], "behind an aborted step the variable is that of the step before"
+    with pytest.raises(SessionError, match=r"step 0 of session\.steps\(\) has not ended"):
+        list(loops.steps(lambda: 0, 3))
+
+
+@pytest.mark.parametrize("clears", ["before", "zeros before", "after", "never", "only the bias"])
+def test_gradients_may_be_left_if_the_next_step_clears_them(clears):
+    model, watch = nn.Linear(2, 1), GradientWatch()
+    for _ in range(3):
+        if "before" in clears:
+            model.zero_grad(set_to_none=clears == "before")
+        if clears == "only the bias":
+            model.bias.grad = None
+        for _ in range(2):
+            model(torch.ones(2)).backward()
+        if clears == "after":
+            model.zero_grad()
+        watch.step_ended([model])
+    assert watch.carried(model) == ("weight" if clears in ("never", "only the bias") else "")
+    assert not model.weight._backward_hooks
+
+
+@pytest.fixture
+def outputs():
+    held = Outputs()
+    yield held
+    held.release()
+
+
+def test_a_spare_neither_truncates_nor_adds_to_the_ranks_files(outputs, tmp_path):
+    for name in ("log", "logged", "whole"):
+        (tmp_path / name).write_text("rank\n")
+    outputs.hold(new_files_too=False)
+    (tmp_path / "cache").write_text("made at start-up")
+    (tmp_path / "whole").write_text("spare\n")
+    handler = logging.FileHandler(tmp_path / "logged", "w")
+    with open(tmp_path / "log", "w") as log:
+        outputs.hold(new_files_too=True)
+        print("warm-up", file=log)
+        os.fsync(log.fileno())
+        torch.save({}, tmp_path / "draft")
+        Path(tmp_path / "draft").replace(tmp_path / "whole")
+        outputs.release()
+        print("new rank", file=log)
+    handler.emit(logging.makeLogRecord({"msg": "new rank"}))
+    handler.close()
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
+        "log": "rank\nnew rank\n",
+        "logged": "rank\nnew rank\n",
+        "whole": "rank\n",
+        "cache": "made at start-up",
+    }
