@@ -44,7 +44,7 @@ MORE_CASES = [
     (job_of("behind", "data"), "kill:late:9:1", "failed", "between two attempts, which cannot be undone"),
     (job_of("two_loaders"), "kill:late:9:1", "ended", "do not come through session.batches()"),
     (job_of("stage"), "kill:vote:9:1", "ended", "in the memory of the one before"),
-    (job_of("head"), "kill:late:9:1", "lost", "is trained outside of DistributedDataParallel"),
+    (job_of("head"), "kill:late:9:1", "refused", "no other rank has its shard"),
     (job_of("bank"), "kill:late:9:1", "refused", "holds a large tensor"),
     (job_of("ema8"), "kill:late:9:1", "aborted", "is not what it had"),
     (job_of("rng0"), "kill:late:9:0", "aborted", "is not what it had"),

@@ -10,6 +10,8 @@ from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from gridagent.train.fitness import wrapped
+from gridagent.train.optimizers import with_local_optimizers
+from gridagent.train.sharding import replica_shift
 from gridagent.train.state import RankState, StateError
 
 
@@ -134,10 +136,19 @@ def group() -> Iterator[None]:
 
 @pytest.mark.usefixtures("group")
 @pytest.mark.filterwarnings("ignore")
-def test_a_sharded_optimizer_forbids_a_swap() -> None:
-    state, _ = trained(lambda p: ZeroRedundancyOptimizer(p, torch.optim.AdamW, lr=0.1), 1)
-    with pytest.raises(StateError, match="ZeroRedundancyOptimizer keeps its parameters' state where"):
-        state.inventory()
+def test_a_sharded_optimizers_state_is_its_partition_and_has_no_replica() -> None:
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+    zero = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.1)
+    model(torch.ones(2)).sum().backward()
+    zero.step()
+    for given in (zero, zero.optim):
+        state = RankState(with_local_optimizers({"model": model, "optimizer": given}))
+        assert "optimizer/0/exp_avg" in [entry.name for entry in state.inventory()]
+        assert replica_shift(state, 1) == 0
+    assert replica_shift(RankState({"model": model, "sgd": torch.optim.SGD(model.parameters())}), 1) is None
+    overlapped = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, overlap_with_ddp=True)
+    with pytest.raises(StateError, match="overlap_with_ddp=True steps in a DDP hook"):
+        RankState({"optimizer": overlapped}).inventory()
 
 
 class Bare(torch.optim.Optimizer):

@@ -6,13 +6,12 @@ import time
 from typing import TYPE_CHECKING, Any, cast
 
 import torch.distributed as dist
-from torch import nn
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
-from gridagent.train.sharding import fully_sharded
-from gridagent.train.state import RankState, StateError, is_sharded
+from gridagent.train.state import RankState, StateError
+from gridagent.train.unsupported import unsupported
 from gridagent.train.window import Buffers
 
 if TYPE_CHECKING:
@@ -55,17 +54,10 @@ def unfit(session: "Session") -> str:
         return "GRIDAGENT_RECOVERY is 0"
     if session.world_size < 2:
         return "there is only one rank"
-    if sharded := _sharded(session.state):
-        return f"{sharded} is sharded by other means than the FSDP2 of torch 2.13"
-    ddp = [m for m in session.state.modules.values() if isinstance(m, nn.parallel.DistributedDataParallel)]
-    if not ddp and not list(fully_sharded(session.state)):
-        return "no DistributedDataParallel is registered, and nothing of fully_shard"
-    if any(module.process_group.size() != session.world_size for module in ddp):
-        return "a DistributedDataParallel does not span all ranks"
-    if alone := _alone(session.state):
-        return (
-            f"{alone} is trained outside of DistributedDataParallel: nobody knows whether ranks have it alike"
-        )
+    if library := unsupported_library(session.state):
+        return library
+    if sharded := _cannot_reset(session.state):
+        return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
     if hidden := wrapped(session.state):
         return f"{hidden} is a wrapper around another optimizer: register that one"
     try:
@@ -85,33 +77,17 @@ def wrapped(state: RankState) -> str:
     )
 
 
-def _alone(state: RankState) -> str:
-    """A parameter that an optimizer trains and no DistributedDataParallel keeps equal on all ranks."""
-    alike = {
-        id(parameter)
-        for module in state.modules.values()
-        for parameter in module.parameters()
-        if isinstance(module, nn.parallel.DistributedDataParallel) or is_sharded(parameter)
-    }
-    names = {id(p): f"{name}/{key}" for name, m in state.modules.items() for key, p in m.named_parameters()}
-    return next(
-        (
-            names.get(id(parameter), f"a parameter of {name}")
-            for name, optimizer in state.optimizers.items()
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-            if parameter.requires_grad and id(parameter) not in alike
-        ),
-        "",
-    )
+def unsupported_library(state: RankState) -> str:
+    """Return why a library in use rules a handover out; "" if none does."""
+    parts = (part for module in state.modules.values() for part in module.modules())
+    return unsupported([*parts, *state.optimizers.values(), *state.trees.values()])
 
 
-def _sharded(state: RankState) -> str:
-    """A module or an optimizer of which every rank holds another part, and whose step cannot be undone."""
+def _cannot_reset(state: RankState) -> str:
+    """Return the name of a sharded module that cannot forget an aborted step."""
     for name, module in state.modules.items():
-        resets = any(hasattr(child, "reset_iter_state") for child in module.modules())
-        first = any(type(child).__name__ == "FullyShardedDataParallel" for child in module.modules())
-        if first or (any(map(is_sharded, module.parameters())) and not resets):
-            return name
-    kinds = {name: type(optimizer).__name__ for name, optimizer in state.optimizers.items()}
-    return next((name for name, kind in kinds.items() if kind == "ZeroRedundancyOptimizer"), "")
+        for child in module.modules():
+            old = hasattr(child, "_get_fsdp_state") and not hasattr(child, "reset_iter_state")
+            if old or type(child).__name__ == "FullyShardedDataParallel":
+                return name
+    return ""

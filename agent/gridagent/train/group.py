@@ -31,7 +31,7 @@ from gridagent.train.startup import Recording
 from gridagent.train.tolerance import StepAborted, Tolerance
 from gridagent.train.untraced import untraced
 
-#: Every collective of `ProcessGroup` in torch 2.9 to 2.13, forwarded one by one.
+#: Every collective of `ProcessGroup` in torch 2.9 to 2.14, forwarded one by one.
 COLLECTIVES = (
     "_allgather_base",
     "_end_coalescing",
@@ -50,6 +50,8 @@ COLLECTIVES = (
     "barrier",
     "broadcast",
     "gather",
+    "gather_into_tensor",
+    "gather_single",
     "monitored_barrier",
     "recv",
     "recv_anysource",
@@ -71,7 +73,7 @@ _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
     " _register_backend _register_on_completion_hook _set_default_backend _set_group_desc _set_group_name"
     " _set_sequence_number_for_group _wait_for_pending_works abort bound_device_id boxed get_group_store"
     " group_desc group_name merge_remote_group name rank set_timeout shutdown size split_group unbox"
-    " use_pg_for_symm_mem_rendezvous".split()
+    " use_pg_for_symm_mem_rendezvous _add_ephemeral_timeout get_backend".split()
 )
 
 
@@ -250,6 +252,12 @@ class ForwardingGroup(ProcessGroup):
 
     def _get_backend(self, device: torch.device) -> Any:
         return self._live()._get_backend(device)
+
+    get_backend = _get_backend
+
+    def _add_ephemeral_timeout(self, timeout: timedelta) -> None:
+        if self.registry.standin is None:
+            self._live()._add_ephemeral_timeout(timeout)
 
     def _set_sequence_number_for_group(self) -> None:
         pass  # set on the inner group when it is built
@@ -443,7 +451,7 @@ def inner_group(
     options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
     with sockets.noting(group):
         gloo = ProcessGroupGloo(store, rank, size, options)  # torch's own keys: a peer may have no agent
-    gloo._set_sequence_number_for_group()
+    _start_sequence(gloo)
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)
     if torch.cuda.is_available():
         if "gloo" in (cuda_backend, default_cuda_backend()):
@@ -459,8 +467,13 @@ def _add_nccl(group: ProcessGroup, store: Store, rank: int, size: int, timeout: 
     options = dist.ProcessGroupNCCL.Options()
     options._timeout = timeout
     nccl = dist.ProcessGroupNCCL(PrefixStore("nccl", store), rank, size, options)
-    nccl._set_sequence_number_for_group()
+    _start_sequence(nccl)
     group._register_backend(torch.device("cuda"), ProcessGroup.BackendType.NCCL, nccl)
+
+
+def _start_sequence(backend: Any) -> None:
+    if torch.__version__ < "2.14":  # since then it does nothing but warn
+        backend._set_sequence_number_for_group()
 
 
 def node_address() -> str:

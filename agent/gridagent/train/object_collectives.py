@@ -50,39 +50,43 @@ def _hooked(function: Callable[..., Any], output: str) -> Callable[..., Any]:
         group, objects = given.get("group") or dist.group.WORLD, given.get(output)
         if not isinstance(group, ForwardingGroup) or not objects:
             return function(*args, **kwargs)
+        # torch 2.14 can restrict what is unpickled; a replay must not be laxer than the call.
+        codec = {"group": group, **({"weights_only": True} if given.get("weights_only") else {})}
         recording, site = group.registry.recording, site_of(group, function.__name__)
         if group.registry.standin is None:
             value = function(*args, **kwargs)
             if site is not None and recording.enabled:
                 store = recording.reserve(site)
-                if store is None or not store(Result(_serialised(objects, group))):
+                if store is None or not store(Result(_serialised(objects, codec))):
                     recording.miss(site, [])
             return value
         value, answered = given.get("src"), False
         with contextlib.suppress(EOFError):  # the fake group has sent zero bytes: the list stays as it is
             value, answered = function(*args, **kwargs), True
         if site is not None:
-            _replay(recording, site, objects, group, answered=answered)
+            _replay(recording, site, objects, codec, answered=answered)
         return value
 
     return call
 
 
-def _serialised(objects: list[Any], group: ForwardingGroup) -> list[bytes]:
+def _serialised(objects: list[Any], codec: dict[str, Any]) -> list[bytes]:
     try:
-        return [bytes(memory_of(c10d._object_to_tensor(item, "cpu", group)[0])) for item in objects]
+        return [bytes(memory_of(c10d._object_to_tensor(item, "cpu", **codec)[0])) for item in objects]
     except Exception:  # of an object's own code: the live rank must not notice that it is recorded
         return []
 
 
-def _replay(recording: Recording, site: Site, objects: list[Any], group: Any, *, answered: bool) -> None:
+def _replay(
+    recording: Recording, site: Site, objects: list[Any], codec: dict[str, Any], *, answered: bool
+) -> None:
     if answered and recording.phase is Phase.TRAINING:
         return
     result = recording.replay(site, repeat=not answered)
     if result is None or len(result.parts) != len(objects):
         recording.miss(site, [])
-    elif result.parts != _serialised(objects, group):  # else the script keeps its own objects
+    elif result.parts != _serialised(objects, codec):  # else the script keeps its own objects
         objects[:] = [
-            c10d._tensor_to_object(torch.frombuffer(bytearray(data), dtype=torch.uint8), len(data), group)
+            c10d._tensor_to_object(torch.frombuffer(bytearray(data), dtype=torch.uint8), len(data), **codec)
             for data in result.parts
         ]

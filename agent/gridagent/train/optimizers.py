@@ -2,12 +2,14 @@
 
 from collections.abc import Collection
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from gridagent.train.instances import instances
 from gridagent.train.packing import pack
 
 _USUAL = ("state", "param_groups")
@@ -15,6 +17,41 @@ _USUAL = ("state", "param_groups")
 OF_THE_SCALER = ("grad_scale", "found_inf")
 #: Parameter -> its place in DDP's bucket, while it is to have no gradient.
 _places: Any = WeakTensorKeyDictionary()
+_ZERO = "ZeroRedundancyOptimizer"
+_partitioned: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+
+
+class GroupSettings:
+    """The learning rates and other settings of a ZeroRedundancyOptimizer, which schedulers write to.
+
+    Its state is in its local optimizer, which is registered in its place and gets these at each step.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"groups": plain_groups(self._optimizer)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        put_back_groups(self._optimizer, state["groups"])
+
+
+def with_local_optimizers(objects: dict[str, Any]) -> dict[str, Any]:
+    """Replace each ZeroRedundancyOptimizer among the objects by its local optimizer and its settings."""
+    found = dict(objects)
+    for name, value in objects.items():
+        if any(kind.__name__ == _ZERO for kind in type(value).__mro__) and not value._overlap_with_ddp:
+            found |= {name: value.optim, f"{name}#settings": GroupSettings(value)}
+    return found
+
+
+def partitioned(optimizer: Optimizer) -> bool:
+    """Return whether it is the local optimizer of a ZeroRedundancyOptimizer, so that each rank's differs."""
+    if optimizer not in _partitioned:
+        owners = instances("torch.distributed.optim.zero_redundancy_optimizer", _ZERO)
+        _partitioned[optimizer] = any(getattr(its, "optim", None) is optimizer for its in owners)
+    return _partitioned[optimizer]
 
 
 def indexed(optimizer: Optimizer) -> list[Tensor]:
@@ -69,9 +106,11 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
 
     Raises whatever the optimizer's own `state_dict` raises.
     """
-    kinds = {kind.__name__ for kind in type(optimizer).__mro__}
+    if getattr(optimizer, "_overlap_with_ddp", False):
+        return f"{_ZERO} with overlap_with_ddp=True steps in a DDP hook and cannot move: switch that off"
     own = not _is_torchs(optimizer) and not optimizer.state
-    if "ZeroRedundancyOptimizer" not in kinds and not (own and optimizer.state_dict().get("state")):
+    zero = any(kind.__name__ == _ZERO for kind in type(optimizer).__mro__)
+    if not zero and not (own and optimizer.state_dict().get("state")):
         return ""
     return (
         f"{type(optimizer).__name__} keeps its parameters' state where it is not found (optimizer.state is"

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from gridagent import wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.deputy import objection
+from gridagent.train.fitness import unsupported_library
 from gridagent.train.hashes import known_hashes
 from gridagent.train.state import CATEGORIES, StateError, inventory_digest
 
@@ -19,6 +20,8 @@ def describe(session: "Session") -> wire.SessionReport:
     blockers: list[wire.Blocker] = []
     sizes = dict.fromkeys(CATEGORIES, 0)
     inventory = ""
+    if library := unsupported_library(session.state):
+        blockers.append(wire.Blocker(code="state-cannot-move", text=library, fatal=True))
     try:
         found = [*session.state.blockers(void=session.attempts.void), *session.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]

@@ -39,6 +39,7 @@ from gridagent.train.group import ForwardingGroup
 from gridagent.train.handover import Handovers
 from gridagent.train.hello import hello_of
 from gridagent.train.loops import Loops
+from gridagent.train.optimizers import with_local_optimizers
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.portions import Portioning
 from gridagent.train.preview import SKIP_S, Preview
@@ -71,7 +72,7 @@ class Session:
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process has a Session already")
-        self.state = RankState(objects)
+        self.state = RankState(with_local_optimizers(objects))
         self._ddp = self.state.replicas
         self.rank, self.world_size = (
             (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)

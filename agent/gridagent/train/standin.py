@@ -147,6 +147,12 @@ class StandInGroup:
                 output.copy_(inputs[0])
         return _done(outputs)
 
+    def gather_single(self, output: Tensor, own: Tensor, *_: Any, **__: Any) -> Any:
+        _copy_what_fits(output, own)  # empty unless we are the root
+        return _done([output])
+
+    gather_into_tensor = gather_single
+
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], *_: Any, **__: Any) -> Any:
         for output in outputs:  # `inputs` is empty unless we are the root
             output.detach().copy_(inputs[0][self._rank] if inputs else torch.zeros(()))

@@ -253,6 +253,7 @@ class TolerantWork(dist.Work):
                 raise
             self._tolerance.fail(f"{self._method}: {error}")
         self._tolerance.took(self._method, self._args, self._thread)
+        fill(self._method, self._args)  # else garbage might be read as the size of what comes next
         return True
 
     def is_completed(self) -> bool:

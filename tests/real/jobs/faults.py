@@ -75,7 +75,7 @@ class Fault:
                 model.register_forward_pre_hook(
                     lambda *_: self.hook() if model.require_backward_grad_sync else None
                 )
-            case "backward" | "late" if not hasattr(model, "module"):  # FSDP2
+            case "backward" | "late" if not hasattr(model, "module"):  # FSDP2, or any list of layers
                 model[-2 if moment == "backward" else 1].register_full_backward_pre_hook(self.hook)
             case "forward":
                 (model.module if hasattr(model, "module") else model[-1]).register_forward_pre_hook(self.hook)

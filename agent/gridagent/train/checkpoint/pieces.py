@@ -17,7 +17,7 @@ from torch.distributed.tensor._utils import compute_local_shape_and_global_offse
 
 from gridagent.train.attributes import unwrap
 from gridagent.train.hashes import hash_of
-from gridagent.train.optimizers import indexed
+from gridagent.train.optimizers import indexed, partitioned
 from gridagent.train.state import Entry, RankState, is_sharded
 from gridagent.wire import Hash, Item
 
@@ -90,10 +90,11 @@ class Placement:
             for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
                 self._tensors[f"{name}/{key}"] = (tensor, tensor)
         for name, optimizer in state.optimizers.items():
+            own = partitioned(optimizer)  # the parameters are replicated, and their state is not
             for index, parameter in enumerate(indexed(optimizer)):
                 self._tensors[f"{name}/{index}"] = (parameter, parameter)
                 for key, value in optimizer.state.get(parameter, {}).items():
-                    self._tensors[f"{name}/{index}/{key}"] = (value, parameter)
+                    self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
 
     def of(self, entry: Entry) -> tuple[Item, bool, bool]:
         """Its item; whether other ranks have the same; whether this one stores it."""
