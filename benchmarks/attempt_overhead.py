@@ -119,6 +119,7 @@ def train(name: str) -> None:
         with_s.append(block(session.attempt))
         if number == 0:
             parts = watched(session.attempts)
+        session.attempts.stop()
         session.attempts.used = False
         without_s.append(block(nullcontext))
     if dist.get_rank() == 0:

@@ -175,7 +175,7 @@ def make_state(megabytes: int, seed: int) -> Any:
     import torch
 
     from gridagent.train.state import RankState
-    from gridctl.demo.train import ByteModel, Text
+    from gridctl.demo.model import ByteModel, Text
 
     torch.set_num_threads(1)
     torch.manual_seed(seed)

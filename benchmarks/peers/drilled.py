@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "real" / "jobs"))
 import record
 
 from gridagent.train import Session
-from gridctl.demo.train import VOCABULARY, ByteModel, Text
+from gridctl.demo.model import VOCABULARY, ByteModel, Text
 
 LAYERS = 16
 #: A parameter and two moments, in float32.

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gridctl.demo.train import VOCABULARY, ByteModel, Text, rate
+from gridctl.demo.model import VOCABULARY, ByteModel, Text, rate
 
 CHECKPOINT_STEPS = 10
 

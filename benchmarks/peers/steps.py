@@ -19,7 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from gridagent.train import Session  # noqa: F401  # makes the backend "grid" known
 from gridagent.train.group import ForwardingGroup
-from gridctl.demo.train import VOCABULARY, ByteModel, Text
+from gridctl.demo.model import VOCABULARY, ByteModel, Text
 
 WARM_STEPS = 5
 calls = 0

@@ -22,7 +22,7 @@ from torch.distributed import TCPStore
 from torchft import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
 from torchft.manager import WorldSizeMode
 
-from gridctl.demo.train import VOCABULARY, ByteModel, Text, rate
+from gridctl.demo.model import VOCABULARY, ByteModel, Text, rate
 
 SPARE_RANK = 1_000  #: what a spare draws its batches for; its gradients count as zero
 

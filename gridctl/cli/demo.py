@@ -33,6 +33,19 @@ class Sabotage(enum.StrEnum):
     nan = "nan"
 
 
+class Framework(enum.StrEnum):
+    """What the job trains with."""
+
+    trainer = "trainer"
+    lightning = "lightning"
+    accelerate = "accelerate"
+
+
+_PACKAGES = {
+    Framework.trainer: ("transformers", "accelerate"),
+    Framework.lightning: ("lightning",),
+    Framework.accelerate: ("accelerate",),
+}
 RANKS = (
     Column("rank", lambda r: r["rank"]),
     Column("steps", lambda r: len(r["losses_hex"])),
@@ -50,6 +63,10 @@ DIGESTS = (
 
 def demo(
     fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 in place of DDP.")] = False,
+    framework: Annotated[
+        Framework | None,
+        typer.Option(help="Train with a framework. The Trainer and Lightning scripts are unchanged ones."),
+    ] = None,
     ranks_per_node: Annotated[
         int, typer.Option(min=1, max=4, help="A node with several ranks moves at one boundary, all or none.")
     ] = 1,
@@ -84,7 +101,11 @@ def demo(
             f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
             " others"
         )
+    if fsdp and framework:
+        raise typer.BadParameter("--fsdp is for the plain loop: leave out --framework")
     _require_packages("demo", "torch", "numpy")
+    if framework:
+        _require_packages(framework.value, *_PACKAGES[framework])
 
     def carry_out(client: "Client", plan: Plan) -> str:
         if console:
@@ -98,6 +119,7 @@ def demo(
         ranks_per_node=ranks_per_node,
         evacuate=evacuate,
         sabotage=sabotage.value if sabotage else "",
+        framework=framework.value if framework else "",
     )
     report = run(options, carry_out)
     present(_page(report), output)

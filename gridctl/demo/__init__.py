@@ -41,6 +41,7 @@ class Options:
     ranks_per_node: int = 1
     evacuate: str = ""  #: "gpu:1": only this device of the faulty node is left
     sabotage: str = ""  #: bit, moment, rng, buffer, nan: spoils the transfer
+    framework: str = ""  #: trainer, lightning or accelerate; "": a plain loop
 
 
 #: Gets a plan carried out, by a person or without one: the id of its run.
@@ -75,7 +76,9 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     os.environ.update({name: fleet.environ[name] for name in ("GRIDCTL_HOME", "GRIDCTL_DEMO")})
     progress.at(8, "a warm spare and a job of three nodes")
     fleet.start_spares(options.ranks_per_node)
-    fleet.start_job("demo", fsdp=options.fsdp, damaged=FAULTY, damage=options.sabotage)
+    fleet.start_job(
+        "demo", fsdp=options.fsdp, damaged=FAULTY, damage=options.sabotage, framework=options.framework
+    )
     client = ensure_running(fleet.home)
     progress.at(12, "the controller is up; the job compiles its first steps")
     fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps")
@@ -96,7 +99,7 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     incident = client.one("incident", plan.incident, Incident)
     client.stop()
     progress.at(72, "the same job again, undisturbed")
-    fleet.start_job("control", fsdp=options.fsdp)
+    fleet.start_job("control", fsdp=options.fsdp, framework=options.framework)
     fleet.stop_job("control", stop)
     progress.at(98, "comparing every step")
     return _report(fleet, plan, cut, incident, (ended.started_unix_s, ended_s))

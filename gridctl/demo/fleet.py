@@ -46,6 +46,7 @@ class _Job:
     fsdp: bool
     damaged: str
     damage: str
+    framework: str
     ports: list[int] = field(default_factory=list)
 
 
@@ -119,25 +120,32 @@ class DemoFleet:
             words = [*_gridagent("park"), "--home", str(self.root / SPARE)]
             self._spawn(f"spare {index}", words, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
 
-    def start_job(self, job: str, *, fsdp: bool, damaged: str = "", damage: str = "") -> None:
+    def start_job(
+        self, job: str, *, fsdp: bool, damaged: str = "", damage: str = "", framework: str = ""
+    ) -> None:
         """Start one process a rank, `ranks_per_node` on each of the first three nodes.
 
         If the rendezvous port turns out to be taken, `wait` starts the job again on another.
         """
         (self.root / job).mkdir()
-        self._start_ranks(_Job(job, fsdp, damaged, damage))
+        self._start_ranks(_Job(job, fsdp, damaged, damage, framework))
 
     def _start_ranks(self, job: _Job) -> None:
         folder = self.root / job.name
         job.ports.append(free_port())
         for rank in range(self.world_size):
             node, local_rank = NODES[rank // self.ranks_per_node], rank % self.ranks_per_node
-            words = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name, "--"]
-            words += [sys.executable, "-m", "gridctl.demo.train", str(folder), str(folder / "stop")]
+            words = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name]
+            # The undisturbed run of an unchanged script has nothing of gridctl in its process.
+            words += ["--auto"] * (job.framework in ("trainer", "lightning") and bool(job.damaged))
+            module = f"gridctl.demo.train_{job.framework}" if job.framework else "gridctl.demo.train"
+            words += ["--", sys.executable, "-m", module, str(folder), str(folder / "stop")]
             environ = {
                 "RANK": str(rank),
                 "WORLD_SIZE": str(self.world_size),
                 "LOCAL_RANK": str(local_rank),
+                "LOCAL_WORLD_SIZE": str(self.ranks_per_node),
+                "GROUP_RANK": str(rank // self.ranks_per_node),
                 "MASTER_ADDR": address("n1"),
                 "MASTER_PORT": str(job.ports[-1]),
                 "CUDA_VISIBLE_DEVICES": str(local_rank),

@@ -194,3 +194,15 @@ def test_an_interrupted_demo_leaves_nothing(folder: Path) -> None:
     assert child.returncode == Exit.INTERRUPTED
     assert left_over(folder) == []
     assert list(folder.iterdir()) == []
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accelerate"])
+def test_with_a_framework_nothing_differs_either(folder: Path, framework: str) -> None:
+    child = demo(folder, "--framework", framework, "--yes", "--reason", "a test", "-o", "json")
+    output, narration = child.communicate(timeout=DEADLINE_S)
+    assert child.returncode == Exit.OK, narration
+    report = json.loads(output)
+    assert all(part["identical"] for part in (*report["ranks"], *report["digests"].values()))
+    assert (report["outcome"], report["steps"]) == ("commit", {"lost": 0, "repeated": 0})
+    assert report["plan"]["bit_identical"]
