@@ -38,7 +38,7 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
     try:
         from gridctl.tui.serve import serve
     except ImportError:
-        raise UsageError("the console in a browser needs `pip install 'gridctl[serve]'`") from None
+        raise UsageError("the console in a browser needs `pip install '.[serve]'` in a clone") from None
 
     arguments = [*(["--theme", theme] if theme else []), *(["--replay", replay] if replay else [])]
     arguments += ["--ascii"] * ascii

@@ -1,4 +1,4 @@
-"""The store in object storage: the same layout as a folder's. `pip install gridctl[objects]`.
+"""The store in object storage: the same layout as a folder's. `pip install '.[objects]'` in a clone.
 
 obstore speaks to S3, GCS and Azure and takes credentials from the environment as their own tools do. The
 catalog is replaced only as long as it is the one that was read (a conditional put), so two that compact never
@@ -32,7 +32,7 @@ class ObjectStore:
         try:
             from obstore.store import from_url
         except ImportError:
-            raise StoreError(f"{where}: object storage needs `pip install gridctl[objects]`") from None
+            raise StoreError(f"{where}: object storage needs `pip install '.[objects]'` in a clone") from None
         self.where = where.rstrip("/")
         self._e_tag = ""  #: of the catalog that was read last; empty where there is none
         with self._speaking(""):

@@ -18,7 +18,7 @@ import pytest
 from command_line import COMMAND, environment
 from swap_fleet import SwapFleet, swap_fleet
 
-pytest.importorskip("textual_serve", reason="pip install 'gridctl[serve]'")
+pytest.importorskip("textual_serve", reason="pip install '.[serve]'")
 PATIENCE_S = 150.0
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 #: The picture in docs is made by this test: GRIDCTL_SNAPSHOTS=write.

@@ -190,7 +190,7 @@ class Bucket:
         try:
             from obstore.store import from_url
         except ImportError:
-            raise OSError("object storage needs `pip install gridctl-agent[checkpoints]`") from None
+            raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from None
         patience = timedelta(seconds=timeout_s)
         plain = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")  # options replace what it says
         with _speaking():

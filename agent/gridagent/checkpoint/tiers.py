@@ -69,7 +69,7 @@ def _coder(data: int, parity: int) -> Any:
     try:
         from pyeclib.ec_iface import ECDriver
     except ImportError:
-        raise OSError("erasure coding needs `pip install gridctl-agent[checkpoints]`") from None
+        raise OSError("erasure coding needs `pip install './agent[checkpoints]'` in a clone") from None
     return ECDriver(k=data, m=parity, ec_type="isa_l_rs_cauchy")
 
 

@@ -99,7 +99,9 @@ def _start(out: Out) -> tuple[str, list[GpuReader]]:
     try:
         import pynvml as nvml
     except ImportError:
-        raise Unusable("nvidia-ml-py is missing: pip install 'gridctl-agent[nvml]'") from None
+        raise Unusable(
+            "nvidia-ml-py is missing: in a clone of gridctl, pip install './agent[nvml]'"
+        ) from None
     try:
         nvml.nvmlInit()
         count, driver = nvml.nvmlDeviceGetCount(), _driver(nvml)
