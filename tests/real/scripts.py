@@ -179,7 +179,8 @@ class ScriptDrill(Drill):
         self.run = self._start(replace(self.job, options=(*self.job.options, "--resume")), name, hold=10**6)
         wait_for("they wait", lambda: self.run.alive() and self.told().state == "resuming")
         (trial,) = data(home, "checkpoint", "restore", name, *YES)
-        assert (trial["outcome"], trial["notes"]) == ("restored", [])
+        notes = [note for note in trial["notes"] if note != "not as when it was taken: arguments"]
+        assert (trial["outcome"], notes) == ("restored", []), trial
 
     def assert_identical(self, *, repeats: bool = False) -> None:
         """`repeats`: a rank died between two steps, so what it had written there may come twice."""
@@ -198,8 +199,8 @@ class ScriptDrill(Drill):
         end(self.run)
         ours, control = written(self.run), self.fleet.control(self.script)
         for name in (f"losses-{rank}.txt" for rank in range(self.job.world)):
-            assert 40 < len(ours[name]) < len(control[name])
-            assert ours[name] == control[name][-len(ours[name]) :]
+            assert 40 < len(ours[name]) < len(control[name]), ours[name]
+            assert ours[name] == control[name][-len(ours[name]) :], (ours[name], control[name])
 
 
 @contextmanager

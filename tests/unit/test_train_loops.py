@@ -11,7 +11,7 @@ from torch import nn
 from gridagent.train import SessionError
 from gridagent.train.gradients import GradientWatch
 from gridagent.train.loops import Loops
-from gridagent.train.outputs import Outputs
+from gridagent.train.outputs import Outputs, Protected
 
 
 def test_a_take_over_sets_the_epoch_also_where_it_was_passed_on():
@@ -87,12 +87,12 @@ def outputs():
 def test_a_spare_neither_truncates_nor_adds_to_the_ranks_files(outputs, tmp_path):
     for name in ("log", "logged", "whole"):
         (tmp_path / name).write_text("rank\n")
-    outputs.hold(new_files_too=False)
+    outputs.hold(Protected.EXISTING)
     (tmp_path / "cache").write_text("made at start-up")
     (tmp_path / "whole").write_text("spare\n")
     handler = logging.FileHandler(tmp_path / "logged", "w")
     with open(tmp_path / "log", "w") as log:
-        outputs.hold(new_files_too=True)
+        outputs.hold(Protected.ALL)
         print("warm-up", file=log)
         os.fsync(log.fileno())
         torch.save({}, tmp_path / "draft")

@@ -8,6 +8,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
 from gridagent.train.group import GroupError
+from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.session import Session
 from gridagent.train.state import StateError
 from gridagent.train.tolerance import StepAborted
@@ -28,3 +29,5 @@ object_collectives.install()
 if os.environ.get("GRIDAGENT_SOCKET"):
     backend.take_over()
     CONTEXT.registry.recording.enabled = True
+if os.environ.get("GRIDAGENT_RESUME") == "1":
+    OUTPUTS.hold(Protected.NONE)

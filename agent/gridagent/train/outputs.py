@@ -7,12 +7,13 @@ memory, and files that are still open when the process takes the rank over conti
 
 import builtins
 import contextlib
+import enum
 import functools
 import io
 import os
 import sys
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -24,19 +25,32 @@ _ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 _open, _save, _replace, _rename = builtins.open, torch.save, os.replace, os.rename
 
 
+class Protected(enum.Enum):
+    """Which files are protected. At start-up a script may make files that it reads later."""
+
+    NONE = enum.auto()  #: the start-up of a job that resumes from a checkpoint
+    EXISTING = enum.auto()  #: a spare's start-up
+    ALL = enum.auto()  #: warm-up steps
+
+
 class Outputs:
     """One for a process."""
 
     def __init__(self) -> None:
         self.held = False
-        self._new_files_too = False
-        self._files: list[tuple[weakref.ref[Any], str]] = []
+        self._protected = Protected.EXISTING
+        self._files: list[tuple[Callable[[], Any], str]] = []  #: diverted
+        self._real: list[tuple[Callable[[], Any], str]] = []  #: opened at start-up, and not diverted yet
 
-    def hold(self, *, new_files_too: bool) -> None:
-        """Divert writes from now on. At start-up a script may make files that it reads later."""
-        self.held, self._new_files_too = True, new_files_too
+    def hold(self, protected: Protected) -> None:
+        """Divert writes to such files from now on."""
+        self.held, self._protected = True, protected
         # A partial does not become a method where a class keeps it.
         self._install(functools.partial(self._open), self._save, *map(self._moving, (_replace, _rename)))
+        if protected is Protected.ALL:
+            real, self._real = self._real, []
+            self._files += real
+            _redirect(real, lambda _: os.memfd_create("held"))
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -44,17 +58,8 @@ class Outputs:
             return
         self.held = False
         self._install(_open, _save, _replace, _rename)
-        files, self._files = self._files, []
-        for reference, path in files:
-            if (file := reference()) is not None and not file.closed:
-                try:
-                    file.flush()
-                    real = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666)
-                except OSError as error:
-                    print(f"gridagent: {path} is not written any more: {error.strerror}", file=sys.stderr)
-                    continue
-                os.dup2(real, file.fileno(), inheritable=False)
-                os.close(real)
+        files, self._files, self._real = self._files, [], []
+        _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
@@ -69,22 +74,31 @@ class Outputs:
         builtins.open = io.open = opening
         torch.save, os.replace, os.rename = saving, replacing, renaming
 
-    def _diverts(self, file: Any) -> bool:
+    def _is_scripts(self, file: Any) -> bool:
+        """Is the script about to write to a regular file?"""
         if not self.held or not isinstance(file, str | bytes | os.PathLike):
             return False
-        wanted = os.path.isfile(file) or (self._new_files_too and not os.path.exists(file))
-        return wanted and _called_by_script(sys._getframe(2))
+        return (os.path.isfile(file) or not os.path.exists(file)) and _called_by_script(sys._getframe(2))
+
+    def _diverts(self, file: Any) -> bool:
+        return self._protected is Protected.ALL or (
+            self._protected is Protected.EXISTING and os.path.exists(file)
+        )
 
     def _open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if "r" in mode or kwargs.get("opener") or not self._diverts(file):
+        if "r" in mode or kwargs.get("opener") or not self._is_scripts(file):
             return _open(file, mode, *args, **kwargs)
-        opened = _open(file, mode, *args, **{**kwargs, "opener": lambda *_: os.memfd_create("held")})
-        self._files.append((weakref.ref(opened), os.path.abspath(os.fsdecode(file))))
+        if diverted := self._diverts(file):
+            kwargs["opener"] = lambda *_: os.memfd_create("held")
+        opened = _open(file, mode, *args, **kwargs)
+        (self._files if diverted else self._real).append(
+            (weakref.ref(opened), os.path.abspath(os.fsdecode(file)))
+        )
         return opened
 
     def _save(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        if self._diverts(f):
-            self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))  # type: ignore[arg-type]
+        if self._is_scripts(f) and self._diverts(f):
+            self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))
         else:
             _save(obj, f, *args, **kwargs)
 
@@ -96,6 +110,20 @@ class Outputs:
             move(source, *args, **kwargs)
 
         return call
+
+
+def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str], int]) -> None:
+    """Point those of the files that are still open at the descriptor that `target` opens for their path."""
+    for reference, path in files:
+        if (file := reference()) is not None and not file.closed:
+            try:
+                file.flush()
+                descriptor = target(path)
+            except OSError as error:
+                print(f"gridagent: {path} is not written any more: {error.strerror}", file=sys.stderr)
+                continue
+            os.dup2(descriptor, file.fileno(), inheritable=False)
+            os.close(descriptor)
 
 
 def _called_by_script(frame: FrameType | None) -> bool:

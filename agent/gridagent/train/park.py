@@ -24,7 +24,7 @@ from gridagent.train.auto import run_script
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover import refuse_other
 from gridagent.train.link import LinkError
-from gridagent.train.outputs import OUTPUTS
+from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.standin import StandInGroup, install_rendezvous
 from gridagent.train.startup_transfer import Receiver
 
@@ -104,7 +104,7 @@ def become(order: wire.Specialise) -> int:
     install_rendezvous(launch.world_size, launch.rank)
     try:
         os.chdir(launch.cwd)
-        OUTPUTS.hold(new_files_too=False)
+        OUTPUTS.hold(Protected.EXISTING)
         _run(launch)
     except SystemExit as error:
         CONTEXT.failed = f"it exited with {error.code}"

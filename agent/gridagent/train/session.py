@@ -40,7 +40,7 @@ from gridagent.train.handover import Handovers
 from gridagent.train.hello import hello_of
 from gridagent.train.loops import Loops
 from gridagent.train.optimizers import with_local_optimizers
-from gridagent.train.outputs import OUTPUTS
+from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.portions import Portioning
 from gridagent.train.preview import SKIP_S, Preview
 from gridagent.train.reducer import show_buckets
@@ -117,7 +117,7 @@ class Session:
         self._connect(unserved)
         close_at_exit(self.close)
         if not self.is_owner:
-            OUTPUTS.hold(new_files_too=True)
+            OUTPUTS.hold(Protected.ALL)
 
     def _unserved(self) -> str:
         """Why the script is to train without handover, whatever agent there is; "" if it is not."""

@@ -59,7 +59,9 @@ class _Adapter:
             bars = self.package.callbacks.ProgressBar
             parts = [part for part in (*trainer.callbacks, *trainer.loggers) if not isinstance(part, bars)]
             named = {f"{index} {type(part).__name__}": part for index, part in enumerate(parts)}
-            self._callbacks = ObjectState(named, known=[id(trainer), id(trainer.lightning_module)])
+            known = [id(trainer), id(trainer.lightning_module)]
+            # A logger has chosen its version by now, and on a spare that is the next free one.
+            self._callbacks = ObjectState(named, known=known, always=["_version"])
         setup(trainer)
 
     def call_callbacks(

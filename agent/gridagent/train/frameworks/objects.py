@@ -78,6 +78,7 @@ class ObjectState:
         objects: by names that are equal on all ranks.
         known: ids of objects that move by themselves, and so are not followed.
         skip: names of attributes that never move.
+        always: names of attributes that move even if they have not changed.
         deferred: `load_state_dict` only keeps the state, until `apply`.
     """
 
@@ -87,15 +88,17 @@ class ObjectState:
         *,
         known: Collection[int] = (),
         skip: Collection[str] = (),
+        always: Collection[str] = (),
         deferred: bool = False,
     ) -> None:
-        self.known, self.deferred = set(known), deferred
+        self.known, self.deferred = set(known) - {id(None)}, deferred
         self._objects, self._skip = dict(objects), _TORCHS.union(skip)
         self._pending: dict[str, dict[str, Any]] | None = None
         self._immovable: dict[tuple[str, str], Any] = {}
         self._first = {(name, key): self._note(value) for name, key, value in self._attributes()}
         # A tensor may have come out of a collective or an unseeded generator.
         self._moving = {place for place, first in self._first.items() if isinstance(first.value, Tensor)}
+        self._moving |= {place for place in self._first if place[1] in always}
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         if self._pending is not None:

@@ -96,7 +96,7 @@ class Run:
         self.muted = False  #: the process does not repeat effects that the rank has had already
         self._callbacks = callbacks
         known = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
-        callbacks.known |= known.union(map(id, objects.values()))
+        callbacks.known |= known.union(id(value) for value in objects.values() if value is not None)
         own = {path: part for path, part in unwrap(model).named_modules() if self.keeps_state(part)}
         modules = ObjectState(own, known=callbacks.known, skip=module_internals)
         self.session = session = Session(model=model, **objects, modules=modules, callbacks=callbacks)
