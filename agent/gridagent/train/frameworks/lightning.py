@@ -324,9 +324,9 @@ class _FitRun(Run):
 
     def _file_exists(self, exists: Callable[..., bool], callback: Any, filepath: Any, trainer: Any) -> bool:
         """A new rank 0 saves the checkpoint again that the dead one may have saved: under the same name."""
-        if self._trainer is trainer and self._is_new and os.path.exists(filepath):
-            return bool(trainer.strategy.broadcast(os.path.getmtime(filepath) < self._step.began_unix_s))
-        return exists(callback, filepath, trainer)
+        ours = self._trainer is trainer and self._is_new and os.path.exists(filepath)
+        saved_since = ours and os.path.getmtime(filepath) >= self._step.began_unix_s
+        return exists(callback, f"{filepath}.absent" if saved_since else filepath, trainer)
 
     def start_callbacks(self) -> None:
         trainer, self._is_new = self._trainer, True
