@@ -31,6 +31,7 @@ test: .venv/ready .venv/test-packages .venv/duckdb-1
 matrix: .venv/ready
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
+	PYTHON=$(BIN)/python bash .ci/newest-torch
 
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done

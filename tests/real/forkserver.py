@@ -35,6 +35,7 @@ from typing import Any, Protocol
 #: Guards against hanging; nothing is as slow as that.
 DEADLINE_S = 120.0
 PR_SET_PDEATHSIG = 1
+SYS_PIDFD_OPEN = 434  # on every architecture; conda-forge's Python has no os.pidfd_open
 #: What a training script and its session import sooner or later.
 TRAINING = (
     "cryptography.hazmat.primitives.ciphers.aead",
@@ -203,7 +204,7 @@ def main() -> int:
             order = json.loads(line)
             if (pid := os.fork()) == 0:
                 return become(order)
-            children[os.pidfd_open(pid)] = pid
+            children[ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)] = pid
             poll.register(next(reversed(children)), select.POLLIN)
             say(started=pid)
 

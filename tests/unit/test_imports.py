@@ -96,7 +96,8 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     )  # fmt: skip
     unexpected = {
         n
-        for n in foreign - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.line"}
+        for n in foreign
+        - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.line", "gridagent.memfd"}
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
     assert unexpected == set()

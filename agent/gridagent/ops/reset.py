@@ -23,6 +23,7 @@ import msgspec
 
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig
+from gridagent.memfd import memfd_create
 from gridagent.ops import arguments
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.log import OpLog
@@ -229,7 +230,7 @@ def _is_held(path: Path) -> bool:
 async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tuple[int, str]:
     """Exit status and output; `NOT_BEGUN` where it cannot be started. Raises `OpFailed` if it had to be
     killed. It goes on to its end whatever becomes of this agent, and prints into memory of its own."""
-    with open(os.memfd_create("output"), "rb", buffering=0) as output, _held(lock) as held:
+    with open(memfd_create("output"), "rb", buffering=0) as output, _held(lock) as held:
         fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
         try:
             child = subprocess.Popen(

@@ -20,6 +20,8 @@ from typing import Any
 
 import torch
 
+from gridagent.memfd import memfd_create
+
 #: These write what their caller tells them to. Other libraries write caches, which they read back.
 _ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 _open, _save, _replace, _rename = builtins.open, torch.save, os.replace, os.rename
@@ -50,7 +52,7 @@ class Outputs:
         if protected is Protected.ALL:
             real, self._real = self._real, []
             self._files += real
-            _redirect(real, lambda _: os.memfd_create("held"))
+            _redirect(real, lambda _: memfd_create("held"))
 
     def release(self) -> None:
         """Let writes through, and append to the real files from now on."""
@@ -89,7 +91,7 @@ class Outputs:
         if "r" in mode or kwargs.get("opener") or not self._is_scripts(file):
             return _open(file, mode, *args, **kwargs)
         if diverted := self._diverts(file):
-            kwargs["opener"] = lambda *_: os.memfd_create("held")
+            kwargs["opener"] = lambda *_: memfd_create("held")
         opened = _open(file, mode, *args, **kwargs)
         (self._files if diverted else self._real).append(
             (weakref.ref(opened), os.path.abspath(os.fsdecode(file)))

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.staging import AsyncStager
 
 from gridagent.checkpoint.line import CheckpointError
+from gridagent.memfd import memfd_create
 from gridagent.train import parcel
 from gridagent.train.checkpoint.pieces import CHUNK_BYTES, Piece, Placement, dtype_of
 from gridagent.train.fingerprint import checksum
@@ -38,7 +39,7 @@ class Room:
 
     def __init__(self, size_bytes: int) -> None:
         size_bytes += CHUNK_BYTES // 8  # packed values grow
-        self.file = os.memfd_create("gridagent-checkpoint")
+        self.file = memfd_create("gridagent-checkpoint")
         weakref.finalize(self, os.close, self.file)
         os.posix_fallocate(self.file, 0, size_bytes)
         mapped = mmap.mmap(self.file, size_bytes, mmap.MAP_SHARED | mmap.MAP_POPULATE)
