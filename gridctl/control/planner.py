@@ -8,7 +8,16 @@ from typing import Protocol
 
 import msgspec
 
-from gridagent.wire import Checkpointing, LaunchSpec, Member, OpRequest, OpStatus, SessionReport, Snapshot
+from gridagent.wire import (
+    UNREGISTERED_CONTROL,
+    Checkpointing,
+    LaunchSpec,
+    Member,
+    OpRequest,
+    OpStatus,
+    SessionReport,
+    Snapshot,
+)
 from gridctl.assess.spares import Candidate
 from gridctl.control.assessor import Assessor
 from gridctl.control.devicelog import DeviceLog
@@ -159,7 +168,8 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
                 "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
             )
         report = await _describe(world, members_of(job, nodes)[0])
-        refuse_if_fatal(report.blockers if begins else [])
+        # A checkpoint starts all ranks anew, so their own counters agree; and a snapshot is better than none.
+        refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
         if request.runbook == "checkpoint":
             errand = _checkpointing(world, request, job, nodes, report)
         else:

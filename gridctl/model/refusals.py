@@ -12,6 +12,7 @@ MEANINGS: dict[str, str] = {
     "same-host": "the target is the machine that should be left (equal chassis serials)",
     "no-survivor": "no other rank would be left to arbitrate the hand-over",
     "nothing-to-move": "no live rank matches what was asked for",
+    "unregistered-control": "an unregistered variable of the script decides a collective or a loop's end",
     "unknown-node": "the fleet has no node of that name",
     "unknown-job": "no job of that name runs on the node",
     "unknown-plan": "there is no such plan",

@@ -59,10 +59,22 @@ def _reports_hold(context: Context) -> Problem | None:
         report = msgspec.structs.replace(report, rank=move.rank)  # a deputy speaks for another rank
         if fatal := [blocker for blocker in report.blockers if blocker.fatal]:
             return Problem("not-possible", f"rank {report.rank}: {fatal[0].text}")
+        if new := _unconfirmed(context.plan, report):
+            return Problem(
+                "stale-plan", f"since the plan was made: {new}. Make a new one (`{context.plan.command}`)"
+            )
         now = of_report(report)
         if changed := changes({key: context.plan.relied_on.get(key, "") for key in now}, now):
             return Problem("stale-plan", f"changed since the plan was made: {'; '.join(changed)}")
     return None
+
+
+def _unconfirmed(plan: Plan, report: SessionReport) -> str:
+    """Return what makes a live swap less certain by now than its plan says, or ""."""
+    if plan.standing or plan.identity == "no":
+        return ""
+    unverified = report.unverified if plan.bit_identical else []
+    return "; ".join([*(blocker.text for blocker in report.blockers), *unverified])
 
 
 def _cordoned(context: Context) -> Problem | None:

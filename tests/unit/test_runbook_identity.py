@@ -99,3 +99,11 @@ def test_a_plan_of_an_older_journal_keeps_its_digest() -> None:
     plan = msgspec.json.decode(stored, type=Plan)
     assert (gates.digest(plan), plan.identity) == (plan.digest, "yes")
     assert gates.digest(replace(plan, unverified=["no source"])) != plan.digest
+
+
+@pytest.mark.parametrize("reported", [{"blockers": [DIFFERS]}, {"unverified": ["no source"]}])
+def test_a_finding_since_the_plan_was_made_makes_it_stale(reported: dict[str, Any]) -> None:
+    values = [msgspec.to_builtins(report(1, **reported))]
+    for plan, code in ((planned(), "stale-plan"), (planned(**reported), None)):
+        problem = checks.CHECKS["reports-hold"](checks.Context(plan, plan.steps[0], values, {}))
+        assert (problem and problem.code) == code

@@ -184,6 +184,9 @@ class Driver:
             self.post(
                 "member", Refuse("process groups were made or destroyed after the hand-over was prepared")
             )
+        leaves = self._member is not None and self._member.me.role == "source"
+        if leaves and not self._session.attempts.void and (why := self._session.script.objection(step)):
+            self.post("member", Refuse(why))
         for name in ("member", *self._deputies):
             self.post(name, ReachedBoundary(step))
 

@@ -8,6 +8,7 @@ through `.data` to them is not seen.
 
 import hashlib
 import io
+import itertools
 import logging
 import random
 import sys
@@ -31,6 +32,9 @@ _PARTS_MAX = 200_000
 _DEPTH_MAX = 100
 _SMALL_BYTES = 64 << 10
 _LARGE_BYTES = 256 << 20
+#: A sampled value is read up to so many parts, and so many at each end of a container or array.
+_SAMPLED_PARTS = 2_000
+_SAMPLED_EACH = 64
 _ITSELF = (
     type,
     types.FunctionType,
@@ -41,7 +45,7 @@ _ITSELF = (
     threading.Thread,
 )
 #: Machinery of these packages is no state of the script's: its own counters change at each step.
-_MACHINERY = ("torch._", "torch.distributed.", "gridagent.")
+_MACHINERY = ("torch._", "torch.distributed.", "gridagent.", "accelerate.state.", "accelerate.accelerator.")
 _TEXT = (float, complex, PurePath, torch.dtype, torch.device, torch.layout, torch.memory_format)
 
 
@@ -66,9 +70,12 @@ class Likeness:
         )  # fmt: skip
 
 
-def likeness(value: Any, known: Set[int] = frozenset()) -> Likeness:
-    """What `value` is now. `known`: ids of objects that move by themselves; they are judged by identity."""
-    reader = _Reader(known)
+def likeness(value: Any, known: Set[int] = frozenset(), *, sampled: bool = False) -> Likeness:
+    """What `value` is now. `known`: ids of objects that move by themselves; they are judged by identity.
+
+    `sampled`: read only a few parts of what is large, so that a data set takes milliseconds.
+    """
+    reader = _Sampler(known) if sampled else _Reader(known)
     try:
         reader.read(value)
     except (_TooMuch, RuntimeError, RecursionError):  # RuntimeError: another thread changes it just now
@@ -124,6 +131,28 @@ class _Reader:
             version = 0
         self._put(b"%d" % version)
         self.selves.append(_weak(tensor))
+
+
+class _Sampler(_Reader):
+    def read(self, value: Any) -> None:
+        if _PARTS_MAX - self._left < _SAMPLED_PARTS and len(self._above) < _DEPTH_MAX:
+            super().read(value if id(value) in self._known else _sample(value))
+
+
+def _sample(value: Any) -> Any:
+    """Return the size and a few parts of a large container or array; any other value as it is."""
+    numpy, each = sys.modules.get("numpy"), _SAMPLED_EACH
+    if numpy is not None and isinstance(value, numpy.ndarray) and value.size > 16 * each:
+        # Both ends only: the rest of a mapped file is not to be paged in.
+        return value.shape, numpy.array(value.flat[:each]), numpy.array(value.flat[-each:])
+    if isinstance(value, str | bytes | bytearray) and len(value) > _SMALL_BYTES:
+        return len(value), value[:each], value[-each:]
+    if type(value) in (set, frozenset) and len(value) > 2 * each:
+        return len(value)
+    if isinstance(value, dict | list | tuple | deque) and len(value) > 2 * each:
+        items: Any = value.items() if isinstance(value, dict) else value
+        return len(value), list(itertools.islice(items, each)), list(itertools.islice(reversed(items), each))
+    return value
 
 
 def _weak(value: Any) -> Callable[[], Any]:

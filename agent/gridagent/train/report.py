@@ -9,6 +9,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.deputy import objection
 from gridagent.train.fitness import unsupported_library
 from gridagent.train.hashes import known_hashes
+from gridagent.train.script.watch import Report
 from gridagent.train.state import CATEGORIES, StateError, inventory_digest
 
 if TYPE_CHECKING:
@@ -41,6 +42,9 @@ def describe(session: "Session") -> wire.SessionReport:
     except Exception as error:  # of a registered object's own state_dict
         text = f"a registered object cannot say its state: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
+    script = (
+        session.script.report(session.step, stalled=session.attempts.void) if session.is_owner else Report()
+    )
     return wire.SessionReport(
         role="rank" if session.is_owner else "spare",
         job=session.job,
@@ -55,10 +59,14 @@ def describe(session: "Session") -> wire.SessionReport:
         inventory=inventory,
         facts=CONTEXT.facts() | session.state.values(),
         environment=CONTEXT.environment,
-        blockers=blockers,
+        blockers=[*blockers, *script.blockers],
+        notes=script.notes,
         portions=session.portioning.counts,
         startup_bytes=CONTEXT.registry.recording.size_bytes + len(CONTEXT.registry.recording.peer[1]),
-        unverified=CONTEXT.registry.recording.unverified(session.state.modules.values()),
+        unverified=[
+            *CONTEXT.registry.recording.unverified(session.state.modules.values()),
+            *script.unverified,
+        ],
         quick_hash=known_hashes()[0],
         micro_batch_s=session.portioning.micro_batch_s,
         step_s_median=statistics.median(session.step_times_s) if session.step_times_s else 0.0,

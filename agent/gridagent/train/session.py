@@ -45,6 +45,7 @@ from gridagent.train.portions import Portioning
 from gridagent.train.preview import SKIP_S, Preview
 from gridagent.train.reducer import show_buckets
 from gridagent.train.report import describe
+from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.shadows import Shadows
 from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
@@ -106,6 +107,7 @@ class Session:
         self.lock, self._greeting = threading.Lock(), threading.Lock()
         self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.script = ScriptWatch(self, self.state)
         self.handovers = Handovers(self)
         self.attempts = Attempts(self)
         self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
@@ -132,6 +134,7 @@ class Session:
         elif self._link is None:
             _log.warning("no gridagent here (GRIDAGENT_SOCKET is not set): training runs without hand-over")
         else:
+            self.script.active = True
             self._link.handlers |= {
                 "describe": lambda _args: wire.plain(self.at_boundary(self._describe)),
                 "digest": lambda _args: self.at_boundary(self._digest),
@@ -229,6 +232,8 @@ class Session:
         self.feeds.step_ended(self.step)
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
+        if self.script.active:
+            self.script.step_ended(self.step)
         if self._link is not None:
             loss = _number(loss)
             self.step_times_s.append(step_s)

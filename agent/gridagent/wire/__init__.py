@@ -52,6 +52,7 @@ from gridagent.wire.node import (
 )
 from gridagent.wire.protection import TIERS, Cadence, Following, Protection, Replication, Snapshot
 from gridagent.wire.session import (
+    UNREGISTERED_CONTROL,
     Answer,
     Ask,
     Blocker,
@@ -89,6 +90,7 @@ __all__ = [
     "MICRO_BATCHES_MAX",
     "PARTS",
     "TIERS",
+    "UNREGISTERED_CONTROL",
     "WIRE_VERSION",
     "Answer",
     "Ask",

@@ -142,6 +142,10 @@ ToSession = Command | Answer
 # ---- What the commands carry
 
 
+#: Code of a `Blocker`: an unregistered variable would make one new process run out of step with its peers.
+UNREGISTERED_CONTROL = "unregistered-control"
+
+
 class Blocker(Message):
     """Why a swap is impossible, or possible but not bit-identical."""
 
