@@ -412,6 +412,8 @@ class Attempts:
         # The script now runs what follows a step, as the new process does.
         assert self._between is not None
         self._between.repeat()
+        if (ended := self.memory.ended) and self._ended and not self.restarts:
+            self.window.rewind_further(ended.buffers)
         self._session.loops.resume(self._session.step, restored=False)
         self._rngs = self._rngs or [Rng.read(self._session.state.generators)]
         self._rngs[0].put_back()

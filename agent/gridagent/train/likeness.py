@@ -256,6 +256,8 @@ def _attributes(value: Any) -> list[Any]:
     found = dict(getattr(value, "__dict__", {}))
     for kind in type(value).__mro__:
         for name, slot in vars(kind).items():
-            if isinstance(slot, types.MemberDescriptorType) and hasattr(value, name):
+            # `__vectorcalloffset__` and its like read as addresses, which a first call changes.
+            own = isinstance(slot, types.MemberDescriptorType) and not name.endswith("offset__")
+            if own and hasattr(value, name):
                 found[name] = slot.__get__(value)
     return [part for name in sorted(found, key=str) for part in (name, found[name])]

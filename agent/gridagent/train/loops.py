@@ -49,7 +49,7 @@ class Loops:
         try:
             while loop.value < stop:
                 yield loop.value
-                loop.value += 1
+                loop.value, self._loaded = loop.value + 1, None
         finally:
             self._epochs = None
 

@@ -387,6 +387,17 @@ class Window:
             module.set_extra_state(unpack(kept.packed, kept.values()))
         self._rng.put_back()
 
+    def rewind_further(self, buffers: BufferCopy) -> None:
+        """After `rewind`: back to the end of the step before, for a script that runs on from there again."""
+        now = keep_trees(self._state)
+        for name, kept in self.ended_trees.items():
+            if not kept.same(now[name]):
+                _put_back_tree(name, self._state.trees[name], kept)
+        for name, changed in self.ended_attributes.items():
+            self._state.attributes[name].put(changed)
+        self._put_back_groups(self._ended_groups)
+        self.buffers.put_back(buffers)
+
 
 def _trouble(read: Callable[[], None]) -> str:
     """What went wrong in reading state: also the script's own code may raise there, which ends nothing."""

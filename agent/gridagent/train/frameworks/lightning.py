@@ -27,6 +27,8 @@ _MODULE_INTERNALS = (
     *("forward", "_trainer", "_metric_attributes", "_current_fx_name", "_compiler_ctx", "training_step"),
     *("validation_step", "_param_requires_grad_state", "_defaults", "_cache", "_hparams_initial"),
 )
+#: A new process makes the loaders itself.
+_OF_THE_LOADERS = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
@@ -139,7 +141,7 @@ class _FitRun(Run):
             **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": PlainValues(self._counters(), skip=("_last_val_dl_reload_epoch",)),
+            "counters": PlainValues(self._counters(), skip=_OF_THE_LOADERS),
             "results": Results(adapter.package.__name__, trainer),
             "trainer": ObjectState(connector, known=[id(trainer)]),
             "validation": _Validation(self._loop.val_loop, trainer),

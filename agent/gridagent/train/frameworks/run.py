@@ -102,7 +102,7 @@ class Run:
         self.session = session = Session(model=model, **objects, modules=modules, callbacks=callbacks)
 
         def covered() -> set[str]:
-            internals = [(path, key) for path in own for key in module_internals]
+            internals = [(path, key) for path, _ in unwrap(model).named_modules() for key in module_internals]
             return {f"model/{f'{path}.{key}'.lstrip('.')}" for path, key in (*modules.covered(), *internals)}
 
         session.state.moved_otherwise = covered

@@ -30,6 +30,7 @@ _NOT_MOVED = (
     *("train_dataset", "eval_dataset", "data_collator", "processing_class", "args", "state", "control"),
     *("optimizer", "_created_lr_scheduler", "_eval_dataloaders"),
 )
+_CONFIGS = ("config", "generation_config")
 _START_EVENTS = ("on_init_end", "on_train_begin", "on_epoch_begin")
 _TRACKERS = "transformers.integrations"
 
@@ -155,16 +156,26 @@ class _TrainerRun(Run):
         known = [
             id(part) for part in (trainer, trainer.optimizer, loader, *model.modules(), *objects.values())
         ]
-        objects["trainer"] = ObjectState(
-            {"trainer": trainer, "step": self._step}, known=known, skip=_NOT_MOVED
-        )
+        # Saving writes into the model's configurations.
+        found = (getattr(part, name, None) for part in model.modules() for name in _CONFIGS)
+        configs = {id(config): config for config in found if hasattr(config, "to_json_file")}
+        parts = {f"config {index}": config for index, config in enumerate(configs.values())}
+        parts |= {"trainer": trainer, "step": self._step}
+        objects["trainer"] = ObjectState(parts, known=known, skip=_NOT_MOVED)
         stateful = {
             f"{index} {type(callback).__name__}": callback
             for index, callback in enumerate(trainer.callback_handler.callbacks)
             if not _only_reports(callback)
         }
         callbacks = ObjectState(stateful, known=known)
-        super().__init__("transformers", model, objects, callbacks=callbacks, step=trainer.state.global_step)
+        super().__init__(
+            "transformers",
+            model,
+            objects,
+            callbacks=callbacks,
+            step=trainer.state.global_step,
+            module_internals=_CONFIGS,
+        )
         self.session.state.logs["log_history"] = self._history
         self._wrap_loop()
 
