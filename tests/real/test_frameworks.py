@@ -98,7 +98,8 @@ def test_callbacks_means_and_schedules_move(fleet, busy, swap_phase, kill_phase)
     with script(fleet, busy) as it:
         it.swap(rank=0, phase=swap_phase)
         it.recover(rank=0, phase=kill_phase, node=4)
-        it.assert_identical()
+        # Lightning has called its callbacks for the aborted step's first micro-batch.
+        it.assert_identical(repeats=busy is BUSY[1])
 
 
 @rows

@@ -148,3 +148,11 @@ def test_a_state_from_before_sampler_epochs_were_kept_still_loads():
 def test_an_iterator_cannot_be_registered():
     with pytest.raises(StateError, match="list_iterator cannot be registered"):
         RankState({"loader": iter([1])})
+
+
+def test_an_iteration_that_has_run_out_does_not_begin_anew():
+    first, second = adapt(distributed()), adapt(distributed())
+    list(first)
+    second.load_state_dict(first.state_dict())
+    assert list(second) == []
+    assert len(list(second)) == SIZE // 2

@@ -186,6 +186,7 @@ class ReplayedLoader:
         batch = next(self._iterator, _END)
         if batch is _END:
             self.close()
+            self._position = {"batches": -1, "exhausted": True}
             return batch
         # The first fetch may draw the order. The last two decide a batch that a loader has read ahead.
         draws = {at: rng for at, rng in position["draws"].items() if at in (0, count - 1)}
@@ -209,10 +210,11 @@ class ReplayedLoader:
         self.differs = ""
         if state["batches"] < 0:
             self.close()
+            self._position = {"batches": -1, **({"exhausted": True} if "exhausted" in state else {})}
         else:
             self._seek(state)
         self._apply(state["now"])
-        self._restored = self._iterator is not None
+        self._restored = self._iterator is not None or "exhausted" in state
 
     def _seek(self, state: dict[str, Any]) -> None:
         wanted, digest = state["batches"], state["digest"]
