@@ -1,6 +1,6 @@
 # On a fresh machine with Python 3.11 to 3.13, pip, venv and make: `make demo`, `make test`. Nothing else is set up first.
 .DEFAULT_GOAL := demo
-.PHONY: demo test lint types imports ci matrix bench pictures clean
+.PHONY: demo test lint types imports ci matrix support bench pictures clean
 
 PYTHON ?= $(shell for p in python3 python3.13 python3.12 python3.11; do \
 	$$p -c 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))' 2>/dev/null && echo $$p && break; done)
@@ -32,6 +32,11 @@ matrix: .venv/ready
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
+
+# The table of docs/frameworks.md.
+support: .venv/ready
+	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml tests/real/test_frameworks.py tests/real/test_parallelisms.py
+	$(BIN)/python docs/support_table.py .venv/support.xml
 
 bench: .venv/ready
 	for script in benchmarks/*.py; do $(BIN)/python $$script || exit 1; done
