@@ -2,6 +2,7 @@
 
 import logging
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -88,6 +89,8 @@ def test_a_spare_neither_truncates_nor_adds_to_the_ranks_files(outputs, tmp_path
     for name in ("log", "logged", "whole"):
         (tmp_path / name).write_text("rank\n")
     outputs.hold(Protected.EXISTING)
+    shutil.rmtree(tmp_path)
+    (tmp_path / "log").unlink()
     (tmp_path / "cache").write_text("made at start-up")
     (tmp_path / "whole").write_text("spare\n")
     handler = logging.FileHandler(tmp_path / "logged", "w")

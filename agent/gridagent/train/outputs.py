@@ -11,6 +11,7 @@ import enum
 import functools
 import io
 import os
+import shutil
 import sys
 import weakref
 from collections.abc import Callable, Iterator
@@ -24,7 +25,18 @@ from gridagent.memfd import memfd_create
 
 #: These write what their caller tells them to. Other libraries write caches, which they read back.
 _ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
-_open, _save, _replace, _rename = builtins.open, torch.save, os.replace, os.rename
+#: What is replaced while writes are held: (module, name) -> the real function.
+_REAL = {
+    (module, name): getattr(module, name)
+    for module, names in (
+        (builtins, "open"),
+        (io, "open"),
+        (torch, "save"),
+        (os, "replace rename remove unlink"),
+        (shutil, "rmtree"),
+    )
+    for name in names.split()
+}
 
 
 class Protected(enum.Enum):
@@ -47,8 +59,10 @@ class Outputs:
     def hold(self, protected: Protected) -> None:
         """Divert writes to such files from now on."""
         self.held, self._protected = True, protected
-        # A partial does not become a method where a class keeps it.
-        self._install(functools.partial(self._open), self._save, *map(self._moving, (_replace, _rename)))
+        guards = {"open": self._open, "save": self._save, "replace": self._move, "rename": self._move}
+        for (module, name), real in _REAL.items():
+            # A partial does not become a method where a class keeps it.
+            setattr(module, name, functools.partial(guards.get(name, self._remove), real))
         if protected is Protected.ALL:
             real, self._real = self._real, []
             self._files += real
@@ -59,7 +73,8 @@ class Outputs:
         if not self.held:
             return
         self.held = False
-        self._install(_open, _save, _replace, _rename)
+        for (module, name), real in _REAL.items():
+            setattr(module, name, real)
         files, self._files, self._real = self._files, [], []
         _redirect(files, lambda path: os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666))
 
@@ -72,10 +87,6 @@ class Outputs:
         finally:
             self.held = held
 
-    def _install(self, opening: Any, saving: Any, replacing: Any, renaming: Any) -> None:
-        builtins.open = io.open = opening
-        torch.save, os.replace, os.rename = saving, replacing, renaming
-
     def _is_scripts(self, file: Any) -> bool:
         """Is the script about to write to a regular file?"""
         if not self.held or not isinstance(file, str | bytes | os.PathLike):
@@ -87,31 +98,32 @@ class Outputs:
             self._protected is Protected.EXISTING and os.path.exists(file)
         )
 
-    def _open(self, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+    def _open(self, real: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if "r" in mode or kwargs.get("opener") or not self._is_scripts(file):
-            return _open(file, mode, *args, **kwargs)
+            return real(file, mode, *args, **kwargs)
         if diverted := self._diverts(file):
             kwargs["opener"] = lambda *_: memfd_create("held")
-        opened = _open(file, mode, *args, **kwargs)
+        opened = real(file, mode, *args, **kwargs)
         (self._files if diverted else self._real).append(
             (weakref.ref(opened), os.path.abspath(os.fsdecode(file)))
         )
         return opened
 
-    def _save(self, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
+    def _save(self, real: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         if self._is_scripts(f) and self._diverts(f):
             self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))
         else:
-            _save(obj, f, *args, **kwargs)
+            real(obj, f, *args, **kwargs)
 
-    def _moving(self, move: Any) -> Any:
-        def call(source: Any, *args: Any, **kwargs: Any) -> None:
-            with contextlib.suppress(TypeError):
-                if self.held and os.path.abspath(os.fsdecode(source)) in (path for _, path in self._files):
-                    return  # the draft of an atomic write, which went to memory
-            move(source, *args, **kwargs)
+    def _move(self, real: Callable[..., Any], source: Any, *args: Any, **kwargs: Any) -> None:
+        # The draft of an atomic write has gone to memory.
+        if not (self.held and os.path.abspath(os.fsdecode(source)) in (path for _, path in self._files)):
+            real(source, *args, **kwargs)
 
-        return call
+    def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        """A script may clear its output folder as it starts, and rotate its checkpoints."""
+        if not (self.held and self._protected is not Protected.NONE and _called_by_script(sys._getframe(1))):
+            real(*args, **kwargs)
 
 
 def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str], int]) -> None:
@@ -131,6 +143,8 @@ def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str]
 def _called_by_script(frame: FrameType | None) -> bool:
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
+        if module == "tempfile":
+            return False
         if module.partition(".")[0] not in _ON_BEHALF:
             installed = {"site-packages", "dist-packages"} & set(Path(frame.f_code.co_filename).parts)
             return module == "__main__" or not (installed or module.startswith("gridagent."))
@@ -139,3 +153,5 @@ def _called_by_script(frame: FrameType | None) -> bool:
 
 
 OUTPUTS = Outputs()
+# A loader's workers outlive the warm-up, and nobody would release them.
+os.register_at_fork(after_in_child=lambda: setattr(OUTPUTS, "held", False))
