@@ -59,7 +59,12 @@ class Outputs:
     def hold(self, protected: Protected) -> None:
         """Divert writes to such files from now on."""
         self.held, self._protected = True, protected
-        guards = {"open": self._open, "save": self._save, "replace": self._move, "rename": self._move}
+        guards: dict[str, Callable[..., Any]] = {
+            "open": self._open,
+            "save": self._save,
+            "replace": self._move,
+            "rename": self._move,
+        }
         for (module, name), real in _REAL.items():
             # A partial does not become a method where a class keeps it.
             setattr(module, name, functools.partial(guards.get(name, self._remove), real))
