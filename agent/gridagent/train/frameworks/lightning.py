@@ -129,7 +129,7 @@ class _FitRun(Run):
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._stepped = False
-        self._is_new = False  #: this process has taken the rank over, and has not begun a step yet
+        self._redone_unix_s = (0.0, 0.0)  #: what was saved in this span of time is saved again
         self._wrapped: list[tuple[Any, str, Any]] = []
         model = trainer.strategy.model
         kinds = {
@@ -224,7 +224,6 @@ class _FitRun(Run):
         module, finished = self._trainer.lightning_module, False
         forward = vars(module).get("forward")
         self.unmute()
-        self._is_new = False
         with contextlib.suppress(Restart), self._attempt:
             self._attempt.enter_context(self.session.attempt())
             self._stepped, self._step.began_unix_s = False, time.time()
@@ -248,6 +247,7 @@ class _FitRun(Run):
     def _after_restore(self) -> None:
         """Do what `advance` does behind the end of a step."""
         trainer, loop, hooks = self._trainer, self._loop, self._adapter.hooks
+        self._redone_unix_s = (self._step.began_unix_s, time.time())
         (batch, *_), _ = self._loader.last
         batch = trainer.lightning_module._on_before_batch_transfer(
             trainer.precision_plugin.convert_input(batch)
@@ -268,6 +268,11 @@ class _FitRun(Run):
         self._stepped = False
         if not self._trainer.lightning_module.automatic_optimization:
             self._step.output = output
+        if self.session.attention and self._trainer.is_global_zero:
+            for logger in self._trainer.loggers:  # a process that leaves takes its buffers with it
+                logger.save()
+                if flush := getattr(getattr(logger, "_experiment", None), "flush", None):
+                    flush()
         loss = output.get("loss") if isinstance(output, dict) else None
         self.end_step(loss if loss is not None and loss.numel() == 1 else None)
         self._attempt.close()
@@ -325,13 +330,13 @@ class _FitRun(Run):
             self.session.saved(filepath)
 
     def _file_exists(self, exists: Callable[..., bool], callback: Any, filepath: Any, trainer: Any) -> bool:
-        """A new rank 0 saves the checkpoint again that the dead one may have saved: under the same name."""
-        ours = self._trainer is trainer and self._is_new and os.path.exists(filepath)
-        saved_since = ours and os.path.getmtime(filepath) >= self._step.began_unix_s
+        """A checkpoint that is saved a second time keeps its name, and gets no "-v1"."""
+        since_s, until_s = self._redone_unix_s
+        saved_since = os.path.exists(filepath) and since_s <= os.path.getmtime(filepath) <= until_s
         return exists(callback, f"{filepath}.absent" if saved_since else filepath, trainer)
 
     def start_callbacks(self) -> None:
-        trainer, self._is_new = self._trainer, True
+        trainer = self._trainer
         self._validation.set_up()
         for hook in _START_HOOKS:
             self._adapter.hooks._call_callback_hooks(trainer, hook)
