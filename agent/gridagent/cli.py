@@ -51,8 +51,10 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="let a drill spoil a hand-over on purpose (never on a production node)",
     )
-    execute = add("exec", _exec, "Register a rank with the agent, then become it.")
-    execute.add_argument("--job", required=True)
+    execute = add("exec", _exec, "Register a rank with the agent, then run it.")
+    execute.add_argument(
+        "--job", help="its name (default: from torchrun's --rdzv-id, Slurm's job, or the script's name)"
+    )
     execute.add_argument("--tenant", help="whose job it is: checkpoints open for that tenant alone")
     execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
     execute.add_argument(
@@ -86,32 +88,53 @@ def _serve(arguments: argparse.Namespace) -> int:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.launch import LaunchError, command_to_run, register
+    from gridagent.launch import command_to_run, place_in_job, register
+    from gridagent.launcher.command import default_job, launcher_first
+    from gridagent.launcher.detect import SUPERVISED, launcher_name
 
     home = Home(arguments.home)
+    config = home.config()
     argv: list[str] = arguments.argv
     if arguments.tenant:
         os.environ["GRIDAGENT_TENANT"] = arguments.tenant
     if arguments.auto:
         os.environ["GRIDAGENT_AUTO"] = "1"
-    if arguments.spares is not None:
+    words = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
+    words += [] if arguments.job is None else [f"--job={arguments.job}"]
+    spares = [] if arguments.spares is None else [f"--spares={arguments.spares}"]
+    if launch_line := launcher_first(argv, [*words, *spares]):
+        return _run(launch_line, dict(os.environ))
+    job = default_job(os.environ, argv) if arguments.job is None else arguments.job
+    if spares:
         from gridagent.slot import Slot
 
-        home.config()
-        words = ["exec", "--home", str(home.root), f"--job={arguments.job}", *["--resume"] * arguments.resume]
-        return Slot(home, arguments.job, arguments.spares, [*words, "--", *argv]).run()
+        return Slot(home, job, arguments.spares, [*words, "--", *argv]).run()
     command = command_to_run(argv)
-    environment = register(home, home.config(), arguments.job, argv)
+    supervised = place_in_job()[1] > 1 and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
+    if supervised:
+        os.environ[SUPERVISED] = supervised
+    environment = register(home, config, job, argv)
     if arguments.resume:
         environment["GRIDAGENT_RESUME"] = "1"
     if not _answers(home):
         print(
             f"gridagent: nothing serves {home.root} yet: no rank here can move until it does", file=sys.stderr
         )
+    return _run(command, environment, home if supervised else None)
+
+
+def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
+    """Become the command, or stay as its supervisor."""
+    from gridagent.launch import LaunchError
+
     try:
-        os.execvpe(command[0], command, environment)
+        if supervise_in is None:
+            os.execvpe(command[0], command, environment)
+        from gridagent.launcher.supervisor import Supervisor
+
+        return Supervisor(environment, supervise_in.launch).run(command)
     except OSError as error:
-        raise LaunchError(f"{argv[0]} cannot be run: {error.strerror}") from None
+        raise LaunchError(f"{command[0]} cannot be run: {error.strerror}") from None
 
 
 def _park(arguments: argparse.Namespace) -> int:
@@ -129,8 +152,17 @@ def _park(arguments: argparse.Namespace) -> int:
     print(f"gridagent: a spare of node {config.node}; it {doing}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park
+    from gridagent.train.supervisors import REPORTER
 
-    return int(park.main() or 0)
+    status = EXIT_FAILED
+    try:
+        status = int(park.main() or 0)
+    except SystemExit as end:
+        status = end.code % 256 if isinstance(end.code, int) else int(end.code is not None)
+        raise
+    finally:
+        REPORTER.finish(status)
+    return status
 
 
 def _answers(home: Home) -> bool:

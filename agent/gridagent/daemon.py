@@ -16,6 +16,7 @@ from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.journal import JournalError
 from gridagent.launch import Launches
+from gridagent.launcher.registry import supervisors_in
 from gridagent.lease import Lease
 from gridagent.meet import Meetings
 from gridagent.ops import Effect, checkpoints, upkeep
@@ -30,6 +31,7 @@ from gridagent.ops.power import PowerCaps
 from gridagent.ops.reset import ResetNode
 from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
+from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.service import Service
 from gridagent.session import Session
 from gridagent.sessions import Sessions
@@ -120,6 +122,7 @@ class Daemon:
             **dict.fromkeys(upkeep.KINDS, self._upkeep),
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
+            "supervisor.end": SupervisorEnd(self.home.launch, self.sessions),
             "spare.park": self._park,
             "evidence.collect": self.evidence,
         }
@@ -161,6 +164,7 @@ class Daemon:
             series=sorted(self.snapshots.shelf.series),
             object_store=config.checkpoint_object,
             stream_seq=self.spool.seq,
+            supervisors=supervisors_in(self.home.launch),
         )
 
     async def run(self) -> None:

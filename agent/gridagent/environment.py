@@ -12,25 +12,38 @@ from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase, translate
 from pathlib import Path
 
+from gridagent.launcher.detect import SUPERVISED, describe_launcher
+from gridagent.launcher.notices import CONTACT
 from gridagent.redact import is_secret, redacted_text
 from gridagent.wire import Seat
 
-#: Within a slot, the exit status of a process that gridctl has sent away: 0 would be the training's end.
+#: Exit status of a process that ends itself so that its scheduler requeues the job (sysexits EX_TEMPFAIL).
+EXIT_REQUEUE = 75
+#: Under a slot or a supervisor, the exit status of a process that was sent away: 0 would be the job's end.
 EXIT_LEFT = 76
-#: What gridagent itself reads and a job decides: a spare forgets its own and takes the rank's.
+_HOLD_S = 600.0
+#: By these, frameworks find their cluster and their place in it, and decide whether to start processes.
+OF_THE_LAUNCHER = (
+    *("LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"),
+    *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+    *(f"TORCHELASTIC_{name}" for name in ("RUN_ID", "RESTART_COUNT", "MAX_RESTARTS", "USE_AGENT_STORE")),
+    *(f"SLURM_{name}" for name in ("PROCID", "LOCALID", "NODEID", "NTASKS", "NPROCS", "STEP_NUM_TASKS")),
+    *(f"SLURM_{name}" for name in ("NNODES", "JOB_NUM_NODES", "NTASKS_PER_NODE", "TASKS_PER_NODE")),
+    *(f"SLURM_{name}" for name in ("JOB_ID", "JOBID", "JOB_NAME", "ARRAY_JOB_ID", "RESTART_COUNT")),
+    *(f"SLURM_{name}" for name in ("NODELIST", "JOB_NODELIST", "CPUS_PER_TASK", "GPUS_ON_NODE")),
+)
+#: What a job decides: a spare forgets its own and takes the rank's.
 OF_THE_JOB = (
+    *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     "GRIDAGENT_RECOVERY",
-    "GRIDAGENT_HOLD_S",
-    "GRIDAGENT_CUDA_INNER",
-    "GRIDAGENT_TENANT",
-    "GRIDAGENT_AUTO",
+    SUPERVISED,
+    *OF_THE_LAUNCHER,
 )
 
 CARRIED = (
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
-    "LOCAL_WORLD_SIZE",
     "MASTER_*",
     "OMP_*",
     "MKL_*",
@@ -41,6 +54,7 @@ CARRIED = (
     "CUBLAS_*",
     "PYTHON*",
     "HF_*",
+    *("ACCELERATE_*", "FSDP_*", "PARALLELISM_CONFIG_*"),  # the options of `accelerate launch`
     *OF_THE_JOB,
 )
 
@@ -72,6 +86,8 @@ NOT_COMPARED = (
         "NODE_RANK",
     ),
     *("TORCHELASTIC_*", "PET_NNODES", "PET_NPROC_PER_NODE", "PET_NODE_RANK", "PET_RDZV_*", "PET_MASTER_*"),
+    *("PET_MAX_RESTARTS", "PET_MONITOR_INTERVAL", "PET_STANDALONE", "PET_NO_PYTHON", "PET_MODULE", "PET_TEE"),
+    *("PET_LOG_DIR", "PET_REDIRECTS", "PET_LOCAL_*", "PYTHON_EXEC", "KMP_AFFINITY", "KMP_BLOCKTIME"),
     # which devices (a spare has its own, their model is a fact), and which network interfaces
     *("*_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "NVIDIA_DRIVER_CAPABILITIES"),
     *("NVIDIA_REQUIRE_*", "*_SOCKET_IFNAME", "NCCL_IB_HCA", "ZE_AFFINITY_MASK"),
@@ -210,6 +226,9 @@ def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
     """
     if environ is None:
         return None
+    if "ACCELERATE_DYNAMO_MODE" in environ:  # `accelerate launch` copies each variable to its upper-case name
+        copies = {(name.upper(), value) for name, value in environ.items() if name != name.upper()}
+        environ = {name: value for name, value in environ.items() if (name, value) not in copies}
     lines = {
         ascii(name)[1:-1][:_NAME_CHARS_MAX]: f"{name}={value}"
         for name, value in sorted(environ.items())
@@ -230,13 +249,21 @@ def seat_of(environ: Mapping[str, str]) -> Seat:
         shards and f"{shards[:8]} shards",
     )
     return Seat(
-        environ.get("SLURM_JOB_ID", ""), environ.get("GRIDAGENT_SLOT", ""), ", ".join(filter(None, fractions))
+        environ.get("SLURM_JOB_ID", ""),
+        environ.get("GRIDAGENT_SLOT", ""),
+        ", ".join(filter(None, fractions)),
+        describe_launcher(environ),
     )
 
 
 def status_on_leaving() -> int:
     """Of this process, once its rank has moved or it is not needed as a spare."""
-    return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") else 0
+    return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") or CONTACT in os.environ else 0
+
+
+def hold_s() -> float:
+    """Return how long ranks wait for a dead one's replacement before they give the job back."""
+    return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
 
 
 def started_with() -> dict[str, str] | None:

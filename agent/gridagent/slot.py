@@ -82,6 +82,10 @@ class Slot:
         self._signal = 0
         self._failed = 1  #: the status with which this task's last rank has died
         os.environ.update(WORLD_SIZE=str(tasks - spares), GRIDAGENT_SLOT=job)
+        if os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
+            os.environ["SLURM_NTASKS"] = str(tasks - spares)
+            nodes = int(os.environ.get("SLURM_NNODES", "1"))
+            os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
 
     def run(self) -> int:
         """Returns the exit status of the training."""

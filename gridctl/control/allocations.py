@@ -145,6 +145,10 @@ async def _vacate(world: "Controller", name: str, job: SlurmJob, wish: SlurmWish
     for spare in status_of(node).spares:
         if wish.gate and spare.connected and spare.seat.allocation == str(job.id):
             await order(world, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
+    for task in status_of(node).supervisors:  # Slurm would kill them, and srun take that for a failure
+        launcher = task.seat.launcher
+        if wish.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
+            await order(world, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
 
 
 def _needs(world: "Controller", job: SlurmJob, name: str) -> str:

@@ -11,6 +11,7 @@ MEANINGS: dict[str, str] = {
     "unknown-maintenance": "there is no such maintenance",
     "same-host": "the target is the machine that should be left (equal chassis serials)",
     "no-survivor": "no other rank would be left to arbitrate the hand-over",
+    "launcher": "the job's launcher would end the job afterwards; the text has a launch line that works",
     "nothing-to-move": "no live rank matches what was asked for",
     "unregistered-control": "an unregistered variable of the script decides a collective or a loop's end",
     "unknown-node": "the fleet has no node of that name",

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from gridctl.model.fleet import Node
 from gridctl.model.slurm import SlurmJob
+from gridctl.runbook.launchers import must_stay_up
 
 #: What the names of our one-node jobs begin with; the node's follows.
 POOL = "gridctl-spare-"
@@ -27,7 +28,8 @@ def in_use(node: Node | None, job: SlurmJob) -> str:
     for spare in node.status.spares:
         if spare.state not in ("parked", "spent") and spare.seat.allocation == str(job.id):
             return f"a spare is {spare.state} there"
-    return ""
+    supervised = any(its.seat.allocation == str(job.id) for its in node.status.supervisors)
+    return must_stay_up(node.status) if supervised else ""
 
 
 def keeps(job: SlurmJob, name: str) -> str:

@@ -24,6 +24,7 @@ from gridctl.model.slurm import SlurmJob
 from gridctl.model.upkeep import ACTIVE, OUT, Maintenance, Terms, Visit, Work
 from gridctl.runbook.allocations import POOL, allocations_in, keeps
 from gridctl.runbook.drains import Seen
+from gridctl.runbook.launchers import must_stay_up
 from gridctl.runbook.reset import OF_A_GPU, REBOOT
 from gridctl.runbook.window import window
 
@@ -69,6 +70,8 @@ def forbids(scene: Scene, visit: Visit) -> str:
         return f"{status.cordon_owner} has cordoned it: {status.cordon_reason}"
     if visit.work == "none":  # a test is what somebody who has drained it wants
         return ""
+    if visit.work != "evict" and (why := must_stay_up(status)):
+        return why
     if status.quarantined:
         return f"it is in quarantine: `gridctl quarantine return {node.name}`"
     for command in (_COMMANDS.get(visit.work), "renew" * visit.renews):

@@ -65,6 +65,19 @@ def resolve(value: Any, results: Mapping[str, list[Any]], launches: Mapping[str,
 
 def _started_as(launch: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
     """The launch of another rank out of that of one: `LaunchSpec` as a dict."""
-    own = {"RANK": str(other["rank"]), "LOCAL_RANK": str(other["local_rank"])}
-    env = {name: own.get(name, value) for name, value in launch["env"].items()}
-    return {**launch, **other, "env": env}
+    env, rank, local_rank = launch["env"], other["rank"], other["local_rank"]
+    own = {"RANK": rank, "ROLE_RANK": rank}
+    by_slurm = env.get("SLURM_PROCID") == str(launch["rank"]) and "TORCHELASTIC_RUN_ID" not in env
+    nodes = env.get("GROUP_WORLD_SIZE") or env.get("SLURM_NNODES", "")
+    per_node = env.get("LOCAL_WORLD_SIZE", "")
+    if per_node.isdecimal() or (nodes.isdecimal() and int(nodes)):
+        # Launchers fill node after node, and Lightning computes the rank back from both numbers.
+        size = int(per_node) if per_node.isdecimal() else launch["world_size"] // int(nodes)
+        if size and launch["rank"] % size == launch.get("local_rank", 0):
+            node_rank, local_rank = divmod(rank, size)
+            own |= dict.fromkeys(("GROUP_RANK", "NODE_RANK", "SLURM_NODEID"), node_rank)
+    own |= {"LOCAL_RANK": local_rank} | (
+        {"SLURM_PROCID": rank, "SLURM_LOCALID": local_rank} if by_slurm else {}
+    )
+    env = {name: str(own.get(name, value)) for name, value in env.items()}
+    return {**launch, **other, "local_rank": local_rank, "env": env}

@@ -19,6 +19,7 @@ from gridctl.runbook import basis, preflight
 from gridctl.runbook.checks import Check, Context, Problem
 from gridctl.runbook.evidence import LOST_BY, missing, newest
 from gridctl.runbook.gates import seal
+from gridctl.runbook.launchers import must_stay_up
 from gridctl.runbook.preflight import fatal
 from gridctl.runbook.selection import refuse_if_fatal, status_of
 
@@ -128,6 +129,8 @@ def _impossible(request: Request, node: Node, samples: Mapping[str, Sample]) -> 
         if count := _count(samples, device, "processes"):
             text = f"{count} process(es) compute on {device} of {node.name}, says its driver"
             yield fatal("not-idle", f"{text}: end them there first")
+    if not request.devices and (why := must_stay_up(status_of(node))):
+        yield fatal("not-idle", f"{why}: reboot the node after that")
     if kind not in status_of(node).resets:
         text = f"{node.name} has no command for that: write `{COMMANDS[kind]}` into its agent.toml"
         yield fatal("no-command", f"{text} and restart its agent")

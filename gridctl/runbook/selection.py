@@ -13,6 +13,7 @@ from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Ranked
 from gridctl.runbook import preflight
+from gridctl.runbook.launchers import launcher_blockers, launcher_notes
 from gridctl.runbook.preflight import fatal
 from gridctl.runbook.sources import Shelves, Way, going_back, has_all, keeper, without_loss
 from gridctl.runbook.spares import NOBODY, Chosen, Claims, choose, standbys_of
@@ -147,7 +148,7 @@ def select(
         members=members + [move.target for move in moves],
         chair=min(survivors, key=lambda its: (its.session not in idle, its.node in involved, its.rank)),
         blockers=blockers,
-        notes=claims.notes(chosen.spares, job.name),
+        notes=[*claims.notes(chosen.spares, job.name), *launcher_notes(job, status_of(source))],
         way=way,
     )
 
@@ -197,6 +198,7 @@ def _of_job(
             f"all ranks of {job.name} would leave {request.node}: at least one must stay to arbitrate;"
             " evacuate single devices instead",
         )
+    yield from launcher_blockers(request, job, status_of(nodes[request.node]))
     if request.shrink and not any(rank.state == "lost" for rank in job.ranks):
         yield fatal("not-now", f"no rank of {job.name} has died: leave --shrink out")
     if request.shrink and not all(rank.protection.shrinks for rank in staying):

@@ -2,14 +2,16 @@
 
 import json
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import closing
 
 import pytest
-from agents import free_port
+from agents import DEADLINE_S, free_port
 from command_line import gridctl
 from fleet import JOBS, Job, Run
+from forkserver import shared
 from slurm import Cluster, missing
 from swap_fleet import wait_for
 from test_slurm import state
@@ -20,6 +22,9 @@ from gridctl.cli.exits import Exit
 pytestmark = pytest.mark.skipif(bool(missing()) and not os.environ.get("CI"), reason=missing())
 
 AGENT = f"exec {sys.executable} -m gridagent"
+#: srun ends the job 15 s after any task has ended, and at once if it has failed.
+IMPATIENT = "--wait=15 --kill-on-bad-exit=1"
+TORCHRUN = "-m torch.distributed.run --nnodes=3 --node-rank=$SLURM_NODEID --master-port=$MASTER_PORT"
 
 
 @pytest.fixture
@@ -43,15 +48,23 @@ def site(cluster: Cluster) -> Iterator[Site]:
 class Training:
     """A job of three ranks that sbatch starts, until `finish`."""
 
-    def __init__(self, cluster: Cluster, site: Site, nodes: int, options: str = "") -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        site: Site,
+        nodes: int,
+        options: str = "",
+        srun: str = "--wait=0",
+        launcher: str = "",
+    ) -> None:
         self.cluster, self.site, self.run = cluster, site, Run(site.fleet, Job(steps=100_000), "llm")
         self.run.pace(0.1)
-        script = f"{sys.executable} {JOBS}/zoo.py {self.run.folder} {self.run.job.steps} ddp"
-        cluster.hook(
-            "rank", f"{AGENT} exec --home {site.root}/$SLURMD_NODENAME --job llm {options} -- {script}"
-        )
+        steps = f"{self.run.job.steps} ddp{' attempt' * (srun == IMPATIENT)}"
+        script = f"{sys.executable} {JOBS}/zoo.py {self.run.folder} {steps}"
+        there = f"--home {site.root}/$SLURMD_NODENAME --job llm {options}"
+        cluster.hook("rank", f"exec {sys.executable} {launcher} -m gridagent exec {there} -- {script}")
         meet = f"export MASTER_ADDR=127.0.0.1 MASTER_PORT={free_port()}"
-        cluster.hook("job", f"#SBATCH --no-kill\n{meet}\nsrun --no-kill --wait=0 rank")
+        cluster.hook("job", f"#SBATCH --no-kill\n{meet}\nsrun --no-kill {srun} rank")
         self.id = cluster("sbatch", "--parsable", f"-wn[1-{nodes}]", "--gres=gpu:1", "job")
         self.run.wait_step(5)
 
@@ -159,6 +172,9 @@ def test_a_rank_goes_to_the_pool_in_another_rack_and_its_node_leaves_the_job(
     assert job.told("%T %N") == "RUNNING n[1,3]"
     job.run.wait_step(job.run.steps(0) + 5)
     job.finish()
+    assert "ExitCode=0:0" in (ended := cluster("scontrol", "show", "job", job.id)), (
+        ended + (cluster.root / f"slurm-{job.id}.out").read_text()
+    )
 
 
 @pytest.mark.matrix
@@ -186,6 +202,29 @@ def test_a_node_that_its_rank_has_left_goes_down_and_ends_no_job(cluster: Cluste
     wait_for("it has left the job", lambda: job.told("%T %N") == "RUNNING n[1,3-4]")
     job.run.wait_step(job.run.steps(0) + 5)
     job.finish()
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("launcher", ["", TORCHRUN], ids=["srun", "srun-torchrun"])
+def test_srun_sees_neither_a_swap_nor_a_kill(
+    cluster: Cluster, site: Site, launcher: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = Training(cluster, site, 3, srun=IMPATIENT, launcher=launcher)
+    shared()  # later tests get this fork server: it must not have the variable
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    spares = [site.fleet.park(job.run) for _ in range(2)]
+    site.do("swap", "apply", site.data("swap", "plan", "n2")["id"])
+    job.run.limit(held := job.run.steps(0) + 5)
+    wait_for("rank 0 waits", lambda: (job.run.folder / f"waits-0-{held}").exists())
+    os.kill(next(its.pid for its in site.fleet.ranks("llm") if its.rank == 0), signal.SIGKILL)
+    job.run.limit(job.run.job.steps)
+    wait_for("the others stand", lambda: [r.state for r in site.fleet.ranks("llm")].count("standing") == 2)
+    site.do("swap", "apply", site.data("recover", "rank", "llm")["id"])
+    job.run.wait_step(job.run.steps(0) + 170)  # at 0.1 s each
+    job.finish()
+    ended = cluster("scontrol", "show", "job", job.id) + (cluster.root / f"slurm-{job.id}.out").read_text()
+    assert ("JobState=COMPLETED" in ended, "ExitCode=0:0" in ended) == (True, True), ended
+    assert [spare.process.wait(DEADLINE_S) for spare in spares] == [0, 0]
 
 
 def test_down_names_the_job_that_it_would_end_and_else_drains(cluster: Cluster, site: Site) -> None:

@@ -93,10 +93,12 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
     allowed = (
         "gridagent.train", "gridagent.wire", "gridagent.framing", "gridagent.names", "gridagent.environment",
         "gridagent.folder", "gridagent.redact", "gridagent.script", "torch", "msgspec", "cryptography",
+        "gridagent.launcher.detect", "gridagent.launcher.notices",
     )  # fmt: skip
     unexpected = {
         n
         for n in foreign
+        - {"gridagent.launcher"}
         - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.line", "gridagent.memfd"}
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }

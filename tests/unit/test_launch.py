@@ -1,11 +1,23 @@
 """What `gridagent exec` makes of a command line and of a launcher's variables."""
 
+import ipaddress
 import os
+import random
+import struct
+import sys
 
 import pytest
 
-from gridagent.environment import carried
-from gridagent.launch import command_to_run
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, carried, told
+from gridagent.launch import LaunchError, command_to_run
+from gridagent.launcher.command import default_job, launcher_first
+from gridagent.launcher.detect import launcher_name, parse_address
+from gridagent.launcher.notices import Ended, Holding
+from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
+from gridagent.names import job_flaw
+from gridctl.runbook.references import resolve
+
+HOLD_S = 600.0
 
 
 @pytest.mark.parametrize(
@@ -23,3 +35,152 @@ def test_auto_wraps_a_python_command_and_names_any_other(given, run, monkeypatch
     assert command_to_run(given.split()) == (run or given).split()
     assert ("GRIDAGENT_AUTO" in carried(os.environ, ())) == bool(run)
     assert capsys.readouterr().err.count("runs unchanged\n") == (not run)
+
+
+@pytest.mark.parametrize(
+    ("given", "run"),
+    [
+        ("torchrun --tee 3 3 -m x", "torchrun --tee 3 -m EXEC PYTHON -u 3 -m x"),
+        ("/v/torchrun -m lm.train -- a", "/v/torchrun -m EXEC PYTHON -u -m lm.train a"),
+        ("torchrun --no-python -- ./go a", "torchrun --no-python PYTHON -m EXEC ./go a"),
+        ("python3 -m torch.distributed.run t.py", "python3 -m torch.distributed.run -m EXEC python3 -u t.py"),
+        ("python torchrun", ""),
+        ("python -m accelerate.test_utils", ""),
+    ],
+)
+def test_a_launcher_after_exec_comes_first(given, run):
+    line = " ".join(launcher_first(given.split(), ["exec", "--job=lm"]))
+    assert line == run.replace("EXEC", "gridagent exec --job=lm --").replace("PYTHON", sys.executable)
+
+
+@pytest.mark.parametrize("given", ["srun python t.py", "mpirun -n 2 t", "torchrun --run-path t.py"])
+def test_a_launcher_that_cannot_come_first_is_an_error_with_the_right_line(given):
+    with pytest.raises(LaunchError, match=r"torchrun --no-python \.\.\. gridagent exec"):
+        launcher_first(given.split(), ["exec"])
+
+
+@pytest.mark.parametrize(
+    ("environ", "line", "name"),
+    [
+        ({}, "python -u runs/train.py --lr 3", "train"),
+        ({"TORCHELASTIC_RUN_ID": "none"}, "python -m lm.train", "lm.train"),
+        ({"TORCHELASTIC_RUN_ID": "lm-7b", "SLURM_JOB_ID": "4"}, "python t.py", "lm-7b"),
+        ({"TORCHELASTIC_RUN_ID": "0f8fad5b-d9cb-469f-a165-70867728950e"}, "python t.py", "t-0f8fad5b"),
+        ({"SLURM_JOB_ID": "4", "SLURM_JOB_NAME": "my lm"}, "./go.sh", "my_lm-4"),
+        ({}, "python fleet.py", "job"),
+    ],
+)
+def test_the_default_name_of_a_job(environ, line, name):
+    assert default_job(environ, line.split()) == name
+
+
+def test_a_default_name_is_always_valid():
+    draw = random.Random(1)
+    for _ in range(500):
+        word = "".join(draw.choices("./- \né\\a1", k=draw.choice((0, 1, 2, 5, 90))))
+        environ = {draw.choice(("TORCHELASTIC_RUN_ID", "SLURM_JOB_ID", "OTHER")): word}
+        assert not job_flaw(
+            default_job(environ, draw.choice(([word], ["python", word], ["python", "-m", word])))
+        )
+
+
+def test_a_shell_in_a_step_of_slurm_is_no_launcher_of_its_ranks():
+    step = {"SLURM_PROCID": "0", "SLURM_STEP_NUM_TASKS": "1", "RANK": "0"}
+    assert launcher_name({**step, "WORLD_SIZE": "3"}) == launcher_name({}) == ""
+    assert launcher_name({**step, "WORLD_SIZE": "1"}) == "srun"
+
+
+def test_addresses_are_read_as_the_kernel_prints_them():
+    draw = random.Random(2)
+    for _ in range(200):
+        host, port = ipaddress.ip_address(draw.randbytes(draw.choice((4, 16)))), draw.randrange(1 << 16)
+        mapped = bytes(10) + b"\xff\xff" if host.version == 4 and draw.random() < 0.5 else b""
+        digits = "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", mapped + host.packed))
+        assert parse_address(f"{digits}:{port:04X}") == (str(host), port)
+
+
+def test_what_accelerate_launch_sets_is_no_difference():
+    spare = {"scale": "2"}
+    rank = {
+        **spare,
+        "SCALE": "2",
+        "ACCELERATE_DYNAMO_MODE": "default",
+        "FSDP_VERSION": "2",
+        "KMP_BLOCKTIME": "1",
+    }
+    assert told({**spare, **carried(rank, ())}) == told(rank) != told({**rank, "SCALE": "3"})
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        lambda rank, node, local, per_node, nodes: {
+            "RANK": rank,
+            "ROLE_RANK": rank,
+            "LOCAL_RANK": local,
+            "GROUP_RANK": node,
+            "LOCAL_WORLD_SIZE": per_node,
+            "TORCHELASTIC_RUN_ID": "none",
+            "SLURM_NODEID": node,
+        },
+        lambda rank, node, local, per_node, nodes: {
+            "RANK": rank,
+            "LOCAL_RANK": local,
+            "SLURM_PROCID": rank,
+            "SLURM_LOCALID": local,
+            "SLURM_NODEID": node,
+            "SLURM_NNODES": nodes,
+        },
+    ],
+    ids=["torchrun", "srun"],
+)
+def test_a_rank_of_a_dead_node_gets_its_own_place_from_another_ranks_launch(variables):
+    draw = random.Random(3)
+    for _ in range(100):
+        per_node, nodes = draw.randint(1, 8), draw.randint(2, 5)
+
+        def launch(rank, per_node=per_node, nodes=nodes):
+            env = variables(rank, *divmod(rank, per_node), per_node, nodes)
+            place = {"rank": rank, "local_rank": rank % per_node, "world_size": per_node * nodes}
+            return {**place, "env": {name: str(value) for name, value in env.items()}}
+
+        dead, deputy = draw.sample(range(per_node * nodes), 2)
+        reference = {"$launch": {"sha256": "x", "as": {"rank": dead, "local_rank": 0}}}
+        assert resolve(reference, {}, {"x": launch(deputy)}) == launch(dead)
+
+
+def dead_rank(*, recoverable=True):
+    outcome = Outcome(HOLD_S)
+    outcome.hear(Holding(0, moved=False, recoverable=recoverable), 0.0)
+    outcome.child_ended(-9, 10.0)
+    return outcome
+
+
+def test_a_death_is_hidden_only_while_somebody_can_recover_it():
+    soon_s, late_s = 11 + GRACE_S, 11 + GRACE_S + HOLD_S
+    assert (dead_rank().status(soon_s), dead_rank().status(late_s)) == (None, -9)
+    assert dead_rank(recoverable=False).status(soon_s) == -9
+    for answers, status in (([False, False], -9), ([False, None], None), ([False, True], None)):
+        (outcome := dead_rank()).probed(answers, 11.0)
+        assert outcome.status(soon_s) == status
+    (outcome := dead_rank()).hear(Ended(EXIT_REQUEUE), 11.0)
+    assert outcome.status(soon_s) == -9
+
+
+def test_the_newest_holder_decides_whatever_the_order_of_notices():
+    draw = random.Random(4)
+    for _ in range(200):
+        outcome, last = Outcome(HOLD_S), draw.randint(1, 4)
+        outcome.child_ended(draw.choice((EXIT_LEFT, -9, 1, EXIT_REQUEUE)), 0.0)
+        notices = [Holding(epoch, epoch > 0, True, draw.choice((None, 0, 1))) for epoch in range(last)]
+        for notice in draw.sample([*notices, Holding(last, True, True), Ended(0)], last + 2):
+            outcome.hear(notice, 1.0)
+        assert outcome.status(SILENT_S) is None
+        outcome.hear(Holding(last, True, True, 0), SILENT_S)
+        assert outcome.status(SILENT_S) == 0
+
+
+def test_a_spare_that_falls_silent_is_waited_for_like_a_dead_rank():
+    (outcome := dead_rank()).hear(Holding(1, moved=True, recoverable=True), 20.0)
+    assert outcome.status(20 + SILENT_S + HOLD_S) is None
+    assert outcome.status(21 + SILENT_S + HOLD_S + GRACE_S) == EXIT_REQUEUE

@@ -9,20 +9,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from gridagent import wire
-from gridagent.environment import status_on_leaving
+from gridagent.environment import EXIT_REQUEUE, hold_s, status_on_leaving
 from gridagent.train.context import CONTEXT
+from gridagent.train.supervisors import REPORTER
 
 if TYPE_CHECKING:
     from gridagent.train.session import Session
 
-#: Exit status of a process that ends itself so that its scheduler requeues the job (sysexits EX_TEMPFAIL).
-EXIT_REQUEUE = 75
-_HOLD_S = 600.0
-
-
-def hold_s() -> float:
-    """How long a rank stands in a void step before it gives the job back to its scheduler."""
-    return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
+__all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
 
 def end_process(session: "Session", reason: str, status: int) -> None:
@@ -32,6 +26,8 @@ def end_process(session: "Session", reason: str, status: int) -> None:
     with contextlib.suppress(Exception):
         sys.stdout.flush()
         sys.stderr.flush()
+        if status and CONTEXT.spare is not None:
+            REPORTER.finish(status)
     os._exit(status or status_on_leaving())
 
 

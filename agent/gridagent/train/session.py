@@ -51,6 +51,7 @@ from gridagent.train.shares import Shares
 from gridagent.train.snapshots import Snapshots
 from gridagent.train.startup import Phase
 from gridagent.train.state import RankState, StateError, digests
+from gridagent.train.supervisors import REPORTER
 
 _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
@@ -149,6 +150,7 @@ class Session:
                 self._link.handlers |= {"load": its.load, "probe": its.probe, "resume": its.resume}
             if CONTEXT.spare is None:
                 self._link.send(self.hello())
+            REPORTER.start(self)
 
     # ----------------------------------------------------------------------- what a script calls
 

@@ -80,7 +80,15 @@ from gridagent.wire.session import (
     StepEntry,
     ToSession,
 )
-from gridagent.wire.upkeep import MICRO_BATCHES_MAX, LoadReport, Portions, PowerCap, Seat
+from gridagent.wire.upkeep import (
+    MICRO_BATCHES_MAX,
+    Launcher,
+    LoadReport,
+    Portions,
+    PowerCap,
+    Seat,
+    SupervisorStatus,
+)
 
 __all__ = [
     "CHECKPOINT_TIERS",
@@ -120,6 +128,7 @@ __all__ = [
     "Item",
     "Joined",
     "LaunchSpec",
+    "Launcher",
     "LeaseReply",
     "LeaseRequest",
     "LoadReport",
@@ -159,6 +168,7 @@ __all__ = [
     "Startup",
     "StepEntry",
     "StreamRecord",
+    "SupervisorStatus",
     "Terms",
     "ToSession",
     "Vitals",

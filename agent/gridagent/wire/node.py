@@ -5,7 +5,7 @@ from typing import Any
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.session import MeetRequest
-from gridagent.wire.upkeep import PowerCap, Seat
+from gridagent.wire.upkeep import PowerCap, Seat, SupervisorStatus
 
 # ---- HTTPS: controller -> agent
 
@@ -98,6 +98,7 @@ class NodeStatus(Message):
     object_store: str = ""  #: where it can put checkpoints
     stream_seq: int = 0
     wire: int = WIRE_VERSION
+    supervisors: list[SupervisorStatus] = []
 
 
 class LeaseRequest(Message):
@@ -143,7 +144,8 @@ class OpRequest(Message):
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
     lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
-    node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`.
+    node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
+    supervisor.end {pid}.
     """
 
     id: str

@@ -9,17 +9,36 @@ from gridagent.wire.message import Message
 MICRO_BATCHES_MAX = 0xFFFF
 
 
+class Launcher(Message):
+    """The program that started a rank's process and watches it."""
+
+    name: str  #: "torchrun", "srun" or "accelerate"
+    supervised: bool = False  #: `gridagent exec` stays between the two, so the process may leave or die
+    rendezvous: str = ""  #: torchrun's: "static" or "c10d"; "": not known
+    serves_store: bool = False  #: this torchrun serves the store in which all meet
+    nodes: int = 0
+
+
 class Seat(Message):
     """What a process was started within."""
 
     allocation: str = ""  #: Slurm's job; the process ends with it
     slot_of: str = ""  #: the job whose `gridagent exec --spares` has started it, and will park the next
     fraction: str = ""  #: of a GPU, where it has no whole one: "MIG", "50 % by MPS", "2 shards"
+    launcher: Launcher | None = None
 
     @property
     def managed(self) -> bool:
         """Then it is not for the agent to park another in its place."""
         return bool(self.allocation or self.slot_of)
+
+
+class SupervisorStatus(Message):
+    """A `gridagent exec` that stays under its launcher until the job ends, also once its rank has left."""
+
+    job: str
+    pid: int
+    seat: Seat
 
 
 class Portions(Message):

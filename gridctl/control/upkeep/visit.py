@@ -43,7 +43,15 @@ _RENEW_S, _BESIDE_A_LOAD_S = 3600.0, 450.0
 #: For so long a node may be silent or refuse once its work has begun, and so long its return may take.
 _STUCK_S = 1800.0
 #: Refusals of a swap that no waiting mends.
-_FINAL = ("not-possible", "no-survivor", "shrunk", "command-line", "state-cannot-move", "foreign-group")
+_FINAL = (
+    "not-possible",
+    "no-survivor",
+    "shrunk",
+    "command-line",
+    "state-cannot-move",
+    "foreign-group",
+    "launcher",
+)
 
 log = logging.getLogger("gridctl.control")
 

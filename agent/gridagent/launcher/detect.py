@@ -1,0 +1,98 @@
+"""Find the launcher that started this process, and where torchrun keeps its rendezvous store."""
+
+import contextlib
+import ipaddress
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from gridagent.wire import Launcher
+
+#: The launcher from which a supervisor hides this process. A spare gets it from its rank.
+SUPERVISED = "GRIDAGENT_LAUNCHER"
+_LISTEN, _ESTABLISHED = "0A", "01"
+
+
+class Store(NamedTuple):
+    """The store in which the torchrun launchers of a job meet."""
+
+    host: str
+    port: int
+    c10d: bool  #: then each launcher reads it all the time, and ends its workers when it is gone
+    served_here: bool
+
+
+def launcher_name(environ: Mapping[str, str]) -> str:
+    """Return "torchrun" (also inside `accelerate launch`), "srun", "accelerate", or "" for none."""
+    if "TORCHELASTIC_RUN_ID" in environ:
+        return "torchrun"
+    # A shell inside a step (srun --pty) has the variables too, but its task is not the rank.
+    task = environ.get("SLURM_PROCID"), environ.get("SLURM_STEP_NUM_TASKS")
+    if None not in task and task == (environ.get("RANK"), environ.get("WORLD_SIZE")):
+        return "srun"
+    return "accelerate" if {"ACCELERATE_USE_CPU", "ACCELERATE_DYNAMO_MODE"} <= environ.keys() else ""
+
+
+def describe_launcher(environ: Mapping[str, str]) -> Launcher | None:
+    """Return what a plan must know of this process's launcher."""
+    if not (name := launcher_name(environ)):
+        return None
+    store = find_store(environ)
+    nodes = environ.get("GROUP_WORLD_SIZE", "")
+    return Launcher(
+        name=name,
+        supervised=environ.get(SUPERVISED) == name or bool(environ.get("GRIDAGENT_SLOT")),
+        rendezvous="" if store is None else "c10d" if store.c10d else "static",
+        serves_store=store is not None and store.served_here,
+        nodes=int(nodes) if nodes.isdecimal() else 0,
+    )
+
+
+def find_store(environ: Mapping[str, str]) -> Store | None:
+    """Read it from torchrun's sockets; None where torchrun cannot be seen.
+
+    Options may come from a file or from PET_* variables, and several launchers may match an endpoint's host,
+    so a command line would not tell. A static store is on MASTER_PORT, a c10d store never.
+    """
+    if "TORCHELASTIC_RUN_ID" not in environ:
+        return None
+    try:
+        sockets = list(_tcp_sockets(_torchrun_pid()))
+    except (OSError, ValueError):
+        return None
+    served = {port for state, port, _ in sockets if state == _LISTEN}
+    peers = sorted(peer for state, port, peer in sockets if state == _ESTABLISHED and port not in served)
+    master_port = environ.get("MASTER_PORT")
+    found = (Store(host, port, str(port) != master_port, port in served) for host, port in peers)
+    return max(found, key=lambda store: (store.c10d, store.served_here), default=None)
+
+
+def _torchrun_pid() -> int:
+    """Return the nearest ancestor that is no worker itself, as a wrapper script or a supervisor is."""
+    pid = os.getppid()
+    while b"\0TORCHELASTIC_RUN_ID=" in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
+        pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
+    return pid
+
+
+def _tcp_sockets(pid: int) -> Iterator[tuple[str, int, tuple[str, int]]]:
+    """Yield state, own port and peer of each TCP socket of a process."""
+    open_files = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            open_files.add(os.readlink(descriptor))
+    # Twice: a read of the table may skip a line while other processes open and close sockets.
+    for table in [*Path(f"/proc/{pid}/net").glob("tcp*")] * 2:
+        for words in map(str.split, table.read_text().splitlines()[1:]):
+            if f"socket:[{words[9]}]" in open_files:
+                yield words[3], parse_address(words[1])[1], parse_address(words[2])
+
+
+def parse_address(text: str) -> tuple[str, int]:
+    """Parse HOST:PORT as /proc/net/tcp and tcp6 print it: hexadecimal, the host in native 32-bit words."""
+    digits, _, port = text.partition(":")
+    words = (int(digits[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(digits), 8))
+    host = ipaddress.ip_address(b"".join(words))
+    return str(getattr(host, "ipv4_mapped", None) or host), int(port, 16)

@@ -1,0 +1,68 @@
+"""Decide when a supervisor ends, and with which status. Pure: the caller gives the time."""
+
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
+from gridagent.launcher.notices import Ended, Holding, Notice
+
+#: A process that has just taken the rank reports well within this time.
+GRACE_S = 2.0
+#: A rank on another node counts as dead after so long without a notice; sooner once another has failed.
+SILENT_S, SILENT_AFTER_FAILURE_S = 120.0, 10.0
+
+
+class Outcome:
+    """What is known of one rank. `hold_s`: how long the other ranks wait for a replacement."""
+
+    def __init__(self, hold_s: float) -> None:
+        self._hold_s = hold_s
+        self.holder: Holding | None = None
+        self._heard_s = 0.0
+        self._child: tuple[int, float] | None = None  #: status and time of the local process's end
+        self._peer_status: int | None = None
+        self._peers_alive_s = 0.0
+        self._all_dead = False
+
+    def hear(self, notice: Notice, now_s: float) -> None:
+        """Take a notice into account. A process of an earlier epoch has lost the rank."""
+        if isinstance(notice, Ended):
+            self._peer_status = self._peer_status or notice.status
+        elif isinstance(notice, Holding) and (self.holder is None or notice.epoch >= self.holder.epoch):
+            self.holder, self._heard_s, self._all_dead = notice, now_s, False
+
+    def child_ended(self, status: int, now_s: float) -> None:
+        """Note the end of the process that the supervisor started; negative: by that signal."""
+        self._child = self._child or (status, now_s)
+
+    def probed(self, answers: list[bool | None], now_s: float) -> None:
+        """Note the other supervisors' answers. One that is gone proves nothing: its rank may have moved."""
+        self._all_dead = all(answer is False for answer in answers)
+        if any(answers):
+            self._peers_alive_s = now_s
+
+    def last_exit(self, now_s: float) -> tuple[int, float] | None:
+        """Return status and time of the end of the rank's last process; None while it has one."""
+        if self.holder is None or not self.holder.moved:
+            return self._child
+        if self.holder.status is not None:
+            return self.holder.status, self._heard_s
+        silent_s = SILENT_AFTER_FAILURE_S if self._peer_status else SILENT_S
+        return (EXIT_REQUEUE, self._heard_s + silent_s) if now_s > self._heard_s + silent_s else None
+
+    def status(self, now_s: float) -> int | None:
+        """Return the status for the launcher; None while the rank runs or may run again."""
+        holder = self.holder
+        if holder and holder.adopted and self._peer_status is not None:
+            return self._peer_status
+        if (last := self.last_exit(now_s)) is None:
+            return None
+        status, since_s = last
+        if holder is None:  # the rank has ended before it trained, and no other process knows this one
+            return 0 if status == EXIT_LEFT else status
+        silent = holder.moved and holder.status is None  # its node may be dead, which can be recovered
+        if status in (0, EXIT_REQUEUE) and not silent:
+            return status
+        awaited = status == EXIT_LEFT or holder.recoverable
+        if awaited and self._peer_status is None and not self._all_dead:
+            until_s = max(since_s, self._peers_alive_s) + self._hold_s + GRACE_S
+        else:
+            until_s = since_s + GRACE_S
+        return None if now_s < until_s else EXIT_REQUEUE if status == EXIT_LEFT else status

@@ -1,0 +1,33 @@
+"""The supervisors of a node. Each holds a lock on a file of its own, which ends with its process."""
+
+import contextlib
+import fcntl
+import os
+from pathlib import Path
+from typing import BinaryIO
+
+import msgspec
+
+from gridagent.wire import Seat, SupervisorStatus
+
+
+def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
+    """List this process for as long as the returned file is open. Raises `OSError`."""
+    file = (folder / f"{os.getpid()}.supervisor").open("wb", buffering=0)
+    fcntl.flock(file, fcntl.LOCK_EX)
+    file.write(msgspec.json.encode(SupervisorStatus(job=job, pid=os.getpid(), seat=seat)))
+    return file
+
+
+def supervisors_in(folder: Path) -> list[SupervisorStatus]:
+    """Return those that run, and remove the files of those that were killed."""
+    found = []
+    for path in sorted(folder.glob("*.supervisor")):
+        with contextlib.suppress(OSError, msgspec.MsgspecError), path.open("rb") as file:
+            status = msgspec.json.decode(file.read(), type=SupervisorStatus)  # written after it was locked
+            try:
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                path.unlink()
+            except BlockingIOError:
+                found.append(status)
+    return found

@@ -1,0 +1,163 @@
+"""Stay between a launcher and a rank, so that the launcher sees the job's end and not the process's.
+
+A launcher takes a worker's exit for the rank's: torchrun ends the siblings, restarts the job or starts its
+exit barrier; srun counts down --wait and keeps the highest status. So the worker is this small process. The
+rank reports to it from wherever it runs (`train/supervisors.py`).
+"""
+
+import contextlib
+import ctypes
+import hmac
+import os
+import resource
+import secrets
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import msgspec
+
+from gridagent.environment import EXIT_LEFT, hold_s, seat_of
+from gridagent.launch import LaunchError
+from gridagent.launcher.detect import SUPERVISED, find_store
+from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
+from gridagent.launcher.outcome import Outcome
+from gridagent.launcher.registry import announce
+
+_LOOK_S, _PROBE_S = 0.05, 1.0
+#: So many of the following ranks hear of this one's end; each passes its own end on.
+_NOTIFIED_MAX = 32
+_NOTICE_BYTES_MAX = 16 << 20
+_PR_SET_PDEATHSIG = 1
+_ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+class Supervisor:
+    """What a launcher sees of one rank; the agent finds it in `folder`. Raises `LaunchError`."""
+
+    def __init__(self, environment: dict[str, str], folder: Path) -> None:
+        self._rank, self._launcher = int(environment["RANK"]), environment[SUPERVISED]
+        host = environment["GRIDAGENT_ADDR"]
+        try:
+            family = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][0]
+            self._listener = socket.create_server((host, 0), family=family)
+        except OSError as error:
+            raise LaunchError(f"cannot listen on {host}: {error}; check `listen` in agent.toml") from None
+        store, node_rank = find_store(environment), environment.get("GROUP_RANK", "")
+        self._contact = Contact(
+            host,
+            self._listener.getsockname()[1],
+            secrets.token_hex(16),
+            store=(store.host, store.port) if store else None,
+            node_rank=int(node_rank) if node_rank.isdecimal() else 0,
+        )
+        self._environment = {**environment, CONTACT: msgspec.json.encode(self._contact).decode()}
+        self._entry = announce(folder, environment["GRIDAGENT_JOB"], seat_of(environment))
+        self._outcome, self._lock = Outcome(hold_s()), threading.Lock()
+        self._peers: list[Contact] = []
+        self._child: subprocess.Popen[bytes] | None = None
+        self._signal = 0
+
+    def run(self, command: list[str]) -> int:
+        """Run the rank and return its final status, wherever it ends. Raises `OSError` if it cannot start."""
+        for number in (*_ENDING, signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, self._pass_on)
+        parent = os.getpid()
+        self._child = child = subprocess.Popen(
+            command,
+            env=self._environment,
+            close_fds=False,  # as after an exec: a launcher may pass descriptors, as srun does for PMI
+            # torchrun signals a worker's process group: within it the rank would get each signal twice.
+            process_group=0 if self._launcher == "torchrun" else None,
+            preexec_fn=lambda: _die_with(parent),
+        )
+        if self._signal:
+            child.send_signal(self._signal)
+        threading.Thread(target=self._accept, daemon=True).start()
+        status = self._wait(child)
+        Path(self._entry.name).unlink(missing_ok=True)
+        if status < 0:  # launchers report the signal by its name; the core dump is the rank's
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            with contextlib.suppress(OSError):
+                signal.signal(-status, signal.SIG_DFL)
+            os.kill(parent, -status)
+        return status
+
+    def _wait(self, child: "subprocess.Popen[bytes]") -> int:
+        probed_s, announced = 0.0, None
+        while True:
+            time.sleep(_LOOK_S)
+            with self._lock:
+                now_s = time.monotonic()
+                if child.poll() is not None:
+                    self._outcome.child_ended(child.returncode, now_s)
+                status, last = self._outcome.status(now_s), self._outcome.last_exit(now_s)
+            if self._signal and child.returncode is not None:
+                # Perhaps only this node shuts down: the job may go on, so the others are not told.
+                return 0 if last is None or last[0] == EXIT_LEFT else last[0]
+            if status is not None:
+                with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
+                    pool.map(send, self._peers[:_NOTIFIED_MAX], [Ended(status)] * _NOTIFIED_MAX)
+                return status
+            if last is not None and now_s - probed_s > _PROBE_S:
+                if announced != last:
+                    announced = last
+                    self._say(f"has no process (status {last[0]}); waiting while the job can recover it")
+                self._probe()
+                probed_s = time.monotonic()
+
+    def _probe(self) -> None:
+        answers: list[bool | None] = []
+        with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
+            while len(answers) < len(self._peers) and not any(answers):
+                some = self._peers[len(answers) :][:_NOTIFIED_MAX]
+                answers += pool.map(send, some, [Probe()] * len(some))
+        with self._lock:
+            self._outcome.probed(answers, time.monotonic())
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
+            except (OSError, RuntimeError):  # out of descriptors or threads: senders try again
+                time.sleep(_LOOK_S)
+
+    def _answer(self, connection: socket.socket) -> None:
+        token = f"{self._contact.token}\n".encode()
+        with connection, connection.makefile("rb") as lines, contextlib.suppress(OSError, ValueError):
+            connection.settimeout(TIMEOUT_S)
+            if not hmac.compare_digest(lines.readline(len(token)), token):
+                return
+            notice: Notice = msgspec.json.decode(lines.readline(_NOTICE_BYTES_MAX), type=Notice)
+            with self._lock:
+                if isinstance(notice, Holding) and notice.peers:
+                    self._peers = notice.peers[self._rank + 1 :] + notice.peers[: self._rank]
+                self._outcome.hear(notice, time.monotonic())
+                alive = self._outcome.last_exit(time.monotonic()) is None
+            connection.sendall(b"%d" % alive)
+
+    def _pass_on(self, number: int, _frame: object) -> None:
+        if number in _ENDING:
+            self._signal = number
+        if self._child is None or self._child.returncode is not None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            if self._launcher == "torchrun":
+                os.killpg(self._child.pid, number)
+            elif number in _ENDING or self._launcher != "srun":  # Slurm signals each process of a step
+                os.kill(self._child.pid, number)
+
+    def _say(self, text: str) -> None:
+        with contextlib.suppress(OSError):  # a launcher that is gone has closed the pipe
+            print(f"gridagent: rank {self._rank} {text}", file=sys.stderr, flush=True)
+
+
+def _die_with(parent: int) -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent:
+        os._exit(1)

@@ -1,0 +1,47 @@
+"""supervisor.end: let a task of srun end with status 0 before its node is taken out of the job."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gridagent.errors import Refused
+from gridagent.launcher.registry import supervisors_in
+from gridagent.ops import arguments
+from gridagent.sessions import Sessions
+from gridagent.wire import OpRequest, SupervisorStatus
+
+_POLL_S = 0.05
+
+
+class _End(msgspec.Struct):
+    pid: int
+
+
+class SupervisorEnd:
+    """Ends only a supervisor of this node whose job has no rank here."""
+
+    def __init__(self, folder: Path, sessions: Sessions) -> None:
+        self._folder, self._sessions = folder, sessions
+
+    def check(self, request: OpRequest) -> None:
+        """Raise `Refused` while the supervisor may have a rank here."""
+        supervisor = self._find(request)
+        here = {rank.job for rank in self._sessions.ranks() if rank.state not in ("finished", "lost")}
+        if supervisor and (supervisor.job in here or not self._sessions.complete):
+            raise Refused("not-idle", f"a rank of {supervisor.job} may still run here: move it away first")
+
+    async def run(self, request: OpRequest) -> Any:
+        """Return once it is gone."""
+        if supervisor := self._find(request):
+            os.kill(supervisor.pid, signal.SIGTERM)
+            while Path(f"/proc/{supervisor.pid}").exists():  # until Slurm has collected its status
+                await asyncio.sleep(_POLL_S)
+        return {}
+
+    def _find(self, request: OpRequest) -> SupervisorStatus | None:
+        pid = arguments(request, _End).pid
+        return next((its for its in supervisors_in(self._folder) if its.pid == pid), None)

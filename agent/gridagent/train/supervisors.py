@@ -1,0 +1,135 @@
+"""Report to the rank's supervisor (`launcher/supervisor.py`) from whichever process has the rank.
+
+Every process knows all supervisors: the first ranks exchange them in the job's store, and each later epoch's
+store passes them on. So a spare finds its supervisor also when the rank's last node is dead. All of it runs
+in a thread beside training, never in a pause.
+"""
+
+import atexit
+import contextlib
+import os
+import threading
+import time
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import msgspec
+from torch.distributed import Store, TCPStore, distributed_c10d
+
+from gridagent.launcher.detect import SUPERVISED
+from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
+from gridagent.train.context import CONTEXT
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_KEY = "gridagent/supervisors"
+_LOOK_S, _BEAT_S = 0.1, 2.0
+_EXIT_BARRIER = "torchelastic/agent/terminal_state"
+_ROUNDS_MAX = 64
+
+
+class Reporter:
+    """This process's side of the supervisors. Does nothing in a job that has none."""
+
+    def __init__(self) -> None:
+        self._session: Session | None = None
+        self._contacts: list[Contact] = []
+        self._shared_epoch = -1
+        self._sent: dict[int, tuple[Holding, float]] = {}
+        self._lock, self._stopped = threading.Lock(), threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gridagent-supervisors", daemon=True)
+
+    def start(self, session: "Session") -> None:
+        """Begin to report for this session."""
+        supervised = SUPERVISED if CONTEXT.spare else CONTACT
+        if supervised not in os.environ:
+            return
+        self._session = session
+        if CONTEXT.spare is None:
+            distributed_c10d._get_default_store().set(f"{_KEY}/{session.rank}", os.environ[CONTACT])
+        if self._thread.ident is None:
+            self._thread.start()
+            atexit.register(self._at_exit)
+
+    def finish(self, status: int) -> None:
+        """Report the exit status of a process that no supervisor has started, if it has a rank."""
+        session = self._session
+        if session is not None and session.is_owner and not session.handovers.frozen:
+            self._stop()
+            self._look(session, status)
+
+    def _at_exit(self) -> None:
+        self._stop()  # a thread that is inside torch as Python ends aborts the process
+        session, launchers = self._session, len({contact.node_rank for contact in self._contacts})
+        for rank in session.ranks if session and session.is_owner and launchers else []:
+            if session and _is_moved(session, rank) and rank not in self._sent:  # its supervisor is gone
+                with contextlib.suppress(RuntimeError):  # and so is the store: nobody waits in it
+                    _pass_exit_barrier(self._contacts[rank], launchers)
+
+    def _stop(self) -> None:
+        self._stopped.set()
+        self._thread.join(2 * TIMEOUT_S)
+
+    def _run(self) -> None:
+        while not self._stopped.wait(_LOOK_S):
+            if self._session is not None and (self._session.is_owner or CONTEXT.spare is None):
+                self._look(self._session)
+
+    def _look(self, session: "Session", status: int | None = None) -> None:
+        # The store may be gone with a dead rank, or with the process group; the next epoch has a new one.
+        with contextlib.suppress(RuntimeError, ValueError):
+            if self._shared_epoch != (epoch := session.epoch) and self._exchange(session):
+                self._shared_epoch = epoch
+        recoverable = session.attempts.on and CONTEXT.session is session
+        for rank in session.ranks if self._contacts else []:
+            notice = Holding(
+                session.epoch, _is_moved(session, rank), recoverable, status, rank != session.rank
+            )
+            last, sent_s = self._sent.get(rank, (None, 0.0))
+            if notice == last and not (notice.moved and time.monotonic() - sent_s > _BEAT_S):
+                continue
+            peers = [] if last or notice.moved else self._contacts
+            if send(self._contacts[rank], msgspec.structs.replace(notice, peers=peers)) is not None:
+                self._sent[rank] = (notice, time.monotonic())
+            else:
+                self._sent.pop(rank, None)
+                self._stopped.wait(_BEAT_S)
+
+    def _exchange(self, session: "Session") -> bool:
+        """Read the supervisors from the epoch's store, or leave them there. Never waits for a key."""
+        store = distributed_c10d._get_default_store()
+        keys = [f"{_KEY}/{rank}" for rank in range(session.world_size)]
+        if self._contacts:
+            if not store.check([_KEY]):
+                store.set(_KEY, msgspec.json.encode(self._contacts).decode())
+        elif session.stores and store.check([_KEY]):
+            self._contacts = msgspec.json.decode(store.get(_KEY), type=list[Contact])
+        # After a step all have written: before, a store that outlives torchrun's restarts has old entries.
+        elif not session.stores and session.step > 0 and store.check(keys):
+            self._contacts = [msgspec.json.decode(its, type=Contact) for its in store.multi_get(keys)]
+        return bool(self._contacts)
+
+
+def _is_moved(session: "Session", rank: int) -> bool:
+    return CONTEXT.spare is not None or rank != session.rank
+
+
+def _pass_exit_barrier(contact: Contact, launchers: int) -> None:
+    """Check in at torchrun's exit barrier for a launcher that is gone: the others would wait 300 s for it.
+
+    The keys are torchrun's own. Where a release names them otherwise, nothing is written and they do wait.
+    """
+    if contact.store is None:
+        return
+    store: Store = TCPStore(*contact.store, timeout=timedelta(seconds=TIMEOUT_S), wait_for_workers=False)
+    run_id = os.environ.get("TORCHELASTIC_RUN_ID", "")
+    prefixes = [*(f"torch.rendezvous.{run_id}.{at}" for at in reversed(range(_ROUNDS_MAX))), run_id]
+    prefix = next((its for its in prefixes if store.check([f"{its}/torchelastic/role_info/0"])), None)
+    if prefix is None or store.add(f"{prefix}/gridagent/gone/{contact.node_rank}", 1) > 1:
+        return
+    if store.add(f"{prefix}/{_EXIT_BARRIER}/num_members", 1) == launchers:
+        store.set(f"{prefix}/{_EXIT_BARRIER}/last_member", "")
+
+
+REPORTER = Reporter()
