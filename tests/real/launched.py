@@ -13,7 +13,7 @@ from agents import DEADLINE_S, free_port
 from crash_fleet import CrashFleet
 from drill import Drill
 from fleet import Holder, Job, Run
-from forkserver import shared
+from forkserver import TRAINING, shared
 from swap_fleet import wait_for
 
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run"]
@@ -55,6 +55,7 @@ def accelerate(node: int, ranks: tuple[int, ...], port: int) -> list[str]:
 class LaunchedFleet(CrashFleet):
     """Set `line`, `ranks` and `form` before a job starts."""
 
+    modules = TRAINING
     line: Line
     ranks_by_node: tuple[int, ...]
     form = "module"  #: how `gridagent exec` is written: "module", "no-python", "inverted" or "absent"
@@ -62,17 +63,18 @@ class LaunchedFleet(CrashFleet):
     def start(self, job: Job, *, hold: int | None = None, **_: Any) -> Run:
         run, port = self._new(job), free_port()
         run.limit(hold or job.steps)
+        (run.folder / "out").mkdir()
         for node, count in enumerate(self.ranks_by_node):
             agent, script = self.node(node + 1), self._argv(run)
             launcher = self.line(node, self.ranks_by_node, port)
-            execute = ["gridagent", "exec", f"--home={agent.home}", f"--job={run.name}", "--"]
+            execute = ["gridagent", "exec", f"--home={agent.home}", f"--job={run.name}", *job.options, "--"]
             command = {
                 "module": [*launcher, "-m", *execute, *script],
                 "no-python": [*launcher, "--no-python", sys.executable, "-m", *execute, *script],
                 "inverted": [sys.executable, "-m", *execute, *launcher, *script[1:]],
                 "absent": [*launcher, *script[1:]],
             }[self.form]
-            environment = {**_spares_environment(), **dict(job.env)}
+            environment = {**_spares_environment(self.modules), **dict(job.env)}
             if self.form == "absent":
                 environment |= {"GRIDAGENT_SOCKET": str(agent.home / "agent.sock"), "GRIDAGENT_JOB": run.name}
             with (run.folder / f"launcher-{node}.log").open("wb") as log:
@@ -95,9 +97,9 @@ class LaunchedFleet(CrashFleet):
         super().check_and_clear()
 
 
-def _spares_environment() -> dict[str, str]:
+def _spares_environment(modules: tuple[str, ...]) -> dict[str, str]:
     """A forked spare was started with the fork server's: so any difference is a launcher's doing."""
-    items = Path(f"/proc/{shared()._process.pid}/environ").read_text().split("\0")
+    items = Path(f"/proc/{shared(modules)._process.pid}/environ").read_text().split("\0")
     return dict(item.split("=", 1) for item in items if item)
 
 
