@@ -95,17 +95,7 @@ def demo(
         refuse_no_terminal()
     else:
         refuse_unaskable(yes=yes, reason=reason)
-    devices = [f"gpu:{number}" for number in range(ranks_per_node)]
-    if evacuate and (evacuate not in devices or ranks_per_node == 1):
-        raise typer.BadParameter(
-            f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
-            " others"
-        )
-    if fsdp and framework:
-        raise typer.BadParameter("--fsdp is for the plain loop: leave out --framework")
-    _require_packages("demo", "torch", "numpy")
-    if framework:
-        _require_packages(framework.value, *_PACKAGES[framework])
+    _check_options(fsdp=fsdp, framework=framework, ranks_per_node=ranks_per_node, evacuate=evacuate)
 
     def carry_out(client: "Client", plan: Plan) -> str:
         if console:
@@ -125,6 +115,21 @@ def demo(
     present(_page(report), output)
     if not _identical(report):
         raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _check_options(*, fsdp: bool, framework: Framework | None, ranks_per_node: int, evacuate: str) -> None:
+    """Raise before anything is started if the options do not fit, or a package is missing."""
+    devices = [f"gpu:{number}" for number in range(ranks_per_node)]
+    if evacuate and (evacuate not in devices or ranks_per_node == 1):
+        raise typer.BadParameter(
+            f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
+            " others"
+        )
+    if fsdp and framework:
+        raise typer.BadParameter("--fsdp is for the plain loop: leave out --framework")
+    _require_packages("demo", "torch", "numpy")
+    if framework:
+        _require_packages(framework.value, *_PACKAGES[framework])
 
 
 def _require_packages(extra: str, *modules: str) -> None:

@@ -89,5 +89,4 @@ wrap(Attempts, "vote", vote)
 wrap(Attempts, "end_step", tail)
 wrap(CollectiveLog, "forward", collective)
 driver.Start = start
-os.environ.setdefault("GROUP_RANK", os.environ["RANK"])
 run_script([sys.argv[3], str(FOLDER / "out"), *sys.argv[4:]])
