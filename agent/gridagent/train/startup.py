@@ -177,6 +177,8 @@ class Recording:
                 _fill(tensor, data)
             return work
         self.miss(site, outputs)
+        if method == "recv" and _is_pipeline_vote():
+            outputs[0].fill_(1)  # for static shapes, the only ones that need no further message
         if method == "broadcast" and not is_source:
             _initialise(outputs)
         return work
@@ -194,6 +196,11 @@ def site_of(group: Any, method: str) -> Site | None:
     rank = "" if method.startswith(_SYMMETRIC) else group.rank()
     key = hashlib.sha256(repr((group.ranks, rank, method, lines)).encode()).hexdigest()[:24]
     return Site(key, f"{method} at {lines[0]}", caller.f_code.co_filename.startswith(_TORCH))
+
+
+def _is_pipeline_vote() -> bool:
+    code = next(_callers()).f_code
+    return code.co_filename.startswith(_TORCH + "distributed/pipelining/") and "_warmup_" in code.co_name
 
 
 def _in_object_collective() -> bool:
