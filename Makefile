@@ -12,7 +12,7 @@ WORKERS ?= 2
 # iproute2, for a partition; Slurm.
 TEST_PACKAGES := gnome-keyring dbus gcc libc6-dev prometheus prometheus-alertmanager tmux chromium iproute2 \
 	slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge
-# The extras of the frameworks that the demo and the tests run. Not torchtitan: docs/install.md says why.
+# The extras of the frameworks that the demo and the tests run. torchtitan is 1 GB, and only for `make matrix`.
 FRAMEWORKS := trainer lightning accelerate
 # The one that ARGS names, as `--framework NAME` or `--framework=NAME`.
 FRAMEWORK := $(filter $(FRAMEWORKS),$(patsubst --framework=%,%,$(filter --framework=%,$(subst --framework ,--framework=,$(strip $(ARGS))))))
@@ -28,7 +28,7 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 test: .venv/ready .venv/test-packages .venv/duckdb-1
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 
-matrix: .venv/ready
+matrix: .venv/with-torchtitan .venv/ready
 	$(BIN)/python -m pytest -q -m matrix $(ARGS)
 	$(BIN)/python -m pytest -q -n $(WORKERS) --dist loadfile --hypothesis-profile many tests/unit tests/tui
 	PYTHON=$(BIN)/python bash .ci/newest-torch
@@ -81,6 +81,10 @@ $(FRAMEWORKS:%=.venv/with-%): .venv/with-%: .venv/with-demo
 	@echo "installing the test tools and frameworks into .venv: the first time takes a few minutes" >&2
 	$(INSTALL) -e '.[demo,nvml,$(subst $() ,$(comma),$(FRAMEWORKS)),dev]'
 	@touch .venv/with-demo $(FRAMEWORKS:%=.venv/with-%) $@
+
+.venv/with-torchtitan: .venv/ready
+	$(INSTALL) -e '.[torchtitan]'
+	@touch $@
 
 # The oldest DuckDB that an export is made for, beside ours: a wheel of 20 MB.
 .venv/duckdb-1: .venv/ready

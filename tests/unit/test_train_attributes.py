@@ -387,6 +387,15 @@ def test_a_communication_hook_with_a_state_is_told() -> None:
     )
 
 
+def test_calling_a_partial_does_not_change_it() -> None:
+    """Activation checkpointing keeps one on each module that it wraps."""
+    state, module = RankState(), nn.Linear(2, 2)
+    module.function = functools.partial(sorted, reverse=True)  # type: ignore[assignment]
+    state.register("model", module.requires_grad_(False))
+    module.function([])  # type: ignore[operator]
+    assert state.blockers() == []
+
+
 def test_an_optimizers_new_hook_is_told() -> None:
     state, module = RankState(), nn.Linear(2, 2)
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1)

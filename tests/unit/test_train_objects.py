@@ -79,5 +79,8 @@ def test_an_untested_version_and_a_missing_private_name_are_named(monkeypatch):
     monkeypatch.setitem(notices.TESTED, "torch", (".".join(torch.__version__.split(".")[:2]),))
     assert notices.untested("torch", needs=[(torch, "nn")]) == ""
     assert "has no _gone" in notices.untested("torch", needs=[(torch, "nn _gone")])
+    for version, tested in [("0.2.2", True), ("0.2.2.post1", True), ("0.2.1", False), ("0.2.20", False)]:
+        monkeypatch.setattr(notices, "version_of", lambda _package, version=version: version)
+        assert (notices.untested("torchtitan") == "") == tested
     monkeypatch.setitem(notices.TESTED, "torch", ("1.0",))
     assert "is not tested with this gridagent; 1.0 is" in notices.untested("torch")

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from gridagent.train.tolerance import OUTPUT_FIRST, Tolerance, finished_work, tensors_in
@@ -39,6 +40,10 @@ class _Call:
     kwargs: dict[str, Any]
 
 
+class _Interrupted(BaseException):
+    """A rank was replaced in the middle of `run_once`."""
+
+
 class CollectiveLog:
     """The collectives since the last step ended.
 
@@ -57,6 +62,7 @@ class CollectiveLog:
         self._sent: list[_Call] = []  #: over the present groups
         self._owed: deque[_Call] = deque()  #: sent over groups that have failed since
         self._bytes = 0
+        self._interrupts = False  #: a failed collective ends the code that made it
 
     def begin(self) -> None:
         """Start recording: a step has ended."""
@@ -72,6 +78,31 @@ class CollectiveLog:
         """Send what is still owed, and stop recording: the next step begins."""
         self._send_until(len(self._sent) + len(self._owed))
         self.recording = False
+
+    def run_once(self, work: Callable[[], object]) -> None:
+        """Run `work` on all ranks until one has completed it; its collectives are never sent again.
+
+        For a distributed checkpoint: a new process would not send the same sizes, and must not rewrite a
+        complete one. Only the all-reduce that asks whether it is complete stays in the log.
+        """
+        count, done = len(self._sent), False
+        while True:
+            dist.all_reduce(flag := torch.tensor([int(done)], device="cpu"), dist.ReduceOp.MAX)
+            if flag.item():
+                return
+            self._interrupts = True
+            try:
+                work()
+                done = True
+            except _Interrupted:
+                pass
+            finally:
+                self._interrupts = False
+            del self._sent[count:]
+            if not done:
+                self._owed.clear()
+                self.repeat()
+                self._send_until(count)
 
     def forward(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a collective to its end and return finished work; None if it is to be run as usual."""
@@ -115,6 +146,8 @@ class CollectiveLog:
                 self._sent.append(self._owed.popleft())
             else:
                 self._block()
+                if self._interrupts:
+                    raise _Interrupted
                 self.repeat()
         return args
 

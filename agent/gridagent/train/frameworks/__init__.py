@@ -23,11 +23,12 @@ _ADAPTERS = {
     "transformers.trainer": "trainer",
     "lightning.pytorch": "lightning",
     "pytorch_lightning": "lightning",
+    "torchtitan": "torchtitan",
 }
 
 
 def enable() -> None:
-    """Serve the `transformers.Trainer` or Lightning trainer of this script. Idempotent.
+    """Serve the `transformers.Trainer`, Lightning or torchtitan trainer of this script. Idempotent.
 
     Call it before the process group is made. Without an agent it changes nothing.
     """

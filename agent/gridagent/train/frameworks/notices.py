@@ -11,6 +11,7 @@ TESTED = {
     "accelerate": ("1.16",),
     "lightning": ("2.6",),
     "pytorch_lightning": ("2.6",),
+    "torchtitan": ("0.2.2",),  # its patch releases rearrange the trainer too
 }
 
 
@@ -39,7 +40,7 @@ def untested(*packages: str, needs: Iterable[tuple[Any, str]] = ()) -> str:
     """Return why an adapter must keep out; "" if it may. `needs`: objects and their private names."""
     for package in packages:
         version = version_of(package)
-        if ".".join(version.split(".")[:2]) not in TESTED[package]:
+        if not any(f"{version}.".startswith(f"{tested}.") for tested in TESTED[package]):
             return f"{package} {version} is not tested with this gridagent; {', '.join(TESTED[package])} is"
     for owner, names in needs:
         if missing := [name for name in names.split() if not hasattr(owner, name)]:
