@@ -16,7 +16,8 @@ import torch
 import torch.distributed as dist
 
 from gridagent.train import sockets
-from gridagent.train.group import GroupRegistry, register
+from gridagent.train.backend import register
+from gridagent.train.group import GroupRegistry
 from gridagent.train.tolerance import StepAborted
 
 

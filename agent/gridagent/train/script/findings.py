@@ -48,6 +48,9 @@ def judge(variable: Variable, flows: Flows, step: int) -> tuple[Severity, str]:
     elif severity is Severity.FATAL and not kept and not isinstance(value, int):
         # The last loss, say: wrong for one step only, in which it rarely decides anything.
         severity, consequence = Severity.UNVERIFIED, f"It decides a branch at {reach[worst]}"
+    elif severity is Severity.FATAL and type(value) is list and not loop:
+        # What is still to do, say, which a new process may work off by `session.step`.
+        severity, consequence = Severity.UNVERIFIED, f"It decides a branch at {reach[worst]}"
     elif place in flows.doubtful and worst:
         severity, consequence = Severity.UNVERIFIED, "It reads through the session but keeps more state"
     elif severity is Severity.DIFFERS and type(value) is dict and not variable.weights:
