@@ -14,6 +14,9 @@ config = transformers.GPT2Config(vocab_size=64, n_positions=8, n_embd=16, n_laye
 samples = [{"input_ids": ids} for ids in torch.randint(64, (78, 8))]  # 13 batches: the last step has one
 
 
+steps_seen = 0
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(samples)
@@ -43,7 +46,9 @@ class Journal(transformers.TrainerCallback):
         self.write("epoch", state.epoch)
 
     def on_step_end(self, args, state, control, **kwargs):
-        self.write("step", state.global_step, state.epoch)
+        global steps_seen
+        steps_seen += 1
+        self.write("step", state.global_step, state.epoch, steps_seen)
 
     def on_log(self, args, state, control, logs, **kwargs):
         self.write({key: value for key, value in logs.items() if not key.endswith(("runtime", "second"))})

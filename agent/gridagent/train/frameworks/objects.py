@@ -7,7 +7,7 @@ has made it, since it may belong to the place: a process id, a device, an open f
 import random
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -129,6 +129,10 @@ class ObjectState:
             _write(vars(self._objects[name]), key, value)
         self._moving = set(wanted)
 
+    def owners(self) -> list[Any]:
+        """Return the objects."""
+        return list(self._objects.values())
+
     def covered(self) -> Iterator[tuple[str, str]]:
         """Yield (object, attribute) of all that moves if it changes."""
         for name, key, value in self._attributes():
@@ -184,6 +188,21 @@ class ObjectState:
         attributes[key] = first.value
         if first.kept is not None:
             _write(attributes, key, unpack(first.kept.packed, [t.clone() for t in first.kept.values()]))
+
+
+class Globals(ObjectState):
+    """The global counters and flat lists of the script's modules that define `objects`, and of `__main__`."""
+
+    def __init__(self, objects: Iterable[Any]) -> None:
+        names = {kind.__module__ for owner in objects for kind in type(owner).__mro__ if is_scripts(kind)}
+        super().__init__({name: sys.modules[name] for name in sorted({"__main__", *names})})
+
+    def _attributes(self) -> Iterator[tuple[str, str, Any]]:
+        """Anything deeper is data or a cache of it, which would be sent along in every step."""
+        for name, key, value in super()._attributes():
+            items = value.values() if type(value) is dict else value if type(value) is list else [value]
+            if not key.startswith("__") and type(next(iter(items), None)) in _PLAIN:
+                yield name, key, value
 
 
 class PlainValues:

@@ -12,12 +12,13 @@ from torch import nn
 from gridagent.train.attributes import unwrap
 from gridagent.train.context import CONTEXT
 from gridagent.train.frameworks.notices import NOTICES, version_of
-from gridagent.train.frameworks.objects import ObjectState, is_scripts
+from gridagent.train.frameworks.objects import Globals, ObjectState, is_scripts
 from gridagent.train.group import ForwardingGroup
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.rng import Rng
 from gridagent.train.session import Session
 from gridagent.train.standin import StandInGroup
+from gridagent.train.unsupported import unsupported
 
 _log = logging.getLogger("gridagent.train")
 
@@ -64,7 +65,7 @@ def unservable() -> str:
         return "the script does not train distributed, so there is no process group"
     if not isinstance(dist.group.WORLD, ForwardingGroup):
         return "its process group was made before gridagent was enabled, or with neither gloo nor nccl"
-    return ""
+    return unsupported()
 
 
 class Run:
@@ -99,7 +100,10 @@ class Run:
         callbacks.known |= known.union(id(value) for value in objects.values() if value is not None)
         own = {path: part for path, part in unwrap(model).named_modules() if self.keeps_state(part)}
         modules = ObjectState(own, known=callbacks.known, skip=module_internals)
-        self.session = session = Session(model=model, **objects, modules=modules, callbacks=callbacks)
+        self._globals = Globals([*callbacks.owners(), *own.values()])
+        self.session = session = Session(
+            model=model, **objects, modules=modules, callbacks=callbacks, globals=self._globals
+        )
 
         def covered() -> set[str]:
             internals = [(path, key) for path, _ in unwrap(model).named_modules() for key in module_internals]
@@ -109,7 +113,7 @@ class Run:
         session.attempts.restarts = True
         session.starting = self._take_over
         self._takeovers = session.takeovers
-        callbacks.deferred = self.muted = not session.is_owner
+        callbacks.deferred = self._globals.deferred = self.muted = not session.is_owner
         if session.is_owner:
             session.step = step
             place = f"rank {session.rank} of {session.job}"
@@ -147,6 +151,7 @@ class Run:
         except Exception:  # the rank is this process's by now
             _log.exception("a callback failed to start on rank %s; training goes on", self.session.rank)
         self._callbacks.apply()
+        self._globals.apply()
         rng.put_back()
         if not self.session.repeats_effects:
             self.unmute()
