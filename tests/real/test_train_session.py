@@ -59,8 +59,9 @@ def test_a_preflight_finds_all_that_stands_in_the_way(trained: TrainingFleet) ->
     found = {blocker.code: blocker for blocker in handover.reports[1].blockers}
     assert found.keys() == {
         "unregistered-tensor", "gradient-at-boundary", "unregistered-loader", "state-cannot-move",
-        "foreign-group",
+        "foreign-group", "unregistered-state",
     }  # fmt: skip
+    assert "`loader` does not move with the rank" in found.pop("unregistered-state").text
     assert all(blocker.fatal for blocker in found.values())
     assert (
         "model/anchor is a tensor that is neither parameter nor buffer" in found["unregistered-tensor"].text
