@@ -320,6 +320,10 @@ def test_two_operators_at_once(fleet: SwapFleet, client: Client) -> None:
             found = apply(other, theirs)
             assert (found.code, f"{holder} acts on" in found.text) == ("fenced", True), found.text
             assert "holds the lease for" in found.text
+            os.kill(spare.pid, signal.SIGCONT)  # it takes the start-up recording while it is still parked
+            agent = fleet.agents["n4"].client()
+            wait_for("it gets the rank", lambda: agent.status().spares[0].state == "specialising")
+            os.kill(spare.pid, signal.SIGSTOP)
             wait_for("the spare is asked", lambda: spare_state(other) == "specialising")
             found = refusal(lambda: other.plan(Request(node="n3")))
             assert f"the one on n4 is specialising, {holder} steers there" in found.text
