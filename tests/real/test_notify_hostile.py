@@ -57,7 +57,7 @@ def test_many_notices_to_one_that_hangs_keep_no_place_of_another(tmp_path: Path)
             world = World(tmp_path, config(hung, hung, hung, hung, f'kind = "slack"\nurl = "{server.url}"'))
             for number in range(30):
                 world.incident(incident=f"i-{number}")
-            await world.until(lambda: len(server.taken) == 30)
+            await world.until(lambda: len(server.taken) == 30 and bool(world.told()))
             assert {receiver for receiver, *_ in world.told()} == {"to4"}
             await world.close()
 

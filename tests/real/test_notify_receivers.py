@@ -46,7 +46,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             )
             world.incident()
             world.finding("critical")
-            await world.until(lambda: len(server.taken) == 3)
+            await world.until(lambda: len(world.told()) == 3)
             for _ in range(3):
                 world.finding("critical")
                 await world.herald.turn()
@@ -61,11 +61,11 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             world.ledger.append(
                 "audit", {"what": "ack", "incident": "i-1", "who": "ann", "value": "", "reason": "mine"}
             )
-            await world.until(lambda: len(server.taken) == 6)
+            await world.until(lambda: len(world.told()) == 6)
             acked = [body for path, body, *_ in server.taken if path == "/v2/enqueue"][1]
             assert (acked["event_action"], acked["dedup_key"]) == ("acknowledge", event["dedup_key"])
             world.incident("closed", "it is repaired")
-            await world.until(lambda: len(server.taken) == 9)
+            await world.until(lambda: len(world.told()) == 9)
             await world.herald.turn()
             assert world.herald.past.threads == {}
             await world.close()
@@ -119,7 +119,7 @@ def test_a_receiver_that_hangs_holds_up_nobody(tmp_path: Path) -> None:
                 ),
             )
             world.incident()
-            await world.until(lambda: len(server.taken) == 1)
+            await world.until(lambda: len(server.taken) == 1 and bool(heard))
             await world.close()
         assert heard, "it was asked as well"
         hung.close()
