@@ -102,6 +102,15 @@ def test_callbacks_means_and_schedules_move(fleet, busy, swap_phase, kill_phase)
         it.assert_identical(repeats=busy is BUSY[1])
 
 
+@pytest.mark.matrix
+def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
+    with script(fleet, Script(JOBS / "busy_trainer.py", ("unmoved",), auto=True)) as it:
+        it.spare()
+        plan = it.plan(node=it.node_of(0))
+        assert plan.identity == "unverified"
+        assert [text.partition(" ")[0] for text in plan.unverified] == ["`unmoved`"]
+
+
 @rows
 @pytest.mark.matrix
 def test_the_job_goes_back_to_a_snapshot(fleet, row):

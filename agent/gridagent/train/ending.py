@@ -19,6 +19,12 @@ if TYPE_CHECKING:
 __all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
 
+def say(text: str) -> None:
+    """Print one line into the job's log. Not by `logging`, which frameworks silence on most ranks."""
+    with contextlib.suppress(OSError, ValueError):  # a closed or full log must not stop a handover
+        print(f"gridagent: {text}", file=sys.stderr, flush=True)
+
+
 def end_process(session: "Session", reason: str, status: int) -> None:
     """Ends this process at once, without the script's own clean-up: it must have no more effects."""
     if CONTEXT.link is not None:
@@ -61,6 +67,5 @@ def end_soon(session: "Session", reason: str) -> None:
 
 def requeue(session: "Session", why: str) -> None:
     """Says why, and ends with `EXIT_REQUEUE`."""
-    where = f"rank {session.rank}, step {session.step}"
-    print(f"gridagent: {where}: {why}; ending so that the scheduler can requeue the job", file=sys.stderr)
+    say(f"rank {session.rank}, step {session.step}: {why}; ending so that the scheduler can requeue the job")
     end_process(session, "failed", EXIT_REQUEUE)

@@ -83,7 +83,8 @@ def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
             part.set_epoch(epochs[path])
 
 
-def _generators(roots: Iterable[Any]) -> dict[str, torch.Generator]:
+def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
+    """Return the generators of these loaders and of their samplers, by path."""
     found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in _parts(roots)}
     return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
 
@@ -114,13 +115,13 @@ class LoaderSettings:
         self._loaders = loaders
 
     def state_dict(self) -> dict[str, Any]:
-        generators = _generators(self._loaders)
+        generators = generators_of(self._loaders)
         states = {path: bytes(memory_of(value.get_state())) for path, value in generators.items()}
         return {"epochs": _epochs(self._loaders), "generators": states}
 
     def load_state_dict(self, settings: dict[str, Any]) -> None:
         _set_epochs(self._loaders, settings["epochs"])
-        for path, generator in _generators(self._loaders).items():
+        for path, generator in generators_of(self._loaders).items():
             if state := settings["generators"].get(path):
                 generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
 

@@ -66,6 +66,7 @@ def describe(session: "Session") -> wire.SessionReport:
         unverified=[
             *CONTEXT.registry.recording.unverified(session.state.modules.values()),
             *script.unverified,
+            *session.unverified(),
         ],
         quick_hash=known_hashes()[0],
         micro_batch_s=session.portioning.micro_batch_s,

@@ -32,7 +32,7 @@ from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.context import CONTEXT
-from gridagent.train.ending import close_at_exit
+from gridagent.train.ending import close_at_exit, say
 from gridagent.train.errors import SessionError
 from gridagent.train.feeding import Feeds
 from gridagent.train.group import ForwardingGroup
@@ -96,6 +96,7 @@ class Session:
         self.loops = Loops()
         self.repeats_effects = False  #: the dead process had done what follows the step that ended last
         self.starting: Callable[[], None] = lambda: None  #: an adapter's part in becoming the owner
+        self.unverified: Callable[[], list[str]] = list  #: what an adapter cannot vouch for
         self._proof: dict[str, str] | None = None
         self._taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
@@ -433,6 +434,7 @@ class Session:
         if not self.is_owner:
             self.is_owner, self.shadows.follower = True, None
             self.greet()
+            say(f"this process has taken over rank {self.rank} of {self.job} at step {self.step}")
             self.starting()
             if not self.repeats_effects:  # else as the next step begins
                 OUTPUTS.release()

@@ -1,9 +1,11 @@
-"""An unchanged Trainer script with much going on. usage: busy_trainer.py FOLDER [stream|fsdp]"""
+"""An unchanged Trainer script with much going on. usage: busy_trainer.py FOLDER [stream|unmoved]"""
 
 import os
+import random
 import sys
 from collections import deque
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
 import transformers
@@ -15,6 +17,23 @@ samples = [{"input_ids": ids} for ids in torch.randint(64, (78, 8))]  # 13 batch
 
 
 steps_seen = 0
+noise = torch.Generator().manual_seed(1)
+shared = SimpleNamespace(history=[], mean=torch.zeros(()))
+unmoved = random.Random(1)
+
+
+def decay():
+    factor = 1.0
+
+    def next_factor():
+        nonlocal factor
+        factor *= 0.999
+        return factor
+
+    return next_factor
+
+
+next_factor = decay()
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -48,11 +67,16 @@ class Journal(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **kwargs):
         global steps_seen
         steps_seen += 1
+        Counting.weight = next_factor()
+        if "unmoved" in kind:
+            Counting.weight *= unmoved.random()
         self.write("step", state.global_step, state.epoch, steps_seen)
 
     def on_log(self, args, state, control, logs, **kwargs):
         self.write({key: value for key, value in logs.items() if not key.endswith(("runtime", "second"))})
         self.recent.append(logs.get("loss", 0.0))
+        shared.history.append({"loss": logs.get("loss", 0.0)})
+        shared.mean.lerp_(torch.tensor(self.recent[-1]), 0.1)
 
     def on_evaluate(self, args, state, control, optimizer, **kwargs):
         self.evaluations += 1
@@ -63,6 +87,8 @@ class Journal(transformers.TrainerCallback):
 
 
 class Counting(transformers.Trainer):
+    weight = 1.0
+
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.tokens = 0
@@ -70,7 +96,10 @@ class Counting(transformers.Trainer):
     def compute_loss(self, model, inputs, return_outputs=False, **kwargs):
         self.tokens += int((inputs["labels"] >= 0).sum())
         result = super().compute_loss(model, inputs, return_outputs, **kwargs)
-        return result if return_outputs else result * (1 + 1 / self.tokens)
+        if return_outputs:
+            return result
+        more = torch.rand((), generator=noise) + shared.mean + len(shared.history)
+        return result * (self.weight + 1 / self.tokens + more / 100)
 
 
 arguments = transformers.TrainingArguments(

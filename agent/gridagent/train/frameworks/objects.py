@@ -6,11 +6,13 @@ has made it, since it may belong to the place: a process id, a device, an open f
 
 import random
 import sys
+from argparse import Namespace
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, MutableMapping
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
@@ -20,7 +22,7 @@ from gridagent.train.packing import PackError, pack, put_back, unpack
 from gridagent.train.state import StateError
 from gridagent.train.window import Kept
 
-_PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
+PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
 #: A container with more at start-up is data. It counts as unchanged while it keeps its length.
 _ITEMS_MAX = 64
 _TORCHS = frozenset(vars(nn.Module()))
@@ -29,10 +31,19 @@ _ABSENT = object()
 
 def is_scripts(kind: type) -> bool:
     """Is this class defined by the script, and not by an installed library?"""
-    file = getattr(sys.modules.get(kind.__module__), "__file__", None)
-    if kind.__module__ == "__main__":
+    return kind.__module__ in sys.modules and is_scripts_module(sys.modules[kind.__module__])
+
+
+def is_scripts_module(module: ModuleType) -> bool:
+    """Is this module part of the script, and not of an installed library?"""
+    return _is_scripts_file(module.__name__, vars(module).get("__file__"))
+
+
+@cache
+def _is_scripts_file(name: str, file: str | None) -> bool:
+    if name == "__main__":
         return True
-    if file is None or kind.__module__.partition(".")[0] in (*sys.stdlib_module_names, "gridagent"):
+    if file is None or name.partition(".")[0] in (*sys.stdlib_module_names, "gridagent"):
         return False
     return not {"site-packages", "dist-packages"} & set(Path(file).parts)
 
@@ -52,7 +63,8 @@ def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] 
         return lambda: bits.state, lambda state: setattr(bits, "state", state)
     if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
         return value.state_dict, value.load_state_dict
-    if hasattr(value, "__dict__") and not callable(value) and is_scripts(type(value)):
+    own = is_scripts(type(value)) or isinstance(value, SimpleNamespace | Namespace)
+    if own and hasattr(value, "__dict__") and not callable(value):
         return lambda: vars(value), lambda state: vars(value).update(state)
     return None
 
@@ -126,7 +138,7 @@ class ObjectState:
             if (name, key) not in wanted and self._moves((name, key), value):
                 self._reset(name, key)
         for (name, key), value in wanted.items():
-            _write(vars(self._objects[name]), key, value)
+            _write(self._variables(name), key, value)
         self._moving = set(wanted)
 
     def owners(self) -> list[Any]:
@@ -139,15 +151,35 @@ class ObjectState:
             if self._packs((name, key), value):
                 yield name, key
 
-    def _attributes(self) -> Iterator[tuple[str, str, Any]]:
-        for name, owner in self._objects.items():
-            for key, value in list(vars(owner).items()):
+    def followed(self) -> Iterator[tuple[str, str]]:
+        """Yield those of `covered` whose change would be noticed: not large ones that keep their length."""
+        for name, key, value in self._attributes():
+            first = self._first.get((name, key))
+            compared = first is None or first.kept is not None or type(value) in PLAIN
+            if self._packs((name, key), value) and (compared or self._moves((name, key), value)):
+                yield name, key
+
+    def is_scripts(self, name: str) -> bool:
+        """Is the object of this name of one of the script's classes?"""
+        return any(map(is_scripts, type(self._objects[name]).__mro__))
+
+    def everything(self) -> Iterator[tuple[str, str, Any]]:
+        """Yield (object, attribute, value) of all that does not move by itself."""
+        for name in self._objects:
+            for key, value in list(self._variables(name).items()):
                 if key not in self._skip and id(value) not in self.known:
                     yield name, key, value
 
+    def _variables(self, name: str) -> MutableMapping[str, Any]:
+        variables: dict[str, Any] = vars(self._objects[name])
+        return variables
+
+    def _attributes(self) -> Iterator[tuple[str, str, Any]]:
+        return self.everything()
+
     def _note(self, value: Any) -> _First:
         length = len(value) if isinstance(value, list | tuple | dict | set) else -1
-        if type(value) in _PLAIN or length > _ITEMS_MAX:
+        if type(value) in PLAIN or length > _ITEMS_MAX:
             return _First(value, length, None)
         try:
             return _First(value, length, Kept.of("", _read(value)))
@@ -165,7 +197,7 @@ class ObjectState:
         return True
 
     def _packs(self, place: tuple[str, str], value: Any) -> bool:
-        if type(value) in _PLAIN:
+        if type(value) in PLAIN:
             return True
         if self._immovable.get(place, _ABSENT) is value:
             return False
@@ -181,28 +213,13 @@ class ObjectState:
         return False
 
     def _reset(self, name: str, key: str) -> None:
-        attributes, first = vars(self._objects[name]), self._first.get((name, key))
+        attributes, first = self._variables(name), self._first.get((name, key))
         if first is None:
             del attributes[key]
             return
         attributes[key] = first.value
         if first.kept is not None:
             _write(attributes, key, unpack(first.kept.packed, [t.clone() for t in first.kept.values()]))
-
-
-class Globals(ObjectState):
-    """The global counters and flat lists of the script's modules that define `objects`, and of `__main__`."""
-
-    def __init__(self, objects: Iterable[Any]) -> None:
-        names = {kind.__module__ for owner in objects for kind in type(owner).__mro__ if is_scripts(kind)}
-        super().__init__({name: sys.modules[name] for name in sorted({"__main__", *names})})
-
-    def _attributes(self) -> Iterator[tuple[str, str, Any]]:
-        """Anything deeper is data or a cache of it, which would be sent along in every step."""
-        for name, key, value in super()._attributes():
-            items = value.values() if type(value) is dict else value if type(value) is list else [value]
-            if not key.startswith("__") and type(next(iter(items), None)) in _PLAIN:
-                yield name, key, value
 
 
 class PlainValues:
@@ -216,7 +233,7 @@ class PlainValues:
             name: {
                 key: value
                 for key, value in sorted(vars(owner).items())
-                if (type(value) in _PLAIN or isinstance(value, float)) and key not in self._skip
+                if (type(value) in PLAIN or isinstance(value, float)) and key not in self._skip
             }
             for name, owner in self._objects.items()
         }
@@ -227,12 +244,12 @@ class PlainValues:
 
 
 def _read(value: Any) -> Any:
-    if type(value) in _PLAIN or isinstance(value, Tensor | list | dict | tuple):
+    if type(value) in PLAIN or isinstance(value, Tensor | list | dict | tuple):
         return value
     return accessors[0]() if (accessors := _accessors(value)) else value
 
 
-def _write(attributes: dict[str, Any], key: str, value: Any) -> None:
+def _write(attributes: MutableMapping[str, Any], key: str, value: Any) -> None:
     """Set an attribute. A list or dict stays the same object, since the script may hold it too."""
     own = attributes.get(key)
     if not isinstance(own, Tensor | list | dict | tuple) and (accessors := _accessors(own)):
@@ -252,7 +269,7 @@ def _write(attributes: dict[str, Any], key: str, value: Any) -> None:
 
 
 def _unchanged(first: _First, value: Any) -> bool:
-    if type(value) in _PLAIN:
+    if type(value) in PLAIN:
         return value is first.value or (type(value) is type(first.value) and value == first.value)
     if first.kept is None:
         return value is first.value and (first.length < 0 or first.length == len(value))

@@ -12,8 +12,11 @@ from torch import nn
 from gridagent.train.attributes import unwrap
 from gridagent.train.context import CONTEXT
 from gridagent.train.frameworks.notices import NOTICES, version_of
-from gridagent.train.frameworks.objects import Globals, ObjectState, is_scripts
+from gridagent.train.frameworks.objects import ObjectState, is_scripts
+from gridagent.train.frameworks.variables import Unmoved, Variables
 from gridagent.train.group import ForwardingGroup
+from gridagent.train.instances import instances
+from gridagent.train.loaders import generators_of
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.rng import Rng
 from gridagent.train.session import Session
@@ -100,14 +103,25 @@ class Run:
         callbacks.known |= known.union(id(value) for value in objects.values() if value is not None)
         own = {path: part for path, part in unwrap(model).named_modules() if self.keeps_state(part)}
         modules = ObjectState(own, known=callbacks.known, skip=module_internals)
-        self._globals = Globals([*callbacks.owners(), *own.values()])
+        states = [callbacks, *(value for value in objects.values() if isinstance(value, ObjectState))]
+        owners = [*(owner for state in states for owner in state.owners()), *own.values()]
+        # A loader's generators move with its position.
+        loaders = generators_of(instances("torch.utils.data", "DataLoader")).values()
+        known = callbacks.known.union(map(id, (*owners, *loaders)))
+        self._globals = Variables([*owners, *model.modules()], known)
+        generators = self._globals.generators()
+        self._globals.known.update(map(id, generators.values()))
         self.session = session = Session(
-            model=model, **objects, modules=modules, callbacks=callbacks, globals=self._globals
+            model=model, **objects, **generators, modules=modules, callbacks=callbacks, globals=self._globals
         )
+        self._unmoved = Unmoved([*states, self._globals], self._globals.known)
+        self._noted = False
+        session.unverified = self._unmoved.changed
 
         def covered() -> set[str]:
             internals = [(path, key) for path, _ in unwrap(model).named_modules() for key in module_internals]
-            return {f"model/{f'{path}.{key}'.lstrip('.')}" for path, key in (*modules.covered(), *internals)}
+            places = (*modules.covered(), *self._globals.covered(), *internals)
+            return {f"model/{f'{path}.{key}'.lstrip('.')}" for path, key in places}
 
         session.state.moved_otherwise = covered
         session.attempts.restarts = True
@@ -134,6 +148,9 @@ class Run:
 
     def end_step(self, loss: Any) -> None:
         """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""
+        if not self._noted and self.session.is_owner:  # what the first step sets up, a spare sets up too
+            self._noted = True
+            self._unmoved.note()
         self.session.end_step(loss=loss)
         if self.session.takeovers != self._takeovers:
             raise Restart
