@@ -207,6 +207,14 @@ def test_without_attempts_a_death_ends_all_as_before(trained: TrainingFleet) -> 
         assert "RuntimeError" in (run.folder / f"rank-{rank}.log").read_text()
 
 
+@pytest.mark.parametrize("where", ["step", "future", "between"])
+def test_a_wrong_argument_raises_and_is_not_taken_for_a_dead_peer(trained, where):
+    run = trained.start(disturbed(Job("mistaken", (where,), world=1, script="hostile.py")), hold=None)
+    assert run.ranks[0].process.wait(DEADLINE_S) == 1
+    assert "Cannot use ReduceOp.BAND" in run.logs()
+    assert "is void" not in run.logs()
+
+
 def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:
     """The spare warms up in the same script; afterwards its steps are attempts like all others'."""
     job = Job("mixed", steps=36)

@@ -167,6 +167,9 @@ class CollectiveLog:
             del inner  # whoever holds a group or a work keeps its sockets open
             why = _failure(tolerance, work)
             del work
+            if tolerance.is_wrong_call(wrong := RuntimeError(why)):
+                self._owed.popleft()
+                raise wrong
         if why:
             tolerance.fail(f"{call.method}: {why}")
         return not why

@@ -12,6 +12,7 @@ never ends is left behind: see waits.py.
 
 import functools
 import math
+import re
 import sys
 import threading
 import time
@@ -40,6 +41,10 @@ _UNREAD_S = 1.0
 _PEERS_LOOKED_AT = 16
 #: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
+#: gloo finds these wrong arguments late, and raises the same type as for a dead peer.
+_WRONG_ARGUMENTS = re.compile(
+    r"Cannot use ReduceOp|Unhandled ReduceOp|Invalid scalar type|takes a single tensor|tensor has to be"
+)
 #: Collectives whose first argument is nothing but output: what they did not receive is zeros.
 OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
                 "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
@@ -111,6 +116,9 @@ class Tolerance:
             try:
                 value = done.value()
             except Exception as error:
+                if self.is_wrong_call(error):
+                    ours.set_exception(error)
+                    return
                 self.fail(f"{method}: {error}")
                 failed(self.failure)
             else:
@@ -157,7 +165,12 @@ class Tolerance:
 
     def is_failure(self, method: str, error: Exception) -> bool:
         """Does an error of the call itself mean that a peer is gone? Wrong arguments do not."""
-        return bool(self.failure) or isinstance(error, dist.DistError) or method in _FAIL_IN_CALL
+        lost = bool(self.failure) or isinstance(error, dist.DistError) or method in _FAIL_IN_CALL
+        return lost and not self.is_wrong_call(error)
+
+    def is_wrong_call(self, error: Exception) -> bool:
+        """Tell whether the caller's arguments caused a collective's error, which a repeat would not cure."""
+        return not self.failure and bool(_WRONG_ARGUMENTS.search(str(error)))
 
     def fail(self, why: str) -> None:
         """Records a failure and drops all inner groups. Returns at once, in any thread."""
@@ -250,6 +263,8 @@ class TolerantWork(dist.Work):
                 return True
         except Exception as error:
             if timeout and not self.is_completed():  # the script's own patience: a slow peer is not dead
+                raise
+            if self._tolerance.is_wrong_call(error):
                 raise
             self._tolerance.fail(f"{self._method}: {error}")
         self._tolerance.took(self._method, self._args, self._thread)

@@ -318,6 +318,20 @@ def head() -> Hostile:
     return Hostile(Training(model, optimizer, forward, more={"head": own}))
 
 
+@kind
+def mistaken(where: str) -> Hostile:
+    """A collective that gloo rejects only once it runs."""
+
+    def reduce(*_: Any) -> None:
+        work = dist.all_reduce(torch.ones(1), dist.ReduceOp.BAND, async_op=True)
+        (work.get_future() if where == "future" else work).wait()
+
+    model = DDP(net())
+    if where == "between":
+        return Hostile(Training(model, adamw(model)), behind=reduce)
+    return Hostile(Training(model, adamw(model), before_step=reduce))
+
+
 def main() -> None:
     dist.init_process_group("grid", timeout=timedelta(seconds=60))
     rank = dist.get_rank()
