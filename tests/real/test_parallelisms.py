@@ -89,6 +89,13 @@ def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
         assert it.finish() == plan.cost.steps_lost <= EVERY
 
 
+def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("fsdp-eval", script="parallel.py"), "late:0") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike(0)
+        assert (it.goes_on().cost.steps_lost, it.finish()) == (0, 0)
+
+
 @kinds()
 def test_standby(crashing: CrashFleet, kind: str, cell: Record) -> None:
     cell("standby")

@@ -28,7 +28,7 @@ from gridagent.train.memory import Memory
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.reducer import add_exits, can_disarm, disarm
 from gridagent.train.rng import Rng
-from gridagent.train.sharding import forget_step
+from gridagent.train.sharding import evaluation_ender, forget_step
 from gridagent.train.state import StateError
 from gridagent.train.step_batches import StepBatches
 from gridagent.train.tolerance import StepAborted, Tolerance
@@ -296,6 +296,7 @@ class Attempts:
         give_up = functools.partial(requeue, session)
         self._tolerance.between = self._between = CollectiveLog(self._tolerance, self._block, give_up)
         self._window = Window(session.state)
+        self._end_evaluation = evaluation_ender(session.state)
         session.feeds.sampling = True
         for optimizer in session.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
@@ -347,6 +348,7 @@ class Attempts:
         assert self._window is not None
         assert self._between is not None
         if self._micros == 0:
+            self._end_evaluation()
             self._between.end()
             self.memory.begun()
             OUTPUTS.release()

@@ -1,6 +1,6 @@
 """Find a rank's replica, and clear what an aborted step leaves behind in FSDP2 and in pipelines."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from gridagent.train.instances import instances
@@ -56,6 +56,23 @@ def fully_sharded(state: RankState) -> Iterator[Any]:
     """All modules that went through `fully_shard`."""
     for module in state.modules.values():
         yield from (child for child in module.modules() if hasattr(child, "_get_fsdp_state"))
+
+
+def evaluation_ender(state: RankState) -> Callable[[], None]:
+    """Return what drops the traces of a forward pass that had no backward pass.
+
+    FSDP2 then keeps some parameters gathered and prefetches more in the next backward pass. A rank that
+    repeats the next step has forgotten both, so all must, or their collectives differ.
+    """
+    modules = list(fully_sharded(state))
+
+    def end() -> None:
+        for module in modules:
+            fsdp = module._get_fsdp_state()
+            if fsdp._is_root and fsdp._comm_ctx.post_forward_order:
+                module.reset_iter_state()
+
+    return end
 
 
 def forget_step(state: RankState) -> None:

@@ -164,8 +164,13 @@ def main() -> None:
                 optimizer.zero_grad()
                 record.wrote(session, loss)
                 session.end_step(loss=loss)  # gridctl
+                record.stepped = True
             if record.over(session):
                 break
+            # As in a framework: a rank that repeats a step does not evaluate again, its new peer does.
+            if "eval" in words and vars(record).pop("stepped", False):
+                with torch.no_grad():
+                    model(torch.ones(2, WIDTH))
     record.done(session)
     dist.destroy_process_group()
 

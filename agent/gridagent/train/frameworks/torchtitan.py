@@ -289,9 +289,6 @@ class _TitanRun(Run):
     def _validate(self, validate: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         self._between(validate, *args, **kwargs)
         self._flush()
-        # After a forward pass alone FSDP2 keeps some parameters gathered, and prefetches more in the next
-        # backward pass. A rank that repeats the next step has forgotten both, so all must.
-        forget_step(self.session.state)
 
     def _between(self, call: Callable[..., None], *args: Any, **kwargs: Any) -> bool:
         """Run what follows a step, if it is due in this process. Returns whether it ran to its end."""
