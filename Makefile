@@ -34,8 +34,9 @@ matrix: .venv/with-torchtitan .venv/ready
 	PYTHON=$(BIN)/python bash .ci/newest-torch
 
 # The table of docs/frameworks.md.
-support: .venv/ready
-	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml tests/real/test_frameworks.py tests/real/test_parallelisms.py
+support: .venv/with-torchtitan
+	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
+		tests/real/test_frameworks.py tests/real/test_torchtitan.py tests/real/test_parallelisms.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
 
 bench: .venv/ready

@@ -39,7 +39,9 @@ def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
     for at, (reasons, node) in enumerate(weighed):
         worse = (ours[1] for ours, its in zip(reasons, weighed[at - 1][0], strict=True) if ours[0] != its[0])
         words = [text for _, text in reasons if text]
-        found.append(Ranked(node=node, reasons=words, behind=next(worse, "its name") if at else ""))
+        found.append(
+            Ranked(node=node, reasons=words, behind=next(worse, "a tie, sorted by name") if at else "")
+        )
     return found
 
 

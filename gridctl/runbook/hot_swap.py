@@ -223,7 +223,8 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
             )
         if name != here.node and not (there.serial and here.serial):
             notes.append(
-                f"whether {name} and {here.node} are two machines is unknown: a chassis serial is missing"
+                f"cannot check that {name} and {here.node} are different machines: a chassis serial is"
+                " missing (`serial` in agent.toml sets one)"
             )
         if there.version != here.version:
             notes.append(f"the agents differ: {there.version} on {name}, {here.version} on {here.node}")

@@ -256,7 +256,7 @@ def pause_s(state_bytes: int, rates: Rates) -> tuple[float, str]:
     measured = [(size, ms) for size, ms in rates if size > 0 and ms > 0]
     if measured:
         slowest = min(size / ms for size, ms in measured) * 1000
-        basis = f"estimate from {len(measured)} earlier cuts here, the slowest at {slowest / 1e9:.2f} GB/s"
+        basis = f"estimate from {len(measured)} earlier cuts here, the slowest at {slowest / 1e6:,.1f} MB/s"
         return state_bytes / slowest, basis
     return 0.15 + state_bytes / ASSUMED_BYTES_PER_S, (
         f"estimate without a measurement of this fleet: {ASSUMED_BYTES_PER_S / 1e9:g} GB/s assumed"

@@ -1,7 +1,6 @@
 """What this process's agent may ask of it about hand-overs; each is carried out by a `Driver`."""
 
 import codecs
-import sys
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -13,7 +12,7 @@ from gridagent.train import sockets
 from gridagent.train.channels import MEET_TIMEOUT_S
 from gridagent.train.context import CONTEXT
 from gridagent.train.driver import Driver
-from gridagent.train.ending import end_process, end_soon, hold_s
+from gridagent.train.ending import end_process, end_soon, hold_s, say
 from gridagent.train.errors import HandoverError
 from gridagent.train.hashes import known_hashes
 from gridagent.train.sealed import KeyPair
@@ -99,10 +98,9 @@ class Handovers:
             end_process(self._session, "retired", 0)
 
     def _unreleased(self, bound_s: float) -> None:
-        print(
-            f"gridagent: rank {self._session.rank} trains elsewhere, and nobody released its old process"
-            f" within {bound_s:g} s: it ends by itself",
-            file=sys.stderr,
+        say(
+            f"rank {self._session.rank} trains elsewhere, and nobody released its old process"
+            f" within {bound_s:g} s: it ends by itself"
         )
         end_process(self._session, "released", 0)
 
@@ -193,6 +191,7 @@ class Handovers:
                 self._changed.wait_for(lambda: self.frozen, timeout=_COMMIT_S)
         if not self.frozen:
             raise HandoverError("this process holds its rank: only a frozen source can be released")
+        say(f"rank {self._session.rank} has moved to another process; this one ends")
         end_soon(self._session, "released")
         return {}
 

@@ -5,6 +5,8 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
+from gridagent.train.ending import say
+
 #: The adapters use private parts of these, which change between minor releases.
 TESTED = {
     "transformers": ("5.27",),
@@ -22,9 +24,9 @@ class Notices:
         self.given = False
 
     def say(self, text: str) -> None:
-        """Print one line. Not by `logging`, which frameworks silence on most ranks."""
+        """Print the line."""
         self.given = True
-        print(f"gridagent: {text}", file=sys.stderr, flush=True)
+        say(text)
 
     def not_served(self, why: str) -> None:
         """Warn that the script runs as it would without us."""
