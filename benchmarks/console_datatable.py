@@ -17,8 +17,8 @@ from textual.widgets import DataTable, Static
 from gridctl.control import connect
 from gridctl.home import Home
 from gridctl.model.live import Live
-from gridctl.model.picture import Picture
-from gridctl.tui.columns import NODES
+from gridctl.model.live_state import Picture
+from gridctl.tui.views.columns import NODES
 
 FILTER = "r003"
 COLUMNS = [column for column in NODES if not column.wide]

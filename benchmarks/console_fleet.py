@@ -17,9 +17,9 @@ import msgspec
 from aiohttp import web
 
 from gridagent.wire import NodeStatus, RankStatus, SpareStatus, StreamRecord
+from gridctl.control.api.live import ROWS_MAX
+from gridctl.control.api.server import Service
 from gridctl.control.controller import Controller
-from gridctl.control.live import ROWS_MAX
-from gridctl.control.server import Service
 from gridctl.home import Home
 from gridctl.model.fleet import Node
 from gridctl.trust import Authority
@@ -174,9 +174,9 @@ def print_stages(home: Path, nodes: int) -> None:
 
 def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
     """CPU milliseconds of each stage from what is known to a console's picture; bytes of a line."""
-    from gridctl.control.live import LIVE_S, Pictures
+    from gridctl.control.api.live import LIVE_S, Pictures
     from gridctl.model.live import Live
-    from gridctl.model.picture import Picture, line_between
+    from gridctl.model.live_state import Picture, line_between
 
     fleet = Fleet(home, nodes)
     pictures, told, shown = Pictures(fleet.controller), None, Picture()

@@ -33,8 +33,8 @@ import console_fleet
 
 from gridctl.control import connect
 from gridctl.home import Home
-from gridctl.tui.columns import NODES
-from gridctl.tui.heatmap import MODES
+from gridctl.tui.views.columns import NODES
+from gridctl.tui.views.fleet_colours import MODES
 
 WIDTH, HEIGHT = 160, 50
 KEYS = 100

@@ -33,10 +33,10 @@ from typing import Any
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from gridagent.train.hashes import hasher as hasher_by
-from gridagent.train.hashes import known_hashes
-from gridagent.train.sealed import KeyPair, Listener, SealedSocket, connect
-from gridagent.train.transfer import receive_state, send_state
+from gridagent.train.state.hashes import hasher as hasher_by
+from gridagent.train.state.hashes import known_hashes
+from gridagent.train.transport.encrypted import KeyPair, Listener, SealedSocket, connect
+from gridagent.train.transport.transfer import receive_state, send_state
 
 CHUNK_BYTES = 4 << 20
 TAG_BYTES = 16
@@ -174,7 +174,7 @@ def make_state(megabytes: int, seed: int) -> Any:
     """The demo's model, wide enough, with its AdamW moments and generators, as a rank holds it."""
     import torch
 
-    from gridagent.train.state import RankState
+    from gridagent.train.state.inventory import RankState
     from gridctl.demo.model import ByteModel, Text
 
     torch.set_num_threads(1)

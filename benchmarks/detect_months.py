@@ -18,15 +18,15 @@ from typing import Any
 
 import msgspec
 
-from gridctl.assess.hindsight import Hindsight
 from gridctl.assess.rates import tables
 from gridctl.assess.skill import Outcome, skills
-from gridctl.cli.detect import as_row
+from gridctl.cli.commands.detect import as_row
 from gridctl.detect.node import NodeWatch
-from gridctl.detect.playback import TICK_S, Playback
-from gridctl.detect.policy import builtin
-from gridctl.detect.score import Judge, Score, quantile, total
-from gridctl.ports.recording import Job, job_members
+from gridctl.ports.recording.reader import Job, job_members
+from gridctl.replay.forecast_score import Hindsight
+from gridctl.replay.playback import TICK_S, Playback
+from gridctl.replay.score import Judge, Score, quantile, total
+from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import fleet
 from gridctl.simulate.plan import life

@@ -39,7 +39,7 @@ print(len(took), took[len(took) // 2], took[int(len(took) * 0.95)])
 COMPACT = """
 import sys
 from pathlib import Path
-from gridctl.history.compact import Place, compact
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

@@ -30,13 +30,13 @@ import msgspec
 import year
 import year_samples
 
-from gridctl.control.client import Client
-from gridctl.detect.score import quantile
+from gridctl.client.api import Client
 from gridctl.history import History
-from gridctl.history.ask import asked_about, compose
-from gridctl.history.ask import questions as saved
+from gridctl.history.query.ask import asked_about, compose
+from gridctl.history.query.ask import questions as saved
 from gridctl.home import Home
 from gridctl.model.policy import Policy
+from gridctl.replay.score import quantile
 from gridctl.trust import Authority
 
 QUESTIONS = (

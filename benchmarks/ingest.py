@@ -21,9 +21,9 @@ import tracemalloc
 from collections.abc import Iterator
 
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Decision, Finding, WatchedNode
+from gridctl.rules.tables import builtin
 
 GPUS = 8
 START_UNIX_S = 1_790_000_000.0

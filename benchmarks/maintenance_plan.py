@@ -20,14 +20,14 @@ from runbook_world import NOW, node, rank, spare, status
 
 from gridagent.wire import NodeStatus, Seat
 from gridctl.model.fleet import Node
+from gridctl.model.maintenance import Maintenance, Terms
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.model.upkeep import Maintenance, Terms
-from gridctl.runbook.drains import Seen
 from gridctl.runbook.maintenance import Scene, plan
-from gridctl.runbook.selection import select
+from gridctl.runbook.slurm.drains import Seen
+from gridctl.runbook.swap.selection import select
 
 GPUS, RACK, JOB_NODES = 8, 16, 60
 

@@ -33,9 +33,9 @@ def end(role: str, pipe: Connection, megabytes: int) -> None:
     import torch
     from torch import nn
 
-    from gridagent.train.sealed import KeyPair, Listener, connect
-    from gridagent.train.state import RankState
-    from gridagent.train.transfer import receive_state, send_state
+    from gridagent.train.state.inventory import RankState
+    from gridagent.train.transport.encrypted import KeyPair, Listener, connect
+    from gridagent.train.transport.transfer import receive_state, send_state
 
     torch.set_num_threads(1)
     torch.optim.AdamW([torch.ones(64, 64) @ torch.ones(64, 64)])  # what torch imports and allocates once

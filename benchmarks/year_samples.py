@@ -13,8 +13,8 @@ from pathlib import Path
 import year
 
 from gridctl.history import History
-from gridctl.history.compact import Place, working
-from gridctl.history.telemetry import ORDERS
+from gridctl.history.storage.compact import Place, working
+from gridctl.history.storage.telemetry import ORDERS
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 from gridctl.simulate.machine import NIC

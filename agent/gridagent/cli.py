@@ -88,9 +88,9 @@ def _serve(arguments: argparse.Namespace) -> int:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.launch import command_to_run, place_in_job, register
     from gridagent.launcher.command import default_job, launcher_first
     from gridagent.launcher.detect import SUPERVISED, launcher_name
+    from gridagent.launcher.spec import command_to_run, place_in_job, register
 
     home = Home(arguments.home)
     config = home.config()
@@ -106,7 +106,7 @@ def _exec(arguments: argparse.Namespace) -> int:
         return _run(launch_line, dict(os.environ))
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
     if spares:
-        from gridagent.slot import Slot
+        from gridagent.launcher.slot import Slot
 
         return Slot(home, job, arguments.spares, [*words, "--", *argv]).run()
     command = command_to_run(argv)
@@ -125,7 +125,7 @@ def _exec(arguments: argparse.Namespace) -> int:
 
 def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
     """Become the command, or stay as its supervisor."""
-    from gridagent.launch import LaunchError
+    from gridagent.launcher.spec import LaunchError
 
     try:
         if supervise_in is None:
@@ -138,7 +138,7 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
 
 def _park(arguments: argparse.Namespace) -> int:
-    from gridagent.launch import session_environment
+    from gridagent.launcher.spec import session_environment
 
     if find_spec("torch") is None:
         raise AgentError(
@@ -185,7 +185,7 @@ def _join(arguments: argparse.Namespace) -> int:
 
 def _hook(arguments: argparse.Namespace) -> int:
     """Only a clear word fails it: Slurm drains a node for that, and agents that restart are no reason."""
-    from gridagent.local import ask
+    from gridagent.launcher.agent_client import ask
 
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
     told = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
@@ -200,7 +200,7 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    from gridagent.local import ask
+    from gridagent.launcher.agent_client import ask
 
     print(json.dumps(ask(Home(arguments.home)), indent=2))
     return 0

@@ -12,35 +12,35 @@ from typing import Any
 from aiohttp import web
 
 from gridagent import __version__, identity
+from gridagent.api import Service
 from gridagent.errors import AgentError, ConfigError, OpFailed
 from gridagent.home import AgentConfig, Home, boot_id, chassis_serial
 from gridagent.journal import JournalError
-from gridagent.launch import Launches
 from gridagent.launcher.registry import supervisors_in
-from gridagent.lease import Lease
-from gridagent.meet import Meetings
-from gridagent.ops import Effect, checkpoints, upkeep
-from gridagent.ops.desk import Desk
+from gridagent.launcher.spec import Launches
+from gridagent.ops import Effect, checkpoints, maintenance
+from gridagent.ops.cordon import Cordon, Cordons, Uncordon
+from gridagent.ops.dispatcher import Desk
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import RELAYED, Handovers, Relay, RetireSpare, SpecialiseSpare
-from gridagent.ops.log import OpLog
-from gridagent.ops.node import Cordon, Cordons, Uncordon
+from gridagent.ops.lease import Lease
+from gridagent.ops.oplog import OpLog
 from gridagent.ops.power import PowerCaps
 from gridagent.ops.reset import ResetNode
+from gridagent.ops.snapshot_store import Shelf
 from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
-from gridagent.service import Service
-from gridagent.session import Session
+from gridagent.peers import Meetings
+from gridagent.session_state import Session
 from gridagent.sessions import Sessions
-from gridagent.shelf import Shelf
 from gridagent.telemetry import Source, open_source
-from gridagent.telemetry.beat import Beat
-from gridagent.telemetry.gpus import Gpus
-from gridagent.telemetry.metrics import Samples
-from gridagent.telemetry.polled import Polled
+from gridagent.telemetry.gpu.source import Gpus
+from gridagent.telemetry.heartbeat import Beat
+from gridagent.telemetry.host.polled import Polled
+from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, NodeStatus
 
@@ -91,7 +91,7 @@ class Daemon:
             home.reset_lock,
         )
         self._reset.take_up(self.log)
-        self._upkeep = upkeep.Upkeep(home, config, self._reset, self._cordons, self.samples, self.spool)
+        self._upkeep = maintenance.Upkeep(home, config, self._reset, self._cordons, self.samples, self.spool)
         self._caps = PowerCaps(home.caps_file, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
@@ -119,7 +119,7 @@ class Daemon:
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
             "node.reset": self._reset,
-            **dict.fromkeys(upkeep.KINDS, self._upkeep),
+            **dict.fromkeys(maintenance.KINDS, self._upkeep),
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.home.launch, self.sessions),

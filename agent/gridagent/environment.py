@@ -153,7 +153,7 @@ NOT_COMPARED = (
     ),
     *("*_PORT", "*_PORT_*_TCP*", "*_PORT_*_UDP*", "container", "CONTAINER_*", "DOCKER_*", "SINGULARITY*"),
     *("APPTAINER*", "NV_*"),
-    # where programs and code lie: the code of a script is compared by its content, see `train/code.py`
+    # where programs and code lie: the code of a script is compared by its content, see `train/code_digest.py`
     *(
         "PATH",
         "MANPATH",

@@ -20,9 +20,9 @@ import msgspec
 
 from gridagent.errors import OpFailed, SessionLost
 from gridagent.framing import Unframer, WireError, frame
-from gridagent.launch import LaunchError, Launches
+from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_flaw
-from gridagent.session import Session
+from gridagent.session_state import Session
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
     WIRE_VERSION,
@@ -136,7 +136,7 @@ class Sessions:
         return {name: mark for name in newest if (mark := self._mark(name))}
 
     def _mark(self, session: str) -> str:
-        """What a process wrote down last, see `train/fingerprint.py`; "": nothing, or nothing of the kind."""
+        """Return a process's last fingerprint (`train/state/fingerprint.py`); "" if there is none."""
         try:
             with open(self._marks / session, "rb", opener=_open_at_once) as file:
                 mark = file.read(MARK_BYTES_MAX).decode("ascii", errors="replace").strip()

@@ -18,7 +18,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from gridagent.train import Session  # noqa: F401  # makes the backend "grid" known
-from gridagent.train.group import ForwardingGroup
+from gridagent.train.collectives.group import ForwardingGroup
 from gridctl.demo.model import VOCABULARY, ByteModel, Text
 
 WARM_STEPS = 5

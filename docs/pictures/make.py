@@ -15,18 +15,18 @@ from pathlib import Path
 from textual.pilot import Pilot
 from textual.widgets import Static
 
+from gridctl.client.api import Client
 from gridctl.control import ensure
-from gridctl.control.client import Client
 from gridctl.demo import Options, run
 from gridctl.home import Home
 from gridctl.model.live import Live
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run
+from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.confirm import Confirm
-from gridctl.tui.page import PageView
-from gridctl.tui.seat import Seat
-from gridctl.tui.themes import themes
+from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.themes import themes
+from gridctl.tui.views.detail import PageView
 
 SIZE = (100, 30)
 #: A picture fetches nothing: what is there of fixed width will do.

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 import msgspec
 
 from gridctl.assess.costs import After, Priors, Repeat, packaged, priors
-from gridctl.detect.policy import parse_table
 from gridctl.errors import ConfigError
+from gridctl.rules.tables import parse_table
 
 HOURS_A_YEAR = 8766.0
 #: A node whose GPUs nobody told of counts as one with so many.

@@ -10,7 +10,7 @@ import typer
 from typer.core import TyperGroup
 
 import gridctl
-from gridctl.cli.console import READ_ONLY, Console
+from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
 from gridctl.cli.output import on_terminal, open_streams, say
 from gridctl.errors import GridctlError, Refused
@@ -22,9 +22,9 @@ _COMMANDS = {
     "enroll": "trust:enroll",
     "grant": "trust:grant",
     "revoke": "trust:revoke",
-    "fleet": "views:fleet",
-    "nodes": "views:nodes",
-    "jobs": "views:jobs",
+    "fleet": "fleet:fleet",
+    "nodes": "fleet:nodes",
+    "jobs": "fleet:jobs",
     "spares": "spares:app",
     "topology": "topology:topology",
     "latency": "topology:latency",
@@ -77,7 +77,7 @@ class _Commands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self._made:
             module, _, member = _COMMANDS[name].partition(":")
-            room = import_module(f"gridctl.cli.{module}")
+            room = import_module(f"gridctl.cli.commands.{module}")
             found = getattr(room, member)
             maker = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
             if isinstance(found, typer.Typer):
@@ -139,7 +139,7 @@ def _alone(context: typer.Context) -> None:
     if not on_terminal():
         print(context.get_help(), file=sys.stderr)
         raise typer.Exit(Exit.USAGE)
-    from gridctl.cli.tui import tui
+    from gridctl.cli.commands.tui import tui
 
     tui(context)
 

@@ -10,16 +10,16 @@ import typer.main
 from gridctl.cli.app import root
 from gridctl.cli.exits import MEANINGS
 from gridctl.history import VIEWS
-from gridctl.history.ask import Question, questions
-from gridctl.history.schema import meanings
-from gridctl.model import where
+from gridctl.history.query.ask import Question, questions
+from gridctl.history.query.schema import meanings
+from gridctl.model.filter import parser
 
 WIDTH = 100
 
 VIEWS_HEAD = """\
 # Views and saved questions
 
-Made by `python -m gridctl.cli.docs` from `views.sql` and `questions/` of `gridctl/history`; do not edit.
+Made by `python -m gridctl.cli.docs` from `views.sql` and the questions in `gridctl/history`; do not edit.
 [history.md](history.md) says how to ask. Units stand in the names: `_unix_s` seconds since 1970 UTC, `_s`
 seconds, `_ms` milliseconds, `_h` hours, `_bytes` bytes. What is not known is null.
 """
@@ -84,7 +84,7 @@ def document() -> str:
     """The whole file."""
     rows = "".join(f"| {int(code)} | {meaning} |\n" for code, meaning in MEANINGS.items())
     sections = "".join(f"\n## {path}\n\n```text\n{text}\n```\n" for path, text in _commands())
-    _, _, grammar = inspect.cleandoc(where.__doc__ or "").partition("\n\n")
+    _, _, grammar = inspect.cleandoc(parser.__doc__ or "").partition("\n\n")
     return f"{HEAD}{rows}\n## Filters\n\n{FILTERS}\n{grammar}\n{sections}"
 
 

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 import typer
 
-from gridctl.cli.calls import calls_page
-from gridctl.cli.console import Console, gate
+from gridctl.cli.confirm import consent
+from gridctl.cli.context import Console, gate
+from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
-from gridctl.cli.gate import consent
 from gridctl.cli.output import Column, Format, say
 from gridctl.cli.page import Page, duration, full, local, present, tell
 from gridctl.errors import Refused, Unanswered

@@ -38,7 +38,7 @@ def where_over(columns: Sequence[Column]) -> Any:
     """The option --where of a command that lists items with these columns; `listing` takes what it gives."""
 
     def names(incomplete: str) -> list[str]:
-        from gridctl.model.where import complete
+        from gridctl.model.filter.parser import complete
 
         return complete(incomplete, [column.title for column in columns])
 
@@ -116,7 +116,7 @@ def kept(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[An
     """The items that match a filter over the columns' titles and bare values. Raises `WhereError`."""
     if not where:
         return list(items)
-    from gridctl.model.where import parse
+    from gridctl.model.filter.parser import parse
 
     found = parse(where, [column.title for column in columns])
     now_unix_s = time.time()

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.control.client import Client
+    from gridctl.client.api import Client
 
 
 def main(home: Home, *, read_only: bool = False, listen: str = "") -> None:
@@ -14,7 +14,7 @@ def main(home: Home, *, read_only: bool = False, listen: str = "") -> None:
     `listen` ("HOST:PORT"): nodes join and renew there as well; HOST is the address that they call.
     Raises `ConfigError`, or `GridctlError` if another one is at work.
     """
-    from gridctl.control.serving import serve
+    from gridctl.control.process import serve
 
     serve(home, read_only=read_only, listen=listen)
 
@@ -24,13 +24,13 @@ def ensure(home: Home) -> "Client":
 
     Raises `Unanswered` with the last lines of its log if it does not come up.
     """
-    from gridctl.control.process import ensure_running
+    from gridctl.client.spawn import ensure_running
 
     return ensure_running(home)
 
 
 def connect(home: Home) -> "Client":
     """A client of the home's controller, if one runs. Raises `Unanswered`."""
-    from gridctl.control.process import connect_running
+    from gridctl.client.spawn import connect_running
 
     return connect_running(home)

@@ -13,47 +13,48 @@ import msgspec
 
 from gridagent.wire import FreezeRequest, StreamRecord
 from gridctl.assess.spares import Candidate
-from gridctl.control.alarm import Alarm
-from gridctl.control.assessor import Assessor
-from gridctl.control.autopilot import Autopilot
-from gridctl.control.checkpoints.curator import Curator
-from gridctl.control.cordons import uncordon
-from gridctl.control.devicelog import DeviceLog
-from gridctl.control.driver import Driver
-from gridctl.control.facts import journal_facts
-from gridctl.control.followers import Followers
-from gridctl.control.freezes import relay_missed, spread
-from gridctl.control.herald import Herald
-from gridctl.control.introducer import Introducer
-from gridctl.control.keeper import Keeper
-from gridctl.control.lease import FleetLease
-from gridctl.control.ledger import Ledger
-from gridctl.control.notary import Notary
-from gridctl.control.placement import candidates
-from gridctl.control.planner import make_plan
-from gridctl.control.poll import POLL_S, Poll
-from gridctl.control.scheduler import Scheduler
-from gridctl.control.sentinel import Sentinel, close_incident
-from gridctl.control.settings import detect_policy, load_fleet, load_policy
-from gridctl.control.steplog import StepLog
-from gridctl.control.taps import Taps
-from gridctl.control.trustee import Trustee
-from gridctl.control.turns import turn_for_ever
-from gridctl.control.upkeep.maintainer import Maintainer
-from gridctl.control.upkeep.warden import Warden
-from gridctl.control.witnesses import Witnesses
+from gridctl.config import detect_policy, load_fleet, load_policy
+from gridctl.control.archive.signer import Notary
+from gridctl.control.archive.taps import Taps
+from gridctl.control.archive.telemetry import Keeper
+from gridctl.control.checkpoints.manager import Curator
+from gridctl.control.fleet.freezes import relay_missed, spread
+from gridctl.control.fleet.inventory import journal_facts
+from gridctl.control.fleet.lease import FleetLease
+from gridctl.control.fleet.peer_probes import Witnesses
+from gridctl.control.fleet.poll_timer import Alarm
+from gridctl.control.fleet.poller import POLL_S, Poll
+from gridctl.control.fleet.preconnect import Introducer
+from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.fleet.streams import Followers
+from gridctl.control.fleet.tls import Trustee
+from gridctl.control.incidents.monitor import Sentinel, close_incident
+from gridctl.control.incidents.notifier import Herald
+from gridctl.control.incidents.risk import Assessor
+from gridctl.control.maintenance.manager import Maintainer
+from gridctl.control.maintenance.quarantine import Warden
+from gridctl.control.runs.autopilot import Autopilot
+from gridctl.control.runs.cordons import uncordon
+from gridctl.control.runs.executor import Driver
+from gridctl.control.runs.placement import candidates
+from gridctl.control.runs.planner import make_plan
+from gridctl.control.services import turn_for_ever
+from gridctl.control.slurm.manager import Scheduler
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
+from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import ENDS, Run
 from gridctl.ports.agents import Agents
-from gridctl.runbook import gates, preflight
-from gridctl.runbook.dry import dry_rest, dry_run, leases
-from gridctl.runbook.engine import RunState
-from gridctl.runbook.events import BackAsked, Event, Halted, Started
-from gridctl.runbook.selection import refuse_if_fatal
-from gridctl.runbook.wayback import check_not_past, done
+from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.dry_run import dry_rest, dry_run, leases
+from gridctl.runbook.engine.events import BackAsked, Event, Halted, Started
+from gridctl.runbook.engine.machine import RunState
+from gridctl.runbook.engine.rollback import check_not_past, done
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.selection import refuse_if_fatal
 from gridctl.trust import IdentityError
 
 log = logging.getLogger("gridctl.control")

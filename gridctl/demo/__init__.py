@@ -24,7 +24,7 @@ from gridctl.model.plans import Plan, Request
 from gridctl.model.runs import ENDS, Incident, Run
 
 if TYPE_CHECKING:
-    from gridctl.control.client import Client
+    from gridctl.client.api import Client
 
 __all__ = ["DemoError", "Options", "run"]
 
@@ -64,7 +64,7 @@ def run(options: Options, carry_out: CarryOut) -> dict[str, Any]:
 
 
 def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) -> dict[str, Any]:
-    from gridctl.control.process import ensure_running
+    from gridctl.client.spawn import ensure_running
 
     if not fleet.has_room():
         raise DemoError(

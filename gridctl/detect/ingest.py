@@ -7,10 +7,10 @@ passed over. All else goes the whole way through `Watch.feed`; outputs are the s
 import msgspec
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import DetectPolicy
-from gridctl.detect.still import Shape
-from gridctl.detect.watch import Watch
+from gridctl.detect.unchanged import Shape
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Output
+from gridctl.rules.tables import DetectPolicy
 
 
 class Ingest:

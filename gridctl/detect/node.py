@@ -10,23 +10,22 @@ from msgspec.structs import replace
 
 from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
-from gridctl.detect.absent import Absent
-from gridctl.detect.blind import Blind
-from gridctl.detect.device import Cleared, Device
-from gridctl.detect.grounds import grounds, weight
-from gridctl.detect.heartbeat import gone, unheard
-from gridctl.detect.holds import Holds
-from gridctl.detect.kernel import KernelLog, suppressed, told_late
-from gridctl.detect.levels import Levels
-from gridctl.detect.memory import Memory
-from gridctl.detect.policy import DetectPolicy
-from gridctl.detect.programs import printed
-from gridctl.detect.pulse import Pulse
-from gridctl.detect.relapses import Relapses
-from gridctl.detect.sources import Sources
-from gridctl.detect.stale import Stale
-from gridctl.detect.still import Shape, Still, Value, comparable
-from gridctl.detect.surroundings import Surroundings
+from gridctl.detect.hardware.gpu import Cleared, Device
+from gridctl.detect.hardware.gpu_log import KernelLog, suppressed, told_late
+from gridctl.detect.hardware.host_log import Surroundings
+from gridctl.detect.hardware.job_log import printed
+from gridctl.detect.hardware.memory import Memory
+from gridctl.detect.hardware.repeats import Relapses
+from gridctl.detect.hardware.stale import Stale
+from gridctl.detect.hardware.thresholds import Levels
+from gridctl.detect.liveness.heartbeat import gone, unheard
+from gridctl.detect.liveness.holds import Holds
+from gridctl.detect.liveness.missing_gpus import Absent
+from gridctl.detect.liveness.node_heartbeat import Pulse
+from gridctl.detect.liveness.sources import Sources
+from gridctl.detect.liveness.unmonitored import Blind
+from gridctl.detect.unchanged import Shape, Still, Value, comparable
+from gridctl.detect.verdict import grounds, weight
 from gridctl.model.actions import stronger
 from gridctl.model.findings import (
     SEVERITIES,
@@ -37,6 +36,7 @@ from gridctl.model.findings import (
     Verdict,
     WatchedNode,
 )
+from gridctl.rules.tables import DetectPolicy
 
 _WEIGHS = SEVERITIES.index("warning")
 _GONE = ("node", "peer_unreachable", "heartbeat")

@@ -3,6 +3,6 @@
 `History` answers questions; `compact` and its fellows write the store. DuckDB is imported where it is used.
 """
 
-from gridctl.history.reader import VIEWS, History, HistoryError
+from gridctl.history.query.reader import VIEWS, History, HistoryError
 
 __all__ = ["VIEWS", "History", "HistoryError"]

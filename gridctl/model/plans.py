@@ -125,7 +125,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     text: str
     calls: list[Call] = []
-    precheck: str = ""  #: name of a check in `gridctl.runbook.checks`, "" for none
+    precheck: str = ""  #: name of a check in `gridctl.runbook.engine.checks`, "" for none
     verify: str = ""  #: likewise, after the calls
     inverse: list[Call] = []
     stays_after: str = ""  #: name of a later step: once its calls may have had an effect, this is not undone

@@ -20,7 +20,7 @@ Data of the journal's records, by kind (all carry `incident` where there is one)
     audit     {"what": note|link|ack|assign, "incident", "who", "reason", "value"}: a person's doing; `value`
               is the link's address or who it is assigned to, a note's words are its reason
     notice    {"incident", "thread", "route", "receiver", "event", "incidents", "escalation", "state":
-              sent|failed|given-up, "text"}: what was told to whom (`gridctl.notify.duty`)
+              sent|failed|given-up, "text"}: what was told to whom (`gridctl.notify.schedule`)
     facts     {"node", "rack", "node_class", "nvlink_domain", "cooling_zone", "driver", "gpu_model", "gpus",
               "serial", "boot_id", "version", "spare", "jobs": {job: [rank]}, "devices": {device: {"uuid",
               "serial", "pci", "name"}}}: what a node is, once and whenever something of it changes
@@ -110,7 +110,7 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Act(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """POST /v1/incident/ID/VERB: what a person does to an incident, see `gridctl.control.acts`."""
+    """POST /v1/incident/ID/VERB: what a person does to an incident (`control/incidents/actions.py`)."""
 
     who: str
     reason: str  #: why; of a note, its words

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.findings import SEVERITIES
-from gridctl.notify.duty import Notice, Subject
+from gridctl.notify.schedule import Notice, Subject
 
 LINE_CHARS_MAX = 300
 LINES_MAX = 20

@@ -10,10 +10,10 @@ from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionRepor
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, several
 from gridctl.model.plans import Call, Step
-from gridctl.runbook.calls import GONE, to_node, to_session
-from gridctl.runbook.errand import Errand
+from gridctl.runbook.engine.calls import GONE, to_node, to_session
+from gridctl.runbook.job_command import Errand
 from gridctl.runbook.replication import buddies
-from gridctl.runbook.selection import members_of, status_of
+from gridctl.runbook.swap.selection import members_of, status_of
 
 #: By seconds, the clock is looked at about so often in one interval, and after so many steps at most.
 _LOOKS, _LOOK_STEPS_MAX = 16, 20

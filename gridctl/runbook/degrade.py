@@ -8,9 +8,9 @@ from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, at_work
 from gridctl.model.plans import Call, Request, Step
-from gridctl.runbook.calls import GONE, to_node, to_session
-from gridctl.runbook.errand import Errand
-from gridctl.runbook.selection import status_of
+from gridctl.runbook.engine.calls import GONE, to_node, to_session
+from gridctl.runbook.job_command import Errand
+from gridctl.runbook.swap.selection import status_of
 
 
 def dealt(counts: Sequence[int], rank: int, speed: float) -> list[int]:

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank
 from gridctl.model.plans import Request, Step
-from gridctl.runbook.calls import GONE, to_session
-from gridctl.runbook.errand import Errand
-from gridctl.runbook.selection import member_of
+from gridctl.runbook.engine.calls import GONE, to_session
+from gridctl.runbook.job_command import Errand
+from gridctl.runbook.swap.selection import member_of
 
 #: A job hangs once no step has ended for so many of its usual ones, and for so long.
 HANGS_STEPS, HANGS_S = 5, 3.0

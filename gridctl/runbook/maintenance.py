@@ -18,15 +18,15 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node, at_work, several, spares
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.live import Saved
+from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, Terms, Visit, Work
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import SlurmJob
-from gridctl.model.upkeep import ACTIVE, OUT, Maintenance, Terms, Visit, Work
-from gridctl.runbook.allocations import POOL, allocations_in, keeps
-from gridctl.runbook.drains import Seen
-from gridctl.runbook.launchers import must_stay_up
+from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.reset import OF_A_GPU, REBOOT
-from gridctl.runbook.window import window
+from gridctl.runbook.slurm.allocations import POOL, allocations_in, keeps
+from gridctl.runbook.slurm.drains import Seen
+from gridctl.runbook.swap.launchers import must_stay_up
 
 #: Work that ends all processes of a node, which therefore leaves Slurm's jobs first.
 POWERS_OFF = ("reboot", "repair", "replace")

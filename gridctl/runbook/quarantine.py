@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
 from gridctl.model.fleet import Node, several
-from gridctl.model.upkeep import Case, Hardware
+from gridctl.model.maintenance import Case, Hardware
 
 
 def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Hardware:

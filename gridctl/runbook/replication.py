@@ -9,9 +9,9 @@ from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, p
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Step
-from gridctl.runbook.calls import GONE, to_node, to_session
-from gridctl.runbook.errand import Errand
-from gridctl.runbook.selection import members_of
+from gridctl.runbook.engine.calls import GONE, to_node, to_session
+from gridctl.runbook.job_command import Errand
+from gridctl.runbook.swap.selection import members_of
 
 
 def buddies(names: Iterable[str], nodes: Mapping[str, Node]) -> dict[str, str]:

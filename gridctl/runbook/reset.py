@@ -15,13 +15,14 @@ from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.plans import Call, Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.runbook import basis, preflight
-from gridctl.runbook.checks import Check, Context, Problem
-from gridctl.runbook.evidence import LOST_BY, missing, newest
-from gridctl.runbook.gates import seal
-from gridctl.runbook.launchers import must_stay_up
-from gridctl.runbook.preflight import fatal
-from gridctl.runbook.selection import refuse_if_fatal, status_of
+from gridctl.runbook.engine import preconditions
+from gridctl.runbook.engine.checks import Check, Context, Problem
+from gridctl.runbook.engine.evidence import LOST_BY, missing, newest
+from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.launchers import must_stay_up
+from gridctl.runbook.swap.preflight import fatal
+from gridctl.runbook.swap.selection import refuse_if_fatal, status_of
 
 #: What the two are called among the actions of findings.
 GPU, REBOOT = "drain_and_reset_gpu", "evacuate_and_reboot"
@@ -84,7 +85,7 @@ def build(
             created_unix_s=now_unix_s,
             expires_unix_s=now_unix_s + policy.plan_expiry_s,
             steps=list(_steps(request, node, samples, collects=collects)),
-            relied_on=basis.of_node(node.name, nodes),
+            relied_on=preconditions.of_node(node.name, nodes),
             action=action,
             waiver=request.waiver,
             notes=list(_notes(request, node, samples, incident, action)),

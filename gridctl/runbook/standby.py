@@ -1,6 +1,6 @@
 """Hot standbys: which ranks have one, and the runbook `standby-drop`. Pure.
 
-`standby-add` is the first half of a swap by a shadow: see `steps.py`.
+`standby-add` is the first half of a swap by a shadow: see `swap/steps.py`.
 """
 
 from collections.abc import Mapping
@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Request, Step
-from gridctl.runbook.calls import GONE, to_node, to_session
-from gridctl.runbook.errand import Errand
-from gridctl.runbook.selection import member_of
-from gridctl.runbook.spares import standbys_of
+from gridctl.runbook.engine.calls import GONE, to_node, to_session
+from gridctl.runbook.job_command import Errand
+from gridctl.runbook.swap.selection import member_of
+from gridctl.runbook.swap.spares import standbys_of
 
 #: For so long it counts that a rank was said to stand or to be lost: that ends only by somebody's act.
 _JUST_S = 0.25
@@ -35,7 +35,7 @@ def to_ask(job: Job, nodes: Mapping[str, Node], now_unix_s: float) -> set[str]:
 def callees(nodes: Mapping[str, Node]) -> dict[str, set[str]]:
     """Node -> those that it calls when a standby takes over.
 
-    The dead rank's buddy takes the chair (`selection.py`): all members call it, and it calls the standby.
+    The dead rank's buddy coordinates (`swap/selection.py`): all members call it, and it calls the standby.
     """
     following = [(spare, its) for spare in spares(nodes.values()) if (its := spare.following) and its.standby]
     known = {job.name: job for job in jobs(nodes.values())} if following else {}

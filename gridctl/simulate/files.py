@@ -8,7 +8,7 @@ import msgspec
 
 from gridagent.wire import StreamRecord
 from gridctl.model.truth import Truth
-from gridctl.ports.recording import packing, truth_path
+from gridctl.ports.recording.reader import packing, truth_path
 
 
 def write(path: Path, header: dict[str, Any], records: Iterable[StreamRecord], truth: Truth) -> int:

@@ -1,7 +1,7 @@
 """What people did with the fleet's trust, one line an act: `trust/acts.jsonl`.
 
 The commands that make, give and take certificates work without a controller, and the journal has one
-writer: the controller, which takes these lines over (`gridctl.control.trustee`). Nothing secret is in them.
+writer: the controller, which takes these lines over (`gridctl.control.fleet.tls`). Nothing secret is in them.
 """
 
 import fcntl

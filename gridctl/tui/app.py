@@ -19,34 +19,34 @@ from textual.widgets import Input, Static
 
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.live import Live
-from gridctl.model.picture import Picture
-from gridctl.tui.acting import Acting
-from gridctl.tui.ahead import at_once
+from gridctl.model.live_state import Picture
+from gridctl.tui.actions.commands import Commands
+from gridctl.tui.actions.flow import Acting
+from gridctl.tui.actions.palette import Ours
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
-from gridctl.tui.chooser import Chooser
-from gridctl.tui.clipboard import copy
-from gridctl.tui.colourless import Colourless, Letters
-from gridctl.tui.commands import Commands
-from gridctl.tui.edges import COUNTED, counted, hints, last_lines
-from gridctl.tui.feed import Feed, Lost, Lull, Told, in_thread
-from gridctl.tui.fitting import short
-from gridctl.tui.fleet import FleetView
-from gridctl.tui.glass import GlassApp
-from gridctl.tui.help import HelpView
-from gridctl.tui.line import Line
-from gridctl.tui.lists import ListView, NodesView
-from gridctl.tui.palette import Ours
-from gridctl.tui.replay import Player
-from gridctl.tui.seat import Seat
-from gridctl.tui.sheet import CoveredScreen, CoveredSwitcher
-from gridctl.tui.themes import DEFAULT, MONO
-from gridctl.tui.trail import Trail
-from gridctl.tui.view import Change, View
-from gridctl.tui.views import ABOUT, BY_NUMBER, OTHERS
+from gridctl.tui.data.feed import Feed, Lost, Lull, Told, in_thread
+from gridctl.tui.data.navigation import Trail
+from gridctl.tui.data.replay import Player
+from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.themes import DEFAULT, MONO
+from gridctl.tui.terminal.clipboard import copy
+from gridctl.tui.terminal.monochrome import Colourless, Letters
+from gridctl.tui.terminal.screen_diff import GlassApp
+from gridctl.tui.typeahead import at_once
+from gridctl.tui.views.base import Change, View
+from gridctl.tui.views.chooser import Chooser
+from gridctl.tui.views.fleet import FleetView
+from gridctl.tui.views.help import HelpView
+from gridctl.tui.views.lists import ListView, NodesView
+from gridctl.tui.views.registry import ABOUT, BY_NUMBER, OTHERS
+from gridctl.tui.widgets.prompt import Line
+from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
+from gridctl.tui.widgets.status_bar import COUNTED, counted, hints, last_lines
+from gridctl.tui.widgets.text import short
 from gridctl.visible import visible
 
 if TYPE_CHECKING:
-    from gridctl.control.client import Client
+    from gridctl.client.api import Client
 
 T = TypeVar("T")
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from textual.binding import Binding
 
-from gridctl.tui.fleet import FleetView
-from gridctl.tui.lists import ListView, NodesView
-from gridctl.tui.view import View
-from gridctl.tui.views import BY_NUMBER
+from gridctl.tui.views.base import View
+from gridctl.tui.views.fleet import FleetView
+from gridctl.tui.views.lists import ListView, NodesView
+from gridctl.tui.views.registry import BY_NUMBER
 
 _KEYS = (
     *(

@@ -17,13 +17,13 @@ from crash_fleet import CrashFleet
 from s3 import moto
 
 from gridagent import wire
-from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, Line
 from gridagent.train.checkpoint.loading import Loaded
-from gridagent.train.checkpoint.pieces import Placement
 from gridagent.train.checkpoint.reader import VaultReader
+from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Room, Stager
 from gridagent.train.checkpoint.writer import VaultWriter
-from gridagent.train.state import RankState, digests
+from gridagent.train.state.inventory import RankState, digests
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.model.checkpoints import Checkpoint
 from gridctl.trust.escrow import Escrow

@@ -8,15 +8,15 @@ from swap_fleet import SwapFleet
 from textual.pilot import Pilot
 from textual.widgets import Static
 
-from gridctl.cli.console import Console
+from gridctl.cli.context import Console
+from gridctl.client.api import Client
 from gridctl.control import ensure
-from gridctl.control.client import Client
 from gridctl.model.live import Live
+from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.confirm import Confirm
-from gridctl.tui.page import PageView
-from gridctl.tui.seat import Seat
-from gridctl.tui.themes import themes
+from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.themes import themes
+from gridctl.tui.views.detail import PageView
 
 PATIENCE_S = 120.0
 

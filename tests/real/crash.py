@@ -3,7 +3,7 @@
 cell = Cell(fleet, POINTS[3], "source")
 cell.check()      # raises AssertionError where a promise is broken; cell.seen tells how it ended
 
-Held means: the process stops itself (SIGSTOP, see gridagent.train.damage) as one machine of the
+Held means: the process stops itself (SIGSTOP, see transport/fault_injection.py) as one machine of the
 transaction enters a phase, or, in the preparation, the test stops it. Whoever is killed is killed while
 it stands so; then the held process goes on. A killed agent is started again on its home, as systemd
 would; a killed controller's run is taken up by its successor.

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from gridagent.telemetry import Reading
-from gridagent.telemetry.gpus import Gpus, Timing
+from gridagent.telemetry.gpu.source import Gpus, Timing
 
 DEADLINE_S = 120.0
 #: What firmware keeps is read once in a test, and nothing is given up on that is only late.

@@ -15,10 +15,10 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from gridagent.train import sockets
-from gridagent.train.backend import register
-from gridagent.train.group import GroupRegistry
-from gridagent.train.tolerance import StepAborted
+from gridagent.train.collectives import sockets
+from gridagent.train.collectives.backend import register
+from gridagent.train.collectives.failures import StepAborted
+from gridagent.train.collectives.group import GroupRegistry
 
 
 def received_bytes(descriptor: int) -> int:

@@ -13,9 +13,9 @@ from agents import free_port
 from aiohttp import web
 
 from gridagent import journal
-from gridctl.control.herald import Herald
-from gridctl.control.ledger import Ledger
+from gridctl.control.incidents.notifier import Herald
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
 from gridctl.model.fleet import Node
 
 PATIENCE_S = 60.0

@@ -13,8 +13,8 @@ from typing import TypeVar
 from agents import DEADLINE_S, Agent, Fleet, free_port, pause_s
 from forkserver import PROGRAMS, Process, shared
 
+from gridctl.client.api import Client, listens
 from gridctl.control import ensure
-from gridctl.control.client import Client, listens
 from gridctl.errors import Unanswered
 from gridctl.home import Home
 from gridctl.model.fleet import Job, Spare

@@ -10,11 +10,11 @@ from gpu_heard import BRISK, CALM, Heard, listen
 
 from gridagent.home import Home
 from gridagent.telemetry import open_source
-from gridagent.telemetry.amdsmi import AmdSmi
-from gridagent.telemetry.amdsmi_gpu import FAST, SLOW
-from gridagent.telemetry.gpus import Timing
-from gridagent.telemetry.nvml_gpu import FAST as NVML_FAST
-from gridagent.telemetry.nvml_gpu import SLOW as NVML_SLOW
+from gridagent.telemetry.gpu.amdsmi import AmdSmi
+from gridagent.telemetry.gpu.amdsmi_gpu import FAST, SLOW
+from gridagent.telemetry.gpu.nvml_gpu import FAST as NVML_FAST
+from gridagent.telemetry.gpu.nvml_gpu import SLOW as NVML_SLOW
+from gridagent.telemetry.gpu.source import Timing
 
 __all__ = ["library", "stub"]  # fixtures
 

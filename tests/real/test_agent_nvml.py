@@ -13,9 +13,9 @@ from nvml_stub import Stub, compiled, library, stub
 from gridagent.home import Home
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridagent.telemetry import open_source
-from gridagent.telemetry.gpus import HUNG_MAX, Timing
-from gridagent.telemetry.nvml import Nvml
-from gridagent.telemetry.nvml_gpu import FAST, LINKS, SLOW
+from gridagent.telemetry.gpu.nvml import Nvml
+from gridagent.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
+from gridagent.telemetry.gpu.source import HUNG_MAX, Timing
 
 __all__ = ["library", "stub"]  # fixtures
 
@@ -390,7 +390,7 @@ def test_children_that_cannot_even_be_killed_are_few(stub: Stub, monkeypatch: py
 
 def test_the_child_is_light(stub: Stub) -> None:
     """It is one of two processes of the agent on every node."""
-    seen = "import sys, gridagent.telemetry.nvml_child, pynvml; print(*sys.modules)"
+    seen = "import sys, gridagent.telemetry.gpu.nvml_child, pynvml; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", seen], check=True, capture_output=True, text=True).stdout
     assert {"aiohttp", "cryptography", "asyncio", "torch", "ssl"} & set(modules.split()) == set()
 

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from secret_service import secret_service
 
 from gridagent.journal import Journal, read
-from gridctl.history.audit import audit
+from gridctl.history.audit.verify import audit
 from gridctl.trust.checkpoints import AuditKey, append
 
 WRITER = """

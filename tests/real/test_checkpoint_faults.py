@@ -23,8 +23,8 @@ from s3 import ceph, moto
 from test_attempt import in_full
 
 from gridagent.checkpoint import manifest
-from gridagent.checkpoint.line import CheckpointError, Line
-from gridagent.train.packing import memory_of
+from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.train.state.packing import memory_of
 from gridagent.wire import CHECKPOINT_TIERS, Manifest
 from gridctl.errors import Refused
 from gridctl.trust import Authority

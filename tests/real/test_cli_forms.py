@@ -13,7 +13,7 @@ import yaml
 from command_line import data
 from swap_fleet import SwapFleet, parked, swap_fleet, training
 
-from gridagent.ops.node import CordonState
+from gridagent.ops.cordon import CordonState
 from gridctl.cli.app import root
 from gridctl.cli.output import Format
 from gridctl.home import Home

@@ -7,10 +7,10 @@ from console_person import Person, sit
 from swap_fleet import SwapFleet, swap_fleet, wait_for
 
 from gridagent.journal import Record
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.model.plans import Request
 from gridctl.model.runs import Incident
-from gridctl.tui.log import LogView
+from gridctl.tui.views.log import LogView
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ from command_line import OnTerminal, data, gridctl
 from swap_fleet import JOB, SwapFleet, swap_fleet, wait_for
 
 from gridagent.wire import StepEntry
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.findings import Finding
 from gridctl.model.runs import Incident

@@ -10,7 +10,7 @@ import pytest
 from swap_fleet import PATIENCE_S, SwapFleet, ended, gate, parked, swap_fleet, training, wait_for
 
 from gridagent.journal import Record, Tail, read, verify
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.runs import Incident, Run

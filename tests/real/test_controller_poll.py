@@ -12,8 +12,8 @@ from command_line import data, gridctl
 from swap_fleet import SwapFleet, swap_fleet, wait_for
 
 from gridctl.cli.exits import Exit
-from gridctl.control.client import Client
-from gridctl.control.poll import pause_s
+from gridctl.client.api import Client
+from gridctl.control.fleet.poller import pause_s
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate, Request

@@ -24,7 +24,7 @@ from swap_fleet import (
 )
 
 from gridagent.journal import read, verify
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import GridctlError, Refused, Unanswered
 from gridctl.home import Home
 from gridctl.model.fleet import Node, Spare

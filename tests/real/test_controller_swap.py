@@ -4,9 +4,9 @@ import pytest
 from swap_fleet import ended, gate, parked, swap_fleet, training, wait_for
 
 from gridagent.journal import verify
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.history import History
-from gridctl.history.acts import Wish, acts
+from gridctl.history.audit.actions import Wish, acts
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.runs import Incident

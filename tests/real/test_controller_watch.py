@@ -13,7 +13,7 @@ from command_line import data
 from swap_fleet import SwapFleet, ended, gate, parked, swap_fleet, training, wait_for
 
 from gridagent.journal import Tail, read
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.history import History
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import read as read_incident

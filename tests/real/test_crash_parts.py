@@ -11,7 +11,7 @@ import pytest
 from agents import DEADLINE_S, Fleet, Refused, fleet, wait_for
 
 from gridagent import framing, wire
-from gridagent.train.link import Link, LinkError
+from gridagent.train.agent_link import Link, LinkError
 
 
 @pytest.fixture

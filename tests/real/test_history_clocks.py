@@ -9,17 +9,17 @@ from incident_story import INCIDENT, NOW, STORY
 
 from gridagent.journal import Journal, read
 from gridctl.history import History, HistoryError
-from gridctl.history.acts import Wish, acts
-from gridctl.history.ask import Asked, compose, questions
-from gridctl.history.audit import audit
-from gridctl.history.compact import Place, compact
+from gridctl.history.audit.actions import Wish, acts
+from gridctl.history.audit.siem import ecs
+from gridctl.history.audit.verify import audit
+from gridctl.history.query.ask import Asked, compose, questions
 from gridctl.history.report import markdown, page
 from gridctl.history.report.compare import compare
 from gridctl.history.report.derive import report
 from gridctl.history.report.document import SET_BACK, document
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import read as sources
-from gridctl.history.siem import ecs
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept, Policy
 

@@ -15,9 +15,9 @@ from incident_story import write
 from gridagent.journal import Journal, verify
 from gridagent.wire import StreamRecord
 from gridctl.history import VIEWS, History
-from gridctl.history.compact import Place, compact
-from gridctl.history.export import STORAGE, ExportError, export, take_in
-from gridctl.history.spool import Spool
+from gridctl.history.query.export import STORAGE, ExportError, export, take_in
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

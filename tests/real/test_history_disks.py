@@ -12,7 +12,7 @@ from incident_story import INCIDENT, write
 
 from gridctl.cli.exits import Exit
 from gridctl.history import History
-from gridctl.history.compact import Place, compact
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

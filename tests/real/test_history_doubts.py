@@ -13,14 +13,14 @@ from incident_story import NOW, STORY, write
 
 from gridagent.journal import Journal, Tail
 from gridagent.wire import StreamRecord
-from gridctl.control.incidents import Incidents
 from gridctl.history import History
-from gridctl.history.audit import audit
-from gridctl.history.compact import Place, compact
+from gridctl.history.audit.verify import audit
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import read
-from gridctl.history.spool import Spool
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
+from gridctl.journal.incidents import Incidents
 from gridctl.model.policy import Kept
 
 INCIDENT = "i-11aa22bb"

@@ -12,15 +12,15 @@ import pytest
 from gridagent.journal import Journal, verify
 from gridctl.errors import Refused
 from gridctl.history import VIEWS, History
-from gridctl.history.ask import Asked, compose, questions
-from gridctl.history.audit import audit
-from gridctl.history.catalog import VERSION
-from gridctl.history.compact import Place, compact
-from gridctl.history.export import export, take_in
+from gridctl.history.audit.verify import audit
+from gridctl.history.query.ask import Asked, compose, questions
+from gridctl.history.query.export import export, take_in
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import read
-from gridctl.history.stats import stats
-from gridctl.history.tables import TELEMETRY, digest, rows
+from gridctl.history.storage.catalog import VERSION
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.stats import stats
+from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
 from gridctl.model.policy import Kept, Policy
 

@@ -10,9 +10,9 @@ from s3 import moto
 
 from gridagent.journal import Journal
 from gridctl.history import History, HistoryError
-from gridctl.history.compact import Place, compact
-from gridctl.history.stats import stats
-from gridctl.history.store import StoreError, store_at
+from gridctl.history.storage.base import StoreError, store_at
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.stats import stats
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

@@ -10,8 +10,8 @@ import pytest
 
 from gridagent.journal import Journal, verify
 from gridctl.history import History
-from gridctl.history.compact import Place, compact
-from gridctl.history.seal import line_of
+from gridctl.history.storage.archive import line_of
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 
@@ -47,7 +47,7 @@ print(reads, last, flush=True)
 COMPACT = """
 import sys
 from pathlib import Path
-from gridctl.history.compact import Place, compact
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

@@ -12,9 +12,9 @@ from command_line import gridctl
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
 from gridctl.history import History
-from gridctl.history.compact import Place, compact
-from gridctl.history.export import export, take_in
-from gridctl.history.spool import Spool
+from gridctl.history.query.export import export, take_in
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

@@ -13,11 +13,11 @@ import pytest
 
 from gridagent.journal import Journal
 from gridctl.history import History
-from gridctl.history.catalog import VERSION, CatalogError
-from gridctl.history.compact import Compacted, Place, compact
-from gridctl.history.seal import line_of
-from gridctl.history.stats import stats
-from gridctl.history.store import LocalStore, StoreError
+from gridctl.history.storage.archive import line_of
+from gridctl.history.storage.base import LocalStore, StoreError
+from gridctl.history.storage.catalog import VERSION, CatalogError
+from gridctl.history.storage.compact import Compacted, Place, compact
+from gridctl.history.storage.stats import stats
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

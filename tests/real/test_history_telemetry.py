@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.control.keeper import Keeper
-from gridctl.control.taps import Taps
+from gridctl.control.archive.taps import Taps
+from gridctl.control.archive.telemetry import Keeper
 from gridctl.history import History, HistoryError
-from gridctl.history.compact import Place, compact, retain
-from gridctl.history.spool import Spool, spooled
-from gridctl.history.stats import stats
-from gridctl.history.telemetry import due
+from gridctl.history.storage.compact import Place, compact, retain
+from gridctl.history.storage.spool import Spool, spooled
+from gridctl.history.storage.stats import stats
+from gridctl.history.storage.telemetry import due
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 
@@ -165,7 +165,7 @@ FULL = """
 import resource, sys, time
 from pathlib import Path
 from gridagent.wire import StreamRecord
-from gridctl.history.spool import Spool
+from gridctl.history.storage.spool import Spool
 resource.setrlimit(resource.RLIMIT_FSIZE, (3000, 3000))
 import signal; signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 spool = Spool(Path(sys.argv[1]))

@@ -8,12 +8,12 @@ from incident_story import INCIDENT, NOW, write
 
 from gridagent.wire import StreamRecord
 from gridctl.history import History, HistoryError
-from gridctl.history.compact import Place, compact
 from gridctl.history.report import markdown, page
 from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.source import read
-from gridctl.history.spool import Spool
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 

@@ -14,15 +14,15 @@ from incident_story import INCIDENT, LINE, NOW, RAW, STORY, write
 
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
+from gridctl.cli.commands.recordings import player_of
 from gridctl.cli.exits import Exit
-from gridctl.cli.recordings import player_of
 from gridctl.history import History
 from gridctl.history.report.derive import report
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import read
 from gridctl.home import Home
 from gridctl.ports.archive import NotAsTold, spooled
-from gridctl.ports.recording import Recording
+from gridctl.ports.recording.reader import Recording
 
 SAMPLES = (
     "t_unix_s DOUBLE, span_s DOUBLE, node VARCHAR, device VARCHAR, metric VARCHAR, value DOUBLE, low DOUBLE, "

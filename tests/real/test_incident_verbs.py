@@ -15,11 +15,11 @@ from swap_fleet import SwapFleet, swap_fleet, wait_for
 from gridagent.journal import read, verify
 from gridctl.cli.exits import Exit
 from gridctl.control import ensure
-from gridctl.control.acts import VERDICTS
-from gridctl.control.incidents import Incidents
+from gridctl.control.incidents.actions import VERDICTS
 from gridctl.errors import Refused
 from gridctl.history import History
 from gridctl.home import Home
+from gridctl.journal.incidents import Incidents
 from gridctl.model.runs import Act, Incident
 
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\r\n</script><b>ok</b> [/red] | `x`"

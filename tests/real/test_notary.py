@@ -15,13 +15,13 @@ import pytest
 from secret_service import clean_environment, secret_service
 
 from gridagent.journal import Journal, Record, read
-from gridctl.history.audit import audit
+from gridctl.history.audit.verify import audit
 
 _WORLD = """
 import asyncio, os, sys, time
 from types import SimpleNamespace
-from gridctl.control.ledger import Ledger
-from gridctl.control.notary import EVERY_S, FIRST_S, PATIENCE_S, Notary
+from gridctl.journal.state import Ledger
+from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, Notary
 from gridctl.home import Home
 from gridctl.trust.checkpoints import AuditKey, account
 

@@ -15,7 +15,7 @@ HEADERS = b"HTTP/1.1 %d OK\r\nContent-Length: 1000000000000\r\n\r\n"
 def test_an_answer_without_an_end_is_not_read_to_its_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: Evil, status: int
 ) -> None:
-    monkeypatch.setattr("gridctl.notify.post.WHOLE_S", 2.0)
+    monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 2.0)
 
     async def play() -> None:
         async with evil(how, HEADERS % status) as port:
@@ -31,7 +31,7 @@ def test_an_answer_without_an_end_is_not_read_to_its_end(
 def test_a_receiver_that_never_comes_to_an_answer_is_not_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gridctl.notify.post.WHOLE_S", 1.0)
+    monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 1.0)
 
     async def play() -> None:
         async with evil(trickles, b"HTTP/1.1 200 ") as web_port, evil(trickles, b"220-") as mail_port:

@@ -27,7 +27,7 @@ from notices import Web, World, config, served
 from swap_fleet import swap_fleet
 
 from gridagent import journal
-from gridctl.notify import post
+from gridctl.notify import send
 
 PATIENCE_S = 60.0
 ALERTMANAGER = shutil.which("prometheus-alertmanager")
@@ -76,7 +76,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
 def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gridctl.control.herald.RETRY_S", 0.05)
+    monkeypatch.setattr("gridctl.control.incidents.notifier.RETRY_S", 0.05)
 
     async def play() -> None:
         server = Web()
@@ -287,14 +287,14 @@ def server_context(certificate: Path, key: Path) -> ssl.SSLContext:
 def test_secrets_may_lie_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEY", " k \n")
     (tmp_path / "key").write_text("f\n")
-    assert [post.resolve(text) for text in ("env:KEY", f"file:{tmp_path}/key", "plain")] == [
+    assert [send.resolve(text) for text in ("env:KEY", f"file:{tmp_path}/key", "plain")] == [
         "k",
         "f",
         "plain",
     ]
     for text in ("env:NONE", f"file:{tmp_path}/none"):
-        with pytest.raises(post.NotTold):
-            post.resolve(text)
+        with pytest.raises(send.NotTold):
+            send.resolve(text)
 
 
 def test_the_command_line() -> None:

@@ -12,7 +12,7 @@ from fleet import Job, Run, assert_same
 from swap_fleet import controller_of, wait_for
 
 from gridagent.journal import read, verify
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.runs import ENDS, Incident

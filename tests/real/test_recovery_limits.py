@@ -9,8 +9,8 @@ from fleet import Job, Run, assert_same
 from swap_fleet import wait_for
 from test_recovery import ended_run, watched
 
-from gridagent.train.ending import EXIT_REQUEUE
-from gridctl.control.client import Client
+from gridagent.train.exit import EXIT_REQUEUE
+from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Request

@@ -9,7 +9,7 @@ from fleet import Job, Run, assert_same
 from swap_fleet import wait_for
 from test_recovery import apply, ended_run, stands, watched
 
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import Refused
 from gridctl.model import fleet as model
 from gridctl.model.plans import Gate, Request

@@ -3,7 +3,7 @@
 import pytest
 from fleet import Job, TrainingFleet, assert_same
 
-from gridagent.train.transfer import CHUNK_BYTES
+from gridagent.train.transport.transfer import CHUNK_BYTES
 
 WIDE = Job("wide", steps=24)
 

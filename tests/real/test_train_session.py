@@ -14,7 +14,7 @@ from driver import OpRefused
 from fleet import Job, Run, TrainingFleet, assert_same
 from forkserver import JOBS
 
-from gridctl.runbook import preflight
+from gridctl.runbook.swap import preflight
 
 AGENT = Path(__file__).parents[2] / "agent"
 

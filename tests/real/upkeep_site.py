@@ -14,7 +14,7 @@ from crash_fleet import CrashFleet
 from swap_fleet import controller_of, kill_controller, wait_for
 
 from gridagent.journal import read, verify
-from gridctl.model.upkeep import Maintenance, UpkeepWish
+from gridctl.model.maintenance import Maintenance, UpkeepWish
 
 YES = ("--yes", "--reason", "a test")
 BRIEF = ("--takes", "1s", "--soak", "1s", "--checkpoint-age", "0s")

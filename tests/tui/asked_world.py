@@ -4,7 +4,7 @@ from typing import Any, cast
 
 from test_console import World
 
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import GridctlError, Unanswered
 from gridctl.model.live import Live
 

@@ -8,11 +8,11 @@ from textual.widgets import Button, Input
 from gridctl.model.live import Health, IncidentRow, Live, NodeRow
 from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import Run, StepRun
+from gridctl.tui.actions.confirm import Confirm
+from gridctl.tui.actions.menu import Menu
+from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Said
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.confirm import Confirm
-from gridctl.tui.menu import Menu
-from gridctl.tui.plan import plan_lines, run_lines
-from gridctl.tui.verbs import BLAST_FROM, BULK_MAX, VERBS, Said
+from gridctl.tui.views.plan import plan_lines, run_lines
 
 
 def asked(world: World) -> Confirm:

@@ -10,14 +10,14 @@ import pytest
 from textual.pilot import Pilot
 from textual.widgets import Input, Static
 
-from gridctl.control.client import Client
+from gridctl.client.api import Client
 from gridctl.errors import ConfigError, Unanswered
 from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.kept import Kept
-from gridctl.tui.page import PageView
-from gridctl.tui.seat import Seat
-from gridctl.tui.themes import themes
+from gridctl.tui.settings.list_layouts import Kept
+from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.themes import themes
+from gridctl.tui.views.detail import PageView
 
 T0 = 1_000_000.0
 HOSTILE = "[/dev/nvidia0] [red]x\x1b[31m\x07\u202e\u0301 " + "é" * 10_000

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from textual.color import Color
 
-from gridctl.tui.heat import _readable_on
-from gridctl.tui.themes import themes
+from gridctl.tui.settings.themes import themes
+from gridctl.tui.widgets.heatmap import _readable_on
 
 OURS = themes(Path("/nonexistent"))
 TEXT, LOUD = 4.5, 3.0

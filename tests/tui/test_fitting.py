@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from gridctl.tui.fitting import MARKS, fitted
+from gridctl.tui.widgets.text import MARKS, fitted
 
 HOSTILE = [
     "[/dev/nvidia0]",

@@ -11,9 +11,9 @@ from textual import events
 from textual.pilot import Pilot
 from textual.widgets import Input
 
-from gridctl.tui.clipboard import BYTES_MAX, cut
-from gridctl.tui.kept import Kept, Liking
-from gridctl.tui.trail import Trail
+from gridctl.tui.data.navigation import Trail
+from gridctl.tui.settings.list_layouts import Kept, Liking
+from gridctl.tui.terminal.clipboard import BYTES_MAX, cut
 
 #: Of tmux, screen and terminals: a default of ours on them would never arrive, or do something else.
 TAKEN = {f"ctrl+{letter}" for letter in "basqjoz"}

@@ -10,7 +10,7 @@ from rich.segment import Segment
 from rich.style import Style
 from textual.strip import Strip
 
-from gridctl.tui.glass import Glass
+from gridctl.tui.terminal.screen_diff import Glass
 
 WIDTH, HEIGHT = 12, 2
 CONSOLE = Console(color_system="truecolor")

@@ -8,16 +8,16 @@ from textual.keys import _character_to_key
 from textual.pilot import Pilot
 
 from gridctl.model.live import IncidentRow, JobRow, Live, NodeRow
-from gridctl.model.picture import Picture
+from gridctl.model.live_state import Picture
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Run
-from gridctl.tui.confirm import Confirm
-from gridctl.tui.heatmap import MODES, colours, groups, legend
-from gridctl.tui.menu import Menu
-from gridctl.tui.page import PageView
-from gridctl.tui.related import related
-from gridctl.tui.runbook import RunbookView
-from gridctl.tui.view import Subject
+from gridctl.tui.actions.confirm import Confirm
+from gridctl.tui.actions.menu import Menu
+from gridctl.tui.views.base import Subject
+from gridctl.tui.views.detail import PageView
+from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
+from gridctl.tui.views.related import related
+from gridctl.tui.views.runbook import RunbookView
 
 MANY = [
     NodeRow(

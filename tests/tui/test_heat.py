@@ -12,7 +12,7 @@ from test_fitting import HOSTILE
 from textual.pilot import Pilot
 from textual.strip import Strip
 
-from gridctl.tui.heat import Cell, Group, Heat
+from gridctl.tui.widgets.heatmap import Cell, Group, Heat
 
 
 class Rack(NamedTuple):

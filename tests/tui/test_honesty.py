@@ -11,8 +11,8 @@ from textual.widgets import Input
 
 from gridctl.errors import ConfigError
 from gridctl.model.live import Live
-from gridctl.tui.confirm import Field
-from gridctl.tui.keys import keymap, known
+from gridctl.tui.actions.confirm import Field
+from gridctl.tui.settings.keys import keymap, known
 
 
 @pytest.mark.parametrize("key", "12")

@@ -10,11 +10,11 @@ from textual.pilot import Pilot
 
 from gridctl.errors import Refused
 from gridctl.model.live import IncidentRow, Live
-from gridctl.model.picture import Picture
+from gridctl.model.live_state import Picture
 from gridctl.model.runs import Incident, Moment, Run, StepRun
-from gridctl.tui.fitting import short
-from gridctl.tui.incident import MOMENTS_MAX, incident_lines
-from gridctl.tui.page import Page
+from gridctl.tui.views.detail import Page
+from gridctl.tui.views.incident import MOMENTS_MAX, incident_lines
+from gridctl.tui.widgets.text import short
 
 PART = {"name": "recovery if it fails", "gpu_h": 3.1, "usd": 7.75, "how": "3 GPUs", "basis": "base rate"}
 COST = {"gpu_h": 3.1, "usd": 7.75, "parts": [PART]}

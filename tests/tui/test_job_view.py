@@ -13,10 +13,10 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow, Live
 from gridctl.model.runs import Run, StepRun
-from gridctl.tui.chooser import Chooser
-from gridctl.tui.job import drawn
-from gridctl.tui.lists import ListView
-from gridctl.tui.recent import JobPoints
+from gridctl.tui.data.series import JobPoints
+from gridctl.tui.views.chooser import Chooser
+from gridctl.tui.views.job import drawn
+from gridctl.tui.views.lists import ListView
 
 ROW = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, loss=2.5, step_s=0.25,
              nodes=["n1", "n2"])  # fmt: skip

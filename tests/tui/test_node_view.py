@@ -14,7 +14,7 @@ from gridctl.assess.outlook import NodeRisk
 from gridctl.assess.risk import Index, Part
 from gridctl.errors import Refused
 from gridctl.model.live import IncidentRow, Live, NodeRow
-from gridctl.tui.choice import Seen
+from gridctl.tui.views.decision import Seen
 
 ROW = replace(NODES[1], power_w=[600, None], util_pct=[99, 0])
 FORECAST = Forecast(p_1h=0.1, p_6h=0.2, p_24h=0.91, p_24h_range=(0.5, 0.99), base_24h=0.01, remaining_h=2.0,

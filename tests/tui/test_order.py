@@ -5,7 +5,7 @@ from typing import NamedTuple
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.tui.order import Order
+from gridctl.tui.widgets.sorting import Order
 
 
 class Row(NamedTuple):

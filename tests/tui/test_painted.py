@@ -12,8 +12,8 @@ from test_table import COLUMNS, Row
 from textual.pilot import Pilot
 from textual.strip import Strip
 
-from gridctl.tui.heat import Heat
-from gridctl.tui.table import Table
+from gridctl.tui.widgets.heatmap import Heat
+from gridctl.tui.widgets.table import Table
 
 ACTS = 60
 KEYS = ("j", "k", "g", "G", "pagedown", "pageup", "space", "ctrl+@", "h", "l", "enter")

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from gridctl.tui.plotting import plot, sparkline
+from gridctl.tui.widgets.plotting import plot, sparkline
 
 FIGURES = st.lists(st.one_of(st.none(), st.floats()), max_size=60)
 SPANS = st.one_of(st.none(), st.tuples(st.floats(allow_nan=False), st.floats(allow_nan=False)))

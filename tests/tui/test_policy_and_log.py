@@ -7,8 +7,8 @@ from textual.widgets import Input
 from gridagent.journal import Record
 from gridctl.errors import ConfigError
 from gridctl.model.policy import Policy, XidOverride
-from gridctl.tui.log import LINES_MAX, LogView, Written, line_of
-from gridctl.tui.policy import SITE, rows
+from gridctl.tui.views.log import LINES_MAX, LogView, Written, line_of
+from gridctl.tui.views.policy import SITE, rows
 
 
 def record(seq: int, kind: str = "audit", **data: object) -> Record:

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from gridctl.model.live import JobRow, NodeRow
-from gridctl.tui.recent import EVERY_S, GPUS_MAX, KEPT, POINTS_MAX, JobPoints, NodeFigures
+from gridctl.tui.data.series import EVERY_S, GPUS_MAX, KEPT, POINTS_MAX, JobPoints, NodeFigures
 
 ROW = NodeRow(name="n1", gpus=2, devices="..", temp_c=[50, 60], power_w=[600, 700], util_pct=[9, 99])
 JOB = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=0, loss=1.0, step_s=0.5)

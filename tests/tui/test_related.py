@@ -3,10 +3,10 @@
 import pytest
 
 from gridctl.model.live import IncidentRow, JobRow, NodeRow
-from gridctl.model.picture import Picture
+from gridctl.model.live_state import Picture
 from gridctl.model.runs import Run
-from gridctl.tui.related import related
-from gridctl.tui.view import Subject
+from gridctl.tui.views.base import Subject
+from gridctl.tui.views.related import related
 
 
 def incident(name: str, node: str, state: str = "closed", **more: object) -> IncidentRow:

@@ -13,14 +13,14 @@ from test_console import WHOLE, World, play
 from textual.pilot import Pilot
 from textual.widgets import Input
 
-from gridctl.control.settings import detect_policy
-from gridctl.control.story import Story
-from gridctl.detect.playback import Playback
+from gridctl.config import detect_policy
 from gridctl.errors import ConfigError, UsageError
-from gridctl.model.picture import Picture
+from gridctl.model.live_state import Picture
 from gridctl.model.policy import Policy
-from gridctl.ports.recording import Recording, job_members
-from gridctl.tui.replay import END_S, Player, moment
+from gridctl.ports.recording.reader import Recording, job_members
+from gridctl.replay.playback import Playback
+from gridctl.replay.player import Story
+from gridctl.tui.data.replay import END_S, Player, moment
 
 ECC = Path(__file__).parents[2] / "recordings/ecc-storm.jsonl.gz"
 POLICY = detect_policy(Policy())

@@ -5,10 +5,10 @@ from operator import attrgetter
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gridctl.model.filter.parser import parse
 from gridctl.model.live import NodeRow, steady
-from gridctl.model.where import parse
-from gridctl.tui.columns import NODES
-from gridctl.tui.searching import Search
+from gridctl.tui.views.columns import NODES
+from gridctl.tui.widgets.filtering import Search
 
 FIGURES = st.lists(st.sampled_from([None, 7, 77]), max_size=2)
 ROWS = st.builds(

@@ -12,7 +12,7 @@ from test_fitting import HOSTILE
 from textual.pilot import Pilot
 from textual.strip import Strip
 
-from gridctl.tui.table import Column, Table
+from gridctl.tui.widgets.table import Column, Table
 
 
 class Row(NamedTuple):

@@ -3,9 +3,9 @@
 from typing import Any
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Output, WatchedNode
+from gridctl.rules.tables import builtin
 
 
 class GpuNode:

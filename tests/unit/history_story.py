@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gridctl.history import History
-from gridctl.history.ask import Asked, compose, questions
+from gridctl.history.query.ask import Asked, compose, questions
 from gridctl.model.policy import Policy
 
 #: A midnight in UTC.

@@ -21,8 +21,7 @@ from gridagent.wire import (
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Call, Plan, Request
 from gridctl.model.policy import Policy
-from gridctl.runbook.engine import RunState, advance
-from gridctl.runbook.events import (
+from gridctl.runbook.engine.events import (
     Arm,
     Deadline,
     Drop,
@@ -38,9 +37,10 @@ from gridctl.runbook.events import (
     Watch,
     Watched,
 )
-from gridctl.runbook.hot_swap import build
-from gridctl.runbook.progress import Progress, fold
-from gridctl.runbook.selection import select
+from gridctl.runbook.engine.machine import RunState, advance
+from gridctl.runbook.engine.progress import Progress, fold
+from gridctl.runbook.swap.plan import build
+from gridctl.runbook.swap.selection import select
 
 NOW = 1_800_000_000.0
 JOB = "lm"

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from gridagent.telemetry import Reading
-from gridagent.telemetry.files import PROBES
-from gridagent.telemetry.tree import Tree
+from gridagent.telemetry.host.sysfs import Tree
+from gridagent.telemetry.registry import PROBES
 
 PORT = "sys/class/infiniband/mlx5_0/ports/1"
 

@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.telemetry import Reading
-from gridagent.telemetry.ethernet import SLOW_S, Ethernet
-from gridagent.telemetry.ethtool import pauses, statistics
-from gridagent.telemetry.files import PROBES
-from gridagent.telemetry.infiniband import COUNTERS_S, InfiniBand
-from gridagent.telemetry.polled import Probe
-from gridagent.telemetry.tree import TROUBLES_MAX, Tree
+from gridagent.telemetry.host.ethernet import SLOW_S, Ethernet
+from gridagent.telemetry.host.ethtool import pauses, statistics
+from gridagent.telemetry.host.infiniband import COUNTERS_S, InfiniBand
+from gridagent.telemetry.host.polled import Probe
+from gridagent.telemetry.host.sysfs import TROUBLES_MAX, Tree
+from gridagent.telemetry.registry import PROBES
 
 Files = dict[str, object]
 

@@ -14,7 +14,7 @@ from gridagent.enrolment import JoinToken
 from gridagent.environment import carried
 from gridagent.errors import ConfigError
 from gridagent.home import Home, boot_id, chassis_serial
-from gridagent.launch import LaunchError, Launches
+from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.redact import SECRET_NAMES
 from gridagent.script import script_of
 from gridagent.telemetry import open_source

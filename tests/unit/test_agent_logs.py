@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry import Reading, kmsg, logfile
-from gridagent.telemetry.kmsg import FIRST_S, LATE_S, Kmsg
-from gridagent.telemetry.logfile import GRACE_S, OLD_MAX, LogFile
-from gridagent.telemetry.logs import LINE_BYTES_MAX, LogProbe
-from gridagent.telemetry.tree import Tree
+from gridagent.telemetry import Reading
+from gridagent.telemetry.host.sysfs import Tree
+from gridagent.telemetry.logs import kmsg, logfile
+from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
+from gridagent.telemetry.logs.kmsg import FIRST_S, LATE_S, Kmsg
+from gridagent.telemetry.logs.logfile import GRACE_S, OLD_MAX, LogFile
 
 #: A deadline for what takes milliseconds on a machine at rest.
 PATIENCE_S = 30.0

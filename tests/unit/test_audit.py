@@ -12,9 +12,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.journal import GENESIS, Journal, read, verify
-from gridctl.history.audit import audit
-from gridctl.history.compact import Place, compact
-from gridctl.history.siem import Export, ecs
+from gridctl.history.audit.siem import Export, ecs
+from gridctl.history.audit.verify import audit
+from gridctl.history.storage.compact import Place, compact
 from gridctl.home import Home
 from gridctl.model.policy import Kept
 from gridctl.trust import checkpoints

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from gridagent.train.checkpoint.loading import vitals
-from gridagent.train.checkpoint.pieces import Placement
+from gridagent.train.checkpoint.shards import Placement
 from gridagent.train.checkpoint.staging import Room, Stager, Torn
-from gridagent.train.state import Entry, RankState
+from gridagent.train.state.inventory import Entry, RankState
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
 from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, nonsense, removals

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 import typer
 
+from gridctl.cli.confirm import consent
 from gridctl.cli.exits import MEANINGS, Exit, code_for
-from gridctl.cli.gate import consent
 from gridctl.errors import ConfigError, GridctlError, Refused, Unanswered
 from gridctl.model import refusals
 

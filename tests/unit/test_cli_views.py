@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from runbook_world import fleet, rank, spare
 
-from gridctl.cli import views
-from gridctl.cli.console import Console
+from gridctl.cli.commands import fleet as views
+from gridctl.cli.context import Console
 from gridctl.cli.output import Format
 from gridctl.model.fleet import Job, Node, jobs
 

@@ -10,10 +10,10 @@ import pytest
 
 from gridagent.journal import Record
 from gridagent.wire import Evidence, EvidenceItem
-from gridctl.control.incidents import Incidents
+from gridctl.journal.incidents import Incidents
 from gridctl.model.runs import Incident
 from gridctl.ports.archive import ArchiveFile, NotAsTold
-from gridctl.runbook.evidence import LOST_BY, missing, taken
+from gridctl.runbook.engine.evidence import LOST_BY, missing, taken
 
 CONTENT = b"NVRM: Xid 79\n" * 100
 

@@ -14,14 +14,14 @@ from runbook_world import World, fleet, plan_for
 
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
-from gridctl.control.acts import REASON_BYTES_MAX, VERBS, act
-from gridctl.control.ledger import Ledger
-from gridctl.control.sentinel import Sentinel, close_incident
-from gridctl.control.steplog import StepLog
+from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, act
+from gridctl.control.incidents.monitor import Sentinel, close_incident
 from gridctl.errors import Refused
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
 from gridctl.model.runs import Act, Incident
-from gridctl.runbook.events import Started
+from gridctl.runbook.engine.events import Started
 
 HOSTILE = "\x1b[2J\r\nok </script><img src=x onerror=1> [/red] | `x` \u202e\x00"
 

@@ -17,20 +17,20 @@ from test_runbook_reset import plan as reset_plan
 from gridagent.wire import Blocker, StreamRecord
 from gridctl.assess.forecast import NodeHistory, forecast
 from gridctl.assess.outlook import NodeRisk
-from gridctl.cli.incidents import _page as incident_page
-from gridctl.cli.risk import _page as risk_page
-from gridctl.control import assessor as assessor_module
-from gridctl.control.assessor import Assessor
-from gridctl.control.ledger import Ledger
-from gridctl.control.sentinel import Sentinel
-from gridctl.control.steplog import StepLog
+from gridctl.cli.commands.incidents import _page as incident_page
+from gridctl.cli.commands.risk import _page as risk_page
+from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.incidents import risk as assessor_module
+from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.risk import Assessor
 from gridctl.errors import Refused
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
 from gridctl.model.fleet import Node
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Caps, Policy
-from gridctl.runbook.price import price
-from gridctl.runbook.selection import select
+from gridctl.runbook.swap.cost import price
+from gridctl.runbook.swap.selection import select
 
 ONE_GPU = {"gpus": 1, "ranks": [rank(1, gpus=[0])]}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from gridctl.control.client import Client, listens
+from gridctl.client.api import Client, listens
 from gridctl.errors import ConfigError, GridctlError, Hangs, Refused, Unanswered
 from gridctl.home import Home
 

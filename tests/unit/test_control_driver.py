@@ -10,12 +10,12 @@ import msgspec
 from runbook_world import JOB, NOW, World, fleet, plan_for, rank
 
 from gridagent.wire import StreamRecord
-from gridctl.control.driver import Driver
-from gridctl.control.steplog import StepLog
+from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.runs.executor import Driver
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan
 from gridctl.model.policy import Policy
-from gridctl.runbook.events import Started
+from gridctl.runbook.engine.events import Started
 
 STEPS = Policy().watch_steps
 

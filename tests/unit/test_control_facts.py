@@ -9,10 +9,10 @@ from runbook_world import rank, spare, status
 
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
-from gridctl.control.devicelog import DeviceLog
-from gridctl.control.facts import WRITTEN_A_TURN, journal_facts
-from gridctl.control.ledger import Ledger
+from gridctl.control.fleet.inventory import WRITTEN_A_TURN, journal_facts
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
+from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from runbook_world import node, status
 
 from gridagent.wire import StreamRecord
-from gridctl.control.followers import Followers
+from gridctl.control.fleet.streams import Followers
 
 RECORDS = 200
 

@@ -10,16 +10,16 @@ from runbook_world import World, fleet, plan_for
 
 from gridagent.journal import Record, read
 from gridagent.wire import StreamRecord
-from gridctl.control.devicelog import DEVICES_MAX, DeviceLog
-from gridctl.control.ledger import Ledger
-from gridctl.control.sentinel import close_incident
-from gridctl.control.settings import load_fleet, load_policy
-from gridctl.control.steplog import KEPT, StepLog
+from gridctl.config import load_fleet, load_policy
+from gridctl.control.fleet.step_cache import KEPT, StepLog
+from gridctl.control.incidents.monitor import close_incident
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
+from gridctl.model.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.fleet import Sample
 from gridctl.model.policy import Policy
-from gridctl.runbook.events import Started
+from gridctl.runbook.engine.events import Started
 
 PLAN = plan_for(fleet())
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.control.live import _share
+from gridctl.control.api.live import _share
 
 
 @given(count=st.integers(0, 40), most=st.integers(1, 12), first=st.integers(0, 100))

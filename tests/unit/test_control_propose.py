@@ -11,17 +11,17 @@ import pytest
 from runbook_world import fleet, plan_for, rank
 
 from gridagent.wire import Blocker
-from gridctl.control.autopilot import Autopilot
-from gridctl.control.ledger import POLICY, Ledger
-from gridctl.detect.standing import Standing
+from gridctl.control.runs.autopilot import Autopilot
+from gridctl.detect.job.dead_ranks import Standing
 from gridctl.errors import Refused
 from gridctl.home import Home
+from gridctl.journal.state import POLICY, Ledger
 from gridctl.model.findings import Decision
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Run
-from gridctl.runbook.gates import seal
+from gridctl.runbook.engine.gates import seal
 
 STANDS = {
     "n1": {"ranks": [rank(0, state="standing", ward=2)]},

@@ -12,11 +12,11 @@ from runbook_world import fleet, node, plan_for, rank, status
 
 from gridagent.journal import read
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
-from gridctl.control import sentinel
-from gridctl.control.ledger import Ledger
-from gridctl.control.steplog import StepLog
-from gridctl.detect.standing import ENDED, GOES_ON, REPLACED
+from gridctl.control.fleet.step_cache import StepLog
+from gridctl.control.incidents import monitor
+from gridctl.detect.job.dead_ranks import ENDED, GOES_ON, REPLACED
 from gridctl.home import Home
+from gridctl.journal.state import Ledger
 from gridctl.model.findings import Decision
 from gridctl.model.fleet import Node
 from gridctl.model.runs import Incident
@@ -37,7 +37,7 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     made = Clock()
     fake = SimpleNamespace(time=lambda: made.wall_s, monotonic=lambda: made.monotonic_s)
-    monkeypatch.setattr(sentinel, "time", fake)
+    monkeypatch.setattr(monitor, "time", fake)
     return made
 
 
@@ -48,7 +48,7 @@ def test_a_clock_that_is_set_makes_no_node_silent_and_hides_none(
     async def propose(*_: object) -> None: ...
 
     ledger = Ledger(Home.at(tmp_path), "ann-1")
-    watching = sentinel.Sentinel(ledger, StepLog(), propose)
+    watching = monitor.Sentinel(ledger, StepLog(), propose)
 
     def beats(count: int) -> None:
         for _ in range(count):
@@ -80,7 +80,7 @@ def test_a_job_that_makes_no_step_with_busy_gpus_hangs_while_it_is_there(
     async def propose(*_: object) -> None: ...
 
     ledger = Ledger(Home.at(tmp_path), "ann-1")
-    watching = sentinel.Sentinel(ledger, StepLog(), propose)
+    watching = monitor.Sentinel(ledger, StepLog(), propose)
     seen = 0
 
     def second(step: int) -> None:
@@ -130,7 +130,7 @@ class Watching:
     def __init__(self, folder: Path) -> None:
         self.proposed: list[Decision] = []
         self.ledger = Ledger(Home.at(folder), "ann-1")
-        self.sentinel = sentinel.Sentinel(self.ledger, StepLog(), self._propose)
+        self.sentinel = monitor.Sentinel(self.ledger, StepLog(), self._propose)
         self._loop = asyncio.new_event_loop()
 
     async def _propose(self, _: Incident, decision: Decision) -> bool:

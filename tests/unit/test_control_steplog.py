@@ -3,7 +3,7 @@
 from typing import Any
 
 from gridagent.wire import StepEntry, StreamRecord
-from gridctl.control.steplog import BEHIND, KEPT, StepLog
+from gridctl.control.fleet.step_cache import BEHIND, KEPT, StepLog
 
 
 def told(rank: int, step: int, t_unix_s: float, **more: Any) -> StreamRecord:

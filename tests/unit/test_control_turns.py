@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gridctl.control.controller import Controller
-from gridctl.control.turns import turn_for_ever
+from gridctl.control.services import turn_for_ever
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.trust.authority import Authority

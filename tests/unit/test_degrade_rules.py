@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent import burn
+from gridagent.ops import burn_in
 from gridagent.wire import Portions
 from gridctl.runbook.degrade import dealt, lost_share
 
@@ -32,9 +32,9 @@ def test_by_hand_and_a_second_slow_rank() -> None:
 def test_the_load_finds_one_wrong_number() -> None:
     left, right = torch.randint(-8, 9, (2, 64, 64))
     product = left.float() @ right.float()
-    assert burn.is_product(left, right, product)
+    assert burn_in.is_product(left, right, product)
     for wrong in (1.0, 0.25, float("nan")):
         spoilt = product.clone()
         spoilt[7, 9] += wrong
-        assert not burn.is_product(left, right, spoilt)
-    assert "of 99 GPUs" in burn.main(0.0, 99)
+        assert not burn_in.is_product(left, right, spoilt)
+    assert "of 99 GPUs" in burn_in.main(0.0, 99)

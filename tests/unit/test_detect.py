@@ -6,10 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import XidRow, builtin, parse_table, xid_row
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.errors import ConfigError
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.rules.tables import XidRow, builtin, parse_table, xid_row
 
 POLICY = builtin()
 PCI = "0000:5d:00"

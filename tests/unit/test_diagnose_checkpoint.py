@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.checkpoint_facts import checkpoint_facts
-from gridctl.detect.diagnose.checkpoint_files import checkpoint_files
-from gridctl.detect.diagnose.replicas import replicas
-from gridctl.detect.diagnose.resume import resume
+from gridctl.diagnose.adhoc.replicas import replicas
+from gridctl.diagnose.adhoc.resume import resume
+from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
+from gridctl.diagnose.job.checkpoint_files import checkpoint_files
 from gridctl.model.diagnosis import Diagnosis, Material
 
 PREVIOUS = ("checkpoint_incomplete", "use_previous_checkpoint")

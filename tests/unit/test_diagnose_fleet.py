@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.fleet import fleet
-from gridctl.detect.diagnose.progress import progress
-from gridctl.detect.diagnose.spares import spares
+from gridctl.diagnose.adhoc.progress import progress
+from gridctl.diagnose.adhoc.serials import spares
+from gridctl.diagnose.fleet import fleet
 from gridctl.model.diagnosis import Diagnosis, Material
 
 FABRIC = ("shared_fabric_event", "evacuate_domain_check_switch", True)

@@ -11,13 +11,13 @@ from test_diagnose_hardware_fuzz import lines as hardware_lines
 from test_diagnose_pieces import LITERALS, in_pieces
 from test_diagnose_pieces import lines as any_lines
 
-from gridctl.detect.diagnose import diagnose
-from gridctl.detect.diagnose import texts as sifting
-from gridctl.detect.diagnose.devices import Reader
-from gridctl.detect.diagnose.forms import Sieve, form_of, holding
-from gridctl.detect.diagnose.texts import lines_with
-from gridctl.detect.policy import builtin
+from gridctl.diagnose import diagnose
+from gridctl.diagnose.hardware import Reader
+from gridctl.diagnose.input import text as sifting
+from gridctl.diagnose.input.prefilter import Sieve, form_of, holding
+from gridctl.diagnose.input.text import lines_with
 from gridctl.model.diagnosis import Material
+from gridctl.rules.tables import builtin
 
 DULL = (
     "Feb 22 16:24:{n:02} n7 systemd[1]: Started Session {n} of user root.",

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.devices import devices
-from gridctl.detect.policy import PREEMPT, WHEN
-from gridctl.detect.policy.hardware import hardware
+from gridctl.diagnose.hardware import devices
 from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.model.findings import SEVERITIES
+from gridctl.rules.hardware import hardware
+from gridctl.rules.tables import PREEMPT, WHEN
 
 PCI = ("0000:41:00", "00000000:C2:00.0", "0008:01:00.0", "", "x", "0000:41:00.0.0")
 NAMES = ("python3", "my job, v3", "Xid (PCI:0000:", "a]: NVRM: ", "", "<unknown>", "é\x1b[31m", "%s{0}")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.detect.diagnose.devices import devices
+from gridctl.diagnose.hardware import devices
 from gridctl.model.diagnosis import Diagnosis, Material
 
 A, B = "0000:6d:00", "0000:c2:00"

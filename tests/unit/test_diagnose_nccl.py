@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.flight_recorder import flight_recorder
-from gridctl.detect.diagnose.nccl import nccl
-from gridctl.detect.diagnose.rdma import rdma, slurmstepd
-from gridctl.detect.diagnose.torch_log import torch_log
+from gridctl.diagnose.host.rdma import rdma, slurmstepd
+from gridctl.diagnose.job.flight_recorder import flight_recorder
+from gridctl.diagnose.job.nccl import nccl
+from gridctl.diagnose.job.torch_log import torch_log
 from gridctl.model.diagnosis import Diagnosis, Material
 
 SILENT = ("peer_unreachable", "isolate_suspect_peer", True)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.nic import nic
+from gridctl.diagnose.host.nic import nic
 from gridctl.model.diagnosis import Diagnosis, Material
 
 OBSERVE = ("link_flap", "observe", False)

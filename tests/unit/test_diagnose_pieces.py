@@ -16,13 +16,14 @@ from test_diagnose_checkpoint import JSON as CHECKPOINTS
 from test_diagnose_fleet import JSON as FLEETS
 from test_diagnose_slurm import JSON as NODES
 
-from gridctl.detect.diagnose import LAYERS, diagnose, documents
-from gridctl.detect.diagnose.texts import all_lines, lines_of, lines_with
+from gridctl.diagnose import LAYERS, diagnose
+from gridctl.diagnose.input import json_docs
+from gridctl.diagnose.input.text import all_lines, lines_of, lines_with
 from gridctl.errors import ConfigError
 from gridctl.model import diagnosis
 from gridctl.model.diagnosis import Material
-from gridctl.ports import materials as opened
-from gridctl.ports.materials import materials, whole_lines
+from gridctl.ports import inputs as opened
+from gridctl.ports.inputs import materials, whole_lines
 
 MARKS = {b"\xff\xfe\0\0": "utf-32", b"\0\0\xfe\xff": "utf-32", b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16"}
 FORMS = (
@@ -213,7 +214,7 @@ def test_a_pipe_that_finds_no_room_is_refused_with_what_to_do(
 def test_a_document_that_cannot_be_cut_is_refused_with_what_to_do(
     indent: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (diagnosis, documents, opened):
+    for module in (diagnosis, json_docs, opened):
         monkeypatch.setattr(module, "WHOLE_CHARS_MAX", 2000)
     rows = [{"t": n, "step": n, "loss": 1.5} for n in range(300)]
     text = json.dumps(rows, indent=indent)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gridctl.detect.diagnose import diagnose
+from gridctl.diagnose import diagnose
 from gridctl.model.diagnosis import Material
 
 

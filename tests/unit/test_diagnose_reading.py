@@ -8,22 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import gridctl.detect.diagnose
-from gridctl.detect.diagnose import diagnose
-from gridctl.detect.diagnose.documents import documents, looks_like_json
-from gridctl.detect.diagnose.reading import (
-    Row,
-    bare,
-    field,
-    hosts_in,
-    log_lines,
-    ranks_in,
-    rows_of,
-    words_of,
-)
-from gridctl.detect.diagnose.ruling import clean, limits, rule_says, rules
-from gridctl.detect.diagnose.texts import lines_of, mentions
+import gridctl.diagnose
+from gridctl.diagnose import diagnose
+from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines, ranks_in, rows_of, words_of
+from gridctl.diagnose.input.json_docs import documents, looks_like_json
+from gridctl.diagnose.input.text import lines_of, mentions
 from gridctl.model.diagnosis import Material
+from gridctl.rules.rulings import clean, limits, rule_says, rules
 
 RECORDS = [{"t": 1, "a": 5}, {"t": 2, "a": 6}]
 LINES = "\n".join(json.dumps(record) for record in RECORDS)
@@ -136,7 +127,7 @@ def test_evidence_is_one_clean_short_line() -> None:
 
 
 def test_every_rule_is_used_and_has_a_source_and_moves_a_job_only_now() -> None:
-    folder = Path(gridctl.detect.diagnose.__file__).parent
+    folder = Path(gridctl.diagnose.__file__).parent
     code = "".join(path.read_text(encoding="utf-8") for path in sorted(folder.glob("*.py")))
     groups = "|".join(sorted({name.partition(".")[0] for name in rules()}))
     assert set(re.findall(rf'"((?:{groups})\.[a-z-]+)"', code)) >= set(rules())

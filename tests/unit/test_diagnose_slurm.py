@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.diagnose.slurm import slurm
-from gridctl.detect.diagnose.slurm_events import slurm_events
+from gridctl.diagnose.slurm.events import slurm_events
+from gridctl.diagnose.slurm.states import slurm
 from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.model.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from gridctl.detect.diagnose import diagnose
-from gridctl.detect.diagnose.devices import devices
+from gridctl.diagnose import diagnose
+from gridctl.diagnose.hardware import devices
 from gridctl.model.diagnosis import Diagnosis, Material
 
 RESET, REBOOT = "evacuate_and_reset_gpu", "evacuate_and_reboot"

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from gridctl.detect.diagnose.flight_recorder import flight_recorder
-from gridctl.detect.diagnose.torch_log import behind_of, missing_of, torch_log
+from gridctl.diagnose.job.flight_recorder import flight_recorder
+from gridctl.diagnose.job.torch_log import behind_of, missing_of, torch_log
 from gridctl.model.diagnosis import Diagnosis, Material
 
 SUSPECT = ("collective_timeout", "isolate_suspect_rank", False)

@@ -23,10 +23,10 @@ from history_story import (
 
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
-from gridctl.history.acts import Wish, acts
-from gridctl.history.ask import BY, Asked, compose, moment, parse, questions
-from gridctl.history.schema import schema
-from gridctl.history.tables import needed
+from gridctl.history.audit.actions import Wish, acts
+from gridctl.history.query.ask import BY, Asked, compose, moment, parse, questions
+from gridctl.history.query.schema import schema
+from gridctl.history.storage.tables import needed
 from gridctl.model.policy import Policy, Slo
 
 
@@ -420,7 +420,7 @@ def test_questions_rest_on_the_limits_of_the_rules() -> None:
     import tomllib
     from importlib.resources import files
 
-    lemon = tomllib.loads((files("gridctl.detect.policy") / "cluster.toml").read_text())["lemon"]
+    lemon = tomllib.loads((files("gridctl.rules.tables") / "cluster.toml").read_text())["lemon"]
     sql = questions(Path("nowhere"))["lemons"].sql
     assert f"<= b.t_unix_s + {lemon['window_days']:.0f} * 86400" in sql
     assert f"relapses >= {lemon['cycles_min']:.0f} AS lemon" in sql

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridctl.history.condition import condition
-from gridctl.model.terms import And, Compare, Not, Or, Tree, Value
-from gridctl.model.where import compiled
+from gridctl.history.query.condition import condition
+from gridctl.model.filter.parser import compiled
+from gridctl.model.filter.terms import And, Compare, Not, Or, Tree, Value
 
 NOW = 1_700_000_000.0
 TYPES = {

@@ -82,7 +82,7 @@ def test_a_command_imports_no_other_command() -> None:
 
 def test_asking_the_controller_imports_nothing_heavy() -> None:
     modules = json.loads(
-        fresh("import json, sys, gridctl.control.process; print(json.dumps(sorted(sys.modules)))")
+        fresh("import json, sys, gridctl.client.spawn; print(json.dumps(sorted(sys.modules)))")
     )
     assert heavy(modules) | {"asyncio", "logging"} & set(modules) == set()
 
@@ -99,7 +99,7 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         n
         for n in foreign
         - {"gridagent.launcher"}
-        - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.line", "gridagent.memfd"}
+        - {"gridagent", "gridagent.checkpoint", "gridagent.checkpoint.rpc", "gridagent.memfd"}
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
     assert unexpected == set()

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Finding, Output, WatchedNode
+from gridctl.rules.tables import builtin
 
 POLICY = builtin()
 START_S = 10_000.0

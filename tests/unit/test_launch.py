@@ -9,13 +9,13 @@ import sys
 import pytest
 
 from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, carried, told
-from gridagent.launch import LaunchError, command_to_run
 from gridagent.launcher.command import default_job, launcher_first
 from gridagent.launcher.detect import launcher_name, parse_address
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
+from gridagent.launcher.spec import LaunchError, command_to_run
 from gridagent.names import job_flaw
-from gridctl.runbook.references import resolve
+from gridctl.runbook.engine.references import resolve
 
 HOLD_S = 600.0
 

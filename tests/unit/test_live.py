@@ -8,7 +8,7 @@ from gridagent.wire import NodeStatus, RankStatus
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.live import Health, JobRow, Live, NodeRow
-from gridctl.model.picture import Picture, line_between
+from gridctl.model.live_state import Picture, line_between
 from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.runs import Incident
 

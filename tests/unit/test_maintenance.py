@@ -16,15 +16,15 @@ from gridctl.assess import acceptance
 from gridctl.assess.timetable import Stop, order, rounds
 from gridctl.errors import Refused
 from gridctl.model.live import Saved
+from gridctl.model.maintenance import Case, Maintenance, Terms, Visit
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.model.upkeep import Case, Maintenance, Terms, Visit
-from gridctl.runbook.drains import Seen, reason_of
 from gridctl.runbook.maintenance import Scene, holds_again, plan
+from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.quarantine import not_replaced, renamed
-from gridctl.runbook.window import window
+from gridctl.runbook.slurm.drains import Seen, reason_of
 
 NAMES = ("n1", "n2", "n3", "n4")
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from gridctl.detect.heartbeat import Rhythm
-from gridctl.detect.policy import builtin
+from gridctl.detect.liveness.heartbeat import Rhythm
+from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import Fleet, fleet
 from gridctl.simulate.plan import life

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gridctl.errors import ConfigError
 from gridctl.notify import messages
 from gridctl.notify.config import Config, load
-from gridctl.notify.duty import Notice, Past, Subject, due
+from gridctl.notify.schedule import Notice, Past, Subject, due
 
 CONFIG = msgspec.convert(
     {

@@ -19,7 +19,7 @@ from gridctl.model.fleet import Sample
 from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Place, Switch, Zone
-from gridctl.runbook.selection import select
+from gridctl.runbook.swap.selection import select
 
 
 def candidate(name: str, **told: Any) -> Candidate:

@@ -11,18 +11,18 @@ from typer.testing import CliRunner
 
 from gridagent.wire import StreamRecord
 from gridctl.cli.app import root
-from gridctl.control.settings import detect_policy, load_policy
-from gridctl.detect.diagnose import diagnose
-from gridctl.detect.meaning import EVENT_NUMBERS
-from gridctl.detect.policy import WHEN, builtin
-from gridctl.detect.policy.rows import all_rows, uses
-from gridctl.detect.policy.site import APPLICATIONS, OverrideError, actions, with_overrides
-from gridctl.detect.watch import Watch
+from gridctl.config import detect_policy, load_policy
+from gridctl.detect.watchdog import Watch
+from gridctl.diagnose import diagnose
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 from gridctl.model.diagnosis import Material
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.policy import Policy, XidOverride
+from gridctl.rules.classify import EVENT_NUMBERS
+from gridctl.rules.listing import all_rows, uses
+from gridctl.rules.overrides import APPLICATIONS, OverrideError, actions, with_overrides
+from gridctl.rules.tables import WHEN, builtin
 
 LOST = "NVRM: Xid (PCI:0000:2a:00): 79, pid='<unknown>', name=<unknown>, GPU has fallen off the bus."
 LINK = (

@@ -15,14 +15,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
-from gridctl.control import taps
-from gridctl.control.taps import Tap, Taps, beginning
+from gridctl.control.archive import taps
+from gridctl.control.archive.taps import Tap, Taps, beginning
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.findings import WatchedNode
 from gridctl.model.fleet import Node
 from gridctl.ports.lines import Lines
-from gridctl.ports.recorder import Recorder
-from gridctl.ports.recording import Header, Job, Recording
+from gridctl.ports.recording.reader import Header, Job, Recording
+from gridctl.ports.recording.writer import Recorder
 
 HEADER = Header(
     recording=1,

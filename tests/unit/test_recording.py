@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.detect.playback import FleetClock, Playback
-from gridctl.detect.policy import builtin
 from gridctl.errors import ConfigError
 from gridctl.model.findings import WatchedNode
-from gridctl.ports.recording import Job, Recording, job_members, packing, truth_of
+from gridctl.ports.recording.reader import Job, Recording, job_members, packing, truth_of
+from gridctl.replay.playback import FleetClock, Playback
+from gridctl.rules.tables import builtin
 
 HEADER = {"recording": 1, "name": "own", "nodes": [{"name": "a7", "gpus": 2, "later": 1}], "jobs": []}
 BEAT = {"t": 1.5, "node": "a7", "kind": "beat", "boot": "b-1", "seq": 1}

@@ -7,9 +7,9 @@ from runbook_world import World, fleet, plan_for, rank, spare
 
 from gridagent.wire import Blocker
 from gridctl.model.runs import ENDS
-from gridctl.runbook import progress
-from gridctl.runbook.engine import RunState, advance
-from gridctl.runbook.events import BackAsked, Halted, OpEnded, Started
+from gridctl.runbook.engine import progress
+from gridctl.runbook.engine.events import BackAsked, Halted, OpEnded, Started
+from gridctl.runbook.engine.machine import RunState, advance
 
 PLAN = plan_for(fleet())
 DO = [f"r1.{step.name}.{i}" for step in PLAN.steps for i in range(len(step.calls))]

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 from runbook_world import NOW, World, fleet, launch, report
 
 from gridagent.wire import Blocker
+from gridctl.cli.commands.swap import plan_page
 from gridctl.cli.follow import run_page
-from gridctl.cli.swap import plan_page
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Run
-from gridctl.runbook import checks, gates, progress
-from gridctl.runbook.events import Started
-from gridctl.runbook.hot_swap import build
-from gridctl.runbook.selection import select
-from gridctl.tui.plan import plan_lines, run_lines
+from gridctl.runbook.engine import checks, gates, progress
+from gridctl.runbook.engine.events import Started
+from gridctl.runbook.swap.plan import build
+from gridctl.runbook.swap.selection import select
+from gridctl.tui.views.plan import plan_lines, run_lines
 
 DIFFERS = Blocker(code="next-batch", text="the next batch differs", fatal=False)
 

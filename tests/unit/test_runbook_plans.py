@@ -9,14 +9,14 @@ from runbook_world import JOB, entries, fleet, launch, plan_for, rank, spare
 
 from gridagent.journal import Record
 from gridagent.wire import HandoverJoin, HandoverOpen, OpRequest, Specialise, StepEntry
-from gridctl.control.incidents import Incidents
+from gridctl.journal.incidents import Incidents
 from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan
-from gridctl.runbook.dry import HIDDEN, dry_rest, dry_run, redacted
-from gridctl.runbook.gates import digest
-from gridctl.runbook.progress import Progress
-from gridctl.runbook.references import launches_in, resolve
-from gridctl.runbook.watch import judge
+from gridctl.runbook.engine.dry_run import HIDDEN, dry_rest, dry_run, redacted
+from gridctl.runbook.engine.gates import digest
+from gridctl.runbook.engine.progress import Progress
+from gridctl.runbook.engine.references import launches_in, resolve
+from gridctl.runbook.engine.watch import judge
 
 PLAN = plan_for(fleet())
 URLS = {f"n{i}": f"https://10.0.0.{i}:7000" for i in range(1, 5)}

@@ -13,12 +13,12 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node, jobs, missed
 from gridctl.model.plans import Plan, Request
 from gridctl.model.policy import Policy
-from gridctl.runbook import gates
-from gridctl.runbook.checks import CHECKS, Context, settled
-from gridctl.runbook.dry import dry_run
-from gridctl.runbook.hot_swap import build
-from gridctl.runbook.references import launches_in, resolve
-from gridctl.runbook.selection import select
+from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.checks import CHECKS, Context, settled
+from gridctl.runbook.engine.dry_run import dry_run
+from gridctl.runbook.engine.references import launches_in, resolve
+from gridctl.runbook.swap.plan import build
+from gridctl.runbook.swap.selection import select
 
 
 def standing(number: int, **more: Any) -> Any:

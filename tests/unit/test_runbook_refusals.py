@@ -14,10 +14,10 @@ from gridctl.model.plans import Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.refusals import MEANINGS
 from gridctl.model.runs import Run
-from gridctl.runbook import gates
-from gridctl.runbook.hot_swap import build
-from gridctl.runbook.selection import select
-from gridctl.runbook.spares import Claims
+from gridctl.runbook.engine import gates
+from gridctl.runbook.swap.plan import build
+from gridctl.runbook.swap.selection import select
+from gridctl.runbook.swap.spares import Claims
 
 GPU2: dict[str, Any] = {"ranks": [rank(1, gpus=[0]), rank(2, session="s2", gpus=[1])]}
 

@@ -16,11 +16,21 @@ from gridctl.model.fleet import Node, Sample
 from gridctl.model.plans import Call, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.runbook import gates, reset
-from gridctl.runbook.dry import dry_run
-from gridctl.runbook.events import BackAsked, Effect, Event, Halted, Observe, Observed, OpEnded, Started
-from gridctl.runbook.evidence import LOST_BY
-from gridctl.runbook.spares import Claims
+from gridctl.runbook import reset
+from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.dry_run import dry_run
+from gridctl.runbook.engine.events import (
+    BackAsked,
+    Effect,
+    Event,
+    Halted,
+    Observe,
+    Observed,
+    OpEnded,
+    Started,
+)
+from gridctl.runbook.engine.evidence import LOST_BY
+from gridctl.runbook.swap.spares import Claims
 
 TAKEN = {"node": "n5", "state": "collected", "id": "ev-1", "who": "ann", "file": "/e/n5.tar.gz"}
 START = Started("ann", accept=True)

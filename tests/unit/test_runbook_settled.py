@@ -6,7 +6,7 @@ import pytest
 from runbook_world import fleet, plan_for, rank, spare
 
 from gridctl.model.fleet import Node
-from gridctl.runbook.checks import Context, settled
+from gridctl.runbook.engine.checks import Context, settled
 
 NEW = {"epoch": 1}
 LOST = {"state": "lost", "connected": False}

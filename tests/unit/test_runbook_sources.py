@@ -16,9 +16,9 @@ from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.runbook import fence
 from gridctl.runbook.replication import buddies
-from gridctl.runbook.selection import Selection, select
-from gridctl.runbook.sources import Copy, Shelves
 from gridctl.runbook.standby import to_ask
+from gridctl.runbook.swap.selection import Selection, select
+from gridctl.runbook.swap.sources import Copy, Shelves
 
 
 def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:

@@ -4,8 +4,8 @@ from typing import Any
 
 import pytest
 
-from gridctl.detect.score import Judge, Score, quantile, total, upper_bound
 from gridctl.model.truth import Fault, Noise, Truth
+from gridctl.replay.score import Judge, Score, quantile, total, upper_bound
 
 
 def fault(**members: Any) -> Fault:

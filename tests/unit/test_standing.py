@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from runbook_world import fleet, rank
 
-from gridctl.detect.standing import ENDED, GOES_ON, REPLACED, Standing
+from gridctl.detect.job.dead_ranks import ENDED, GOES_ON, REPLACED, Standing
 from gridctl.model.findings import Decision, Finding
 from gridctl.model.fleet import Job, Rank, jobs
 

@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
 
-from gridagent.train.deputy import assemble, entries_of, of_boundary
+from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
-from gridagent.train.memory import Keeper, shift
-from gridagent.train.rng import Rng
-from gridagent.train.state import Entry, RankState, StateError, digests
-from gridagent.train.tolerance import called_by_script, fill
-from gridagent.train.window import Window
+from gridagent.train.replication.reconstruct import assemble, entries_of, of_boundary
+from gridagent.train.state.inventory import Entry, RankState, StateError, digests
+from gridagent.train.state.rng import Rng
+from gridagent.train.step.buddy import Keeper, shift
+from gridagent.train.step.undo import Window
 
 
 class Loader:

@@ -24,9 +24,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from gridagent.train.attributes import Attributes
-from gridagent.train.fingerprint import fingerprint
-from gridagent.train.state import RankState
+from gridagent.train.state.attributes import Attributes
+from gridagent.train.state.fingerprint import fingerprint
+from gridagent.train.state.inventory import RankState
 
 
 class Part(nn.Module):

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gridagent.train.batch import Opaque, marks
+from gridagent.train.data.batch import Opaque, marks
 
 
 def test_marks_see_a_write_into_a_batch() -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.sealed import KeyPair, Listener, SealedError, SealedSocket, connect
+from gridagent.train.transport.encrypted import KeyPair, Listener, SealedError, SealedSocket, connect
 
 HANDOVER = "ho-1"
 

@@ -10,7 +10,7 @@ SCRIPT = """
 import json, msgspec, torch
 import beside
 from inner import deep
-from gridagent.train.code import script_digest
+from gridagent.train.code_digest import script_digest
 DIGEST = script_digest("")
 """
 
@@ -46,7 +46,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A spare runs it as it was named, and the script may go to another folder meanwhile."""
-    lines = ["import os", "os.chdir('/')", "from gridagent.train.code import script_digest"]
+    lines = ["import os", "os.chdir('/')", "from gridagent.train.code_digest import script_digest"]
     lines.append(f"DIGEST = script_digest({str(tmp_path)!r})")
     digests = []
     for end in ("", "# another one"):
@@ -57,7 +57,7 @@ def test_a_script_that_is_named_relative_to_its_folder_is_found(
 
 
 def test_what_answers_oddly_or_is_gone_does_not_stop_the_script(monkeypatch: pytest.MonkeyPatch) -> None:
-    from gridagent.train.code import script_digest
+    from gridagent.train.code_digest import script_digest
 
     class Odd:
         def __getattr__(self, name: str) -> str:

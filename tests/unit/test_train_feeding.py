@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, RandomSampler
 
-from gridagent.train.feeding import Feeds
-from gridagent.train.state import RankState
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.state.inventory import RankState
 
 
 class Plain:

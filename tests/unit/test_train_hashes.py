@@ -9,8 +9,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.fingerprint import checksum_of_all
-from gridagent.train.hashes import HashMissing, hash_of, known_hashes
+from gridagent.train.state.fingerprint import checksum_of_all
+from gridagent.train.state.hashes import HashMissing, hash_of, known_hashes
 from gridagent.wire import Hash
 
 OF_ABC: dict[Hash, str] = {

@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from gridagent import wire
-from gridagent.train.link import Link
+from gridagent.train.agent_link import Link
 
 
 def test_what_is_said_while_the_first_hello_is_made_follows_it() -> None:

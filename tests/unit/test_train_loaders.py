@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from gridagent.train import loaders
-from gridagent.train.batch import Sample
-from gridagent.train.loaders import adapt
-from gridagent.train.packing import pack, unpack
-from gridagent.train.rng import Rng
-from gridagent.train.state import RankState, StateError
+from gridagent.train.data import loaders
+from gridagent.train.data.batch import Sample
+from gridagent.train.data.loaders import adapt
+from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.state.packing import pack, unpack
+from gridagent.train.state.rng import Rng
 
 SIZE = 60
 

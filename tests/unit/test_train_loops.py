@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from gridagent.train import SessionError
-from gridagent.train.gradients import GradientWatch
-from gridagent.train.loops import Loops
+from gridagent.train.data.loops import Loops
 from gridagent.train.outputs import Outputs, Protected
+from gridagent.train.state.gradients import GradientWatch
 
 
 def test_a_take_over_sets_the_epoch_also_where_it_was_passed_on():

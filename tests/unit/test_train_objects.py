@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from gridagent.train.frameworks import notices
 from gridagent.train.frameworks.objects import ObjectState
-from gridagent.train.packing import pack, unpack
-from gridagent.train.state import StateError, digests, tree_entries
+from gridagent.train.state.inventory import StateError, digests, tree_entries
+from gridagent.train.state.packing import pack, unpack
 
 
 class Meter:

@@ -9,10 +9,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-from gridagent.train.fitness import wrapped
-from gridagent.train.optimizers import with_local_optimizers
-from gridagent.train.sharding import replica_shift
-from gridagent.train.state import RankState, StateError
+from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.state.optimizers import with_local_optimizers
+from gridagent.train.step.eligibility import wrapped
+from gridagent.train.step.fsdp import replica_shift
 
 
 class Counting(torch.optim.SGD):

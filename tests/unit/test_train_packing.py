@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.packing import PackError, pack, unpack
+from gridagent.train.state.packing import PackError, pack, unpack
 
 keys = st.text(max_size=5) | st.integers(-5, 5) | st.booleans() | st.tuples(st.integers(0, 3))
 leaves = (

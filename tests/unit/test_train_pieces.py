@@ -13,8 +13,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.sealed import TAG_BYTES, SealedError, SealedSocket
-from gridagent.train.transfer import Piece, _Hashes, chunks
+from gridagent.train.transport.encrypted import TAG_BYTES, SealedError, SealedSocket
+from gridagent.train.transport.transfer import Piece, _Hashes, chunks
 
 HANDOVER = "ho-test"
 TO, BACK = bytes(range(39)), bytes(range(1, 40))
@@ -46,7 +46,7 @@ def split(data: bytes, cuts: list[int]) -> list[bytes]:
 def test_pieces_are_one_frame_that_plain_aes_gcm_opens(
     data: bytes, cuts: list[int], other: list[int], last: bool, gather_bytes: int
 ) -> None:
-    with patch("gridagent.train.sealed.GATHER_BYTES", gather_bytes):
+    with patch("gridagent.train.transport.encrypted.GATHER_BYTES", gather_bytes):
         check_frame(data, cuts, other, last)
 
 

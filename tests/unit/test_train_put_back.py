@@ -13,11 +13,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from gridagent.train import packing
-from gridagent.train.packing import PackError, pack, put_back, unpack
-from gridagent.train.state import RankState, StateError
-from gridagent.train.transfer import TransferError
-from gridagent.train.window import Window
+from gridagent.train.state import packing
+from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.state.packing import PackError, pack, put_back, unpack
+from gridagent.train.step.undo import Window
+from gridagent.train.transport.transfer import TransferError
 from tests.unit.test_train_state import move
 
 

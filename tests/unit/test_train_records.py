@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.train.records import RecordFile
+from gridagent.train.handover.records import RecordFile
 
 RECORDS: list[dict[str, Any]] = [{"kind": "commit", "epoch": 1}, {"kind": "run", "text": "ü\n\0"}]
 

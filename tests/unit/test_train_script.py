@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.train import CONTEXT, Session
-from gridagent.train.likeness import likeness
+from gridagent.train.state.change_detection import likeness
 
 PRELUDE = """\
 import argparse, contextlib, itertools, json, logging, math, os, random, sys, time

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 from torch import nn
 
 from gridagent import wire
-from gridagent.train import leader, parcel, snapshots
-from gridagent.train.feeding import Feeds
-from gridagent.train.follower import Follower
-from gridagent.train.leader import Leader
-from gridagent.train.sealed import KeyPair, Listener, connect
-from gridagent.train.state import Entry, RankState, StateError, digests
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.replication import leader, snapshots
+from gridagent.train.replication.follower import Follower
+from gridagent.train.replication.leader import Leader
+from gridagent.train.state.inventory import Entry, RankState, StateError, digests
+from gridagent.train.transport import partial
+from gridagent.train.transport.encrypted import KeyPair, Listener, connect
 
 OPTIMIZERS = sorted(
     name
@@ -91,7 +92,7 @@ class Pair:
         after()
         self.leader.ended()
         assert not self.leader.why
-        return {e.name for e in self.rank.state.inventory() if parcel.is_trained(e)} - {
+        return {e.name for e in self.rank.state.inventory() if partial.is_trained(e)} - {
             *self.leader.said.kept
         }
 
@@ -158,7 +159,7 @@ def test_what_sums_cannot_see_a_digest_finds_within_its_steps() -> None:
         it.step()
         words = it.spare.model[2].weight.data.view(-1).view(torch.int64)
         words[[0, 509]] = words[[509, 0]]
-        assert [sent for _ in range(parcel.DIGEST_STEPS) if (sent := it.step())] == [{"model/2.weight"}]
+        assert [sent for _ in range(partial.DIGEST_STEPS) if (sent := it.step())] == [{"model/2.weight"}]
 
 
 def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
@@ -186,7 +187,7 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
 @given(st.integers(1, 40_000), st.integers(0, 7), st.data())
 def test_any_bit_changes_a_checksum_and_its_place_in_memory_none(size: int, offset: int, data: Any) -> None:
     def of(tensor: torch.Tensor) -> dict[str, str]:
-        return parcel.checksums([Entry("m/w", "parameters", tensor)], size)
+        return partial.checksums([Entry("m/w", "parameters", tensor)], size)
 
     tensor = torch.randint(256, (offset + size,), dtype=torch.uint8)[offset:]
     other = tensor.clone()

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch.distributed import HashStore
 from torch.nn.parallel import DistributedDataParallel
 
-from gridagent.train.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
-from gridagent.train.standin import StandInGroup, StandInStore
+from gridagent.train.collectives.fake_group import StandInGroup, StandInStore
+from gridagent.train.collectives.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
 
 
 def test_every_forwarded_collective_has_a_stand_in() -> None:

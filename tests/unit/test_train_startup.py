@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
-from gridagent.train.group import ForwardingGroup, GroupRegistry
-from gridagent.train.standin import StandInGroup
-from gridagent.train.startup import Phase
+from gridagent.train.collectives.fake_group import StandInGroup
+from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
+from gridagent.train.collectives.startup import Phase
 
 
 class Peers(StandInGroup):

@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn.utils import prune
 
-from gridagent.train import transfer
-from gridagent.train.damage import Damage
-from gridagent.train.sealed import SealedError, SealedSocket
-from gridagent.train.state import RankState, StateError, digests
-from gridagent.train.transfer import Piece, TransferError, chunks, receive_state, send_state
+from gridagent.train.state.inventory import RankState, StateError, digests
+from gridagent.train.transport import transfer
+from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.fault_injection import Damage
+from gridagent.train.transport.transfer import Piece, TransferError, chunks, receive_state, send_state
 from gridagent.wire import Hash
 
 KEY = bytes(range(39))

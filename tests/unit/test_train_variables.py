@@ -7,7 +7,7 @@ import pytest
 
 from gridagent.train.frameworks.objects import ObjectState
 from gridagent.train.frameworks.variables import Unmoved, Variables
-from gridagent.train.packing import pack, unpack
+from gridagent.train.state.packing import pack, unpack
 
 SCRIPT = """
 import collections, functools, itertools, random, types, numpy, torch, helpers

@@ -9,12 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-import gridagent.train.transaction as transaction
-from gridagent.train import transaction_events as ev
-from gridagent.train import transaction_messages as ms
-from gridagent.train.transaction import Chair, Member
-from gridagent.train.transaction_events import Phase
-from gridagent.train.transaction_messages import Entry, Party, Plan, TransactionError, fold_records
+import gridagent.train.handover.protocol as transaction
+from gridagent.train.handover import events as ev
+from gridagent.train.handover import messages as ms
+from gridagent.train.handover.events import Phase
+from gridagent.train.handover.messages import Entry, Party, Plan, TransactionError, fold_records
+from gridagent.train.handover.protocol import Chair, Member
 
 SURVIVOR, SOURCE, TARGET = Party("survivor", 0), Party("source", 1), Party("target", 1)
 
@@ -269,4 +269,4 @@ def test_the_machines_import_nothing_that_acts() -> None:
                 imported |= {alias.name for alias in node.names}
     assert {name.partition(".")[0] for name in imported} <= allowed
     inside = {name for name in imported if name.startswith("gridagent")}
-    assert all(name.startswith("gridagent.train.transaction") for name in inside)
+    assert all(name.startswith("gridagent.train.handover.protocol") for name in inside)

@@ -4,8 +4,7 @@ import pytest
 from transaction_model import Explorer, Found
 from transaction_world import Model, Violation
 
-from gridagent.train.transaction import Chair, Member
-from gridagent.train.transaction_events import (
+from gridagent.train.handover.events import (
     ContinueNew,
     ContinueOld,
     Discard,
@@ -15,7 +14,8 @@ from gridagent.train.transaction_events import (
     Phase,
     Tick,
 )
-from gridagent.train.transaction_messages import SOURCE, TARGET, Message, TooLate
+from gridagent.train.handover.messages import SOURCE, TARGET, Message, TooLate
+from gridagent.train.handover.protocol import Chair, Member
 
 OUTCOMES = {"abort", "commit", "returned", "dead"}
 

@@ -26,10 +26,9 @@ from pathlib import Path
 
 import pytest
 
-from gridagent.train import transaction_events as ev
-from gridagent.train.transaction import Chair, Member
-from gridagent.train.transaction_events import CHAIR, ChairEvent, Effect, MemberEvent
-from gridagent.train.transaction_messages import (
+from gridagent.train.handover import events as ev
+from gridagent.train.handover.events import CHAIR, ChairEvent, Effect, MemberEvent
+from gridagent.train.handover.messages import (
     SOURCE,
     SURVIVOR,
     TARGET,
@@ -41,6 +40,7 @@ from gridagent.train.transaction_messages import (
     from_wire,
     to_wire,
 )
+from gridagent.train.handover.protocol import Chair, Member
 
 SCENARIOS = sorted((Path(__file__).parents[1] / "scenarios" / "transaction").glob("*.txt"))
 

@@ -4,9 +4,9 @@ from typing import Any
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Finding, Output, Verdict, WatchedNode
+from gridctl.rules.tables import builtin
 
 
 class Node:

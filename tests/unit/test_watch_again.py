@@ -3,9 +3,9 @@
 from typing import Any
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Finding, Output, WatchedNode
+from gridctl.rules.tables import builtin
 
 CONTAINED = "NVRM: Xid (PCI:0000:9a:00): 94, pid=7, name=python3, Contained: SM (0x1). RST: No, D-RST: No"
 

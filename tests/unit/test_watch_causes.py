@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.rules.tables import builtin
 
 POLICY = builtin()
 GPUS = 4

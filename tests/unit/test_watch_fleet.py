@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.breaker import Breaker
-from gridctl.detect.heartbeat import Observers, Rhythm
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.fleet.breaker import Breaker
+from gridctl.detect.liveness.heartbeat import Observers, Rhythm
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.rules.tables import builtin
 
 POLICY = builtin()
 LIMITS = POLICY.thresholds

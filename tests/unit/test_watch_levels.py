@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.device import Cleared
-from gridctl.detect.levels import Levels
-from gridctl.detect.policy import LevelRow, builtin, parse_table
-from gridctl.detect.watch import Watch
+from gridctl.detect.hardware.gpu import Cleared
+from gridctl.detect.hardware.thresholds import Levels
+from gridctl.detect.watchdog import Watch
 from gridctl.errors import ConfigError
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
+from gridctl.rules.tables import LevelRow, builtin, parse_table
 
 POLICY = builtin()
 ROWS = [row for rows in POLICY.levels.values() for row in rows]

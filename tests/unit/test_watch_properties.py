@@ -9,13 +9,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.playback import Playback
-from gridctl.detect.policy import builtin
-from gridctl.detect.policy.hardware import hardware
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.actions import ACTIONS, rung, stronger
 from gridctl.model.findings import SEVERITIES, Decision, Output, WatchedNode
-from gridctl.ports.recording import Recording
+from gridctl.ports.recording.reader import Recording
+from gridctl.replay.playback import Playback
+from gridctl.rules.hardware import hardware
+from gridctl.rules.tables import builtin
 
 POLICY = builtin()
 NAMES = [f"n{number}" for number in range(6)]

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.playback import as_line
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import RAW_CHARS_MAX, RAW_LINES_MAX, Finding, Suppressed, WatchedNode, raw_lines
+from gridctl.replay.playback import as_line
+from gridctl.rules.tables import builtin
 
 DUMP = " ".join(f"{word:08x}" for word in range(60))
 LONG = "z" * 5000

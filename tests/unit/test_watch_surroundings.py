@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.diagnose import diagnose
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
+from gridctl.diagnose import diagnose
 from gridctl.model.diagnosis import Material
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.rules.tables import builtin
 
 _SWITCH = "nvidia-nvswitch3: SXid (PCI:0000:c1:00.0): "
 _UE = (

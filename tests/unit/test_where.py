@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.cli.exits import Exit, code_for
-from gridctl.model.terms import REGEX_MAX, And, Compare, Fuzzy, Not, Or, Text, Tree, Value
-from gridctl.model.where import DEPTH_MAX, TEXT_MAX, Where, WhereError, compiled, complete, parse
+from gridctl.model.filter.parser import DEPTH_MAX, TEXT_MAX, Where, WhereError, compiled, complete, parse
+from gridctl.model.filter.terms import REGEX_MAX, And, Compare, Fuzzy, Not, Or, Text, Tree, Value
 
 NOW = 1_700_000_000.0
 COLUMNS = (

@@ -48,8 +48,8 @@ from itertools import chain
 from transaction_moves import Ending, check, ending, fault_moves, free_moves, patient_moves
 from transaction_world import Model, Violation, World
 
-from gridagent.train.transaction import Chair, Member
-from gridagent.train.transaction_events import Phase
+from gridagent.train.handover.events import Phase
+from gridagent.train.handover.protocol import Chair, Member
 
 
 @dataclass

@@ -21,10 +21,10 @@ from transaction_world import (
     World,
 )
 
-from gridagent.train import transaction_events as ev
-from gridagent.train.transaction import Member
-from gridagent.train.transaction_events import Phase
-from gridagent.train.transaction_messages import TARGET, Entry
+from gridagent.train.handover import events as ev
+from gridagent.train.handover.events import Phase
+from gridagent.train.handover.messages import TARGET, Entry
+from gridagent.train.handover.protocol import Member
 
 Ending = tuple[str, tuple[str, ...]]  # what the records say, then the phase of the chair and of every member
 

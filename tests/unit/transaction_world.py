@@ -8,11 +8,11 @@ import copy
 from dataclasses import fields, replace
 from typing import Any
 
-from gridagent.train import transaction_events as ev
-from gridagent.train import transaction_messages as ms
-from gridagent.train.transaction import Chair, Member
-from gridagent.train.transaction_events import Phase
-from gridagent.train.transaction_messages import SOURCE, SURVIVOR, TARGET, Party, Plan
+from gridagent.train.handover import events as ev
+from gridagent.train.handover import messages as ms
+from gridagent.train.handover.events import Phase
+from gridagent.train.handover.messages import SOURCE, SURVIVOR, TARGET, Party, Plan
+from gridagent.train.handover.protocol import Chair, Member
 
 STOP, BEGUN, CAPTURING, CAPTURED, RESTORING, GOOD, GATHERING, GATHERED = (1 << bit for bit in range(8))
 BROKEN, CHAIR_TOLD, MEMBER_TOLD = 1, 2, 4  # state of a channel

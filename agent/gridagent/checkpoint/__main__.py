@@ -7,16 +7,16 @@ import sys
 import threading
 from pathlib import Path
 
-from gridagent.checkpoint import line
-from gridagent.checkpoint.vault import Vault
+from gridagent.checkpoint import rpc
+from gridagent.checkpoint.server import Vault
 from gridagent.home import Home
 
 if __name__ == "__main__":
     # Where the kernel shares the cores out among sessions first, nice counts only within one.
     with contextlib.suppress(OSError):
         os.setsid()
-        Path("/proc/self/autogroup").write_text(str(line.NICE))
-    line.give_way()
+        Path("/proc/self/autogroup").write_text(str(rpc.NICE))
+    rpc.give_way()
     listener = socket.socket(fileno=int(sys.argv[2]))
     threading.Thread(target=Vault(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
     sys.stdin.read()

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.wire import Release, Shard, Terms
 
 KEY_BYTES = 32

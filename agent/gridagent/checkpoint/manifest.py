@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from gridagent import identity
-from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.wire import Manifest
 
 _CONTEXT = b"gridctl checkpoint manifest 1\n"

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from gridagent.checkpoint import keys, manifest
-from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.tiers import Places, coder, path_of
 from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 

@@ -12,7 +12,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from msgspec.structs import replace
 
 from gridagent.checkpoint import keys, manifest
-from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 
-from gridagent.launch import LaunchError
+from gridagent.launcher.spec import LaunchError
 from gridagent.names import FLEET
 from gridagent.script import is_python, script_of
 

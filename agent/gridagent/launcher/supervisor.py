@@ -23,11 +23,11 @@ from pathlib import Path
 import msgspec
 
 from gridagent.environment import EXIT_LEFT, hold_s, seat_of
-from gridagent.launch import LaunchError
 from gridagent.launcher.detect import SUPERVISED, find_store
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
+from gridagent.launcher.spec import LaunchError
 
 _LOOK_S, _PROBE_S = 0.05, 1.0
 #: So many of the following ranks hear of this one's end; each passes its own end on.

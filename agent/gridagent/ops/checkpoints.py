@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, Line
 from gridagent.checkpoint.stores import FILE, FOLDER
 from gridagent.checkpoint.tiers import Places
 from gridagent.errors import OpFailed, Refused

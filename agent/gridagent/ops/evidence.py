@@ -16,7 +16,7 @@ import msgspec
 from gridagent.errors import OpFailed, Refused
 from gridagent.evidence import BYTES_MAX, Order, Outcome, RankProcess
 from gridagent.home import AgentConfig, Home
-from gridagent.launch import LaunchError, Launches
+from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.ops import arguments
 from gridagent.wire import Evidence, NodeStatus, OpRequest, plain
 

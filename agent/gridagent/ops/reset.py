@@ -25,13 +25,13 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig
 from gridagent.memfd import memfd_create
 from gridagent.ops import arguments
+from gridagent.ops.cordon import Cordons
 from gridagent.ops.evidence import CollectEvidence
-from gridagent.ops.log import OpLog
-from gridagent.ops.node import Cordons
+from gridagent.ops.oplog import OpLog
 from gridagent.redact import redacted_text
 from gridagent.sessions import Sessions
-from gridagent.telemetry.gpus import Gpus
-from gridagent.telemetry.metrics import Samples
+from gridagent.telemetry.gpu.source import Gpus
+from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import OpRequest, ResetReport, plain
 

@@ -13,11 +13,11 @@ import msgspec
 
 from gridagent import identity
 from gridagent.errors import OpFailed, Refused
-from gridagent.meet import OnlyTo
 from gridagent.ops import arguments
-from gridagent.session import Session
+from gridagent.ops.snapshot_store import MEMORY_KEPT, Shelf, writing
+from gridagent.peers import OnlyTo
+from gridagent.session_state import Session
 from gridagent.sessions import Sessions
-from gridagent.shelf import MEMORY_KEPT, Shelf, writing
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
 

@@ -27,7 +27,7 @@ def open_source(text: str, home: Home, node: str, sysroot: str = "/") -> Source:
 
     Files are read below `sysroot`, unless the entry names a root of its own.
     """
-    from gridagent.telemetry.files import NAMES, open_files
+    from gridagent.telemetry.registry import NAMES, open_files
 
     if (files := open_files(text, home, sysroot)) is not None:
         return files
@@ -37,11 +37,11 @@ def open_source(text: str, home: Home, node: str, sysroot: str = "/") -> Source:
 
         return open_replay(rest, home, node)
     if scheme == "nvml":
-        from gridagent.telemetry.nvml import open_nvml
+        from gridagent.telemetry.gpu.nvml import open_nvml
 
         return open_nvml(rest, home)
     if scheme == "amdsmi":
-        from gridagent.telemetry.amdsmi import open_amdsmi
+        from gridagent.telemetry.gpu.amdsmi import open_amdsmi
 
         return open_amdsmi(rest, home, sysroot)
     known = ", ".join((*NAMES, "nvml", "amdsmi", "replay:FILE?node=NAME"))

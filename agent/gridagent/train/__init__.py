@@ -2,16 +2,16 @@
 
 import os
 
-from gridagent.train import backend, object_collectives
+from gridagent.train.collectives import backend, object_collectives
+from gridagent.train.collectives.failures import StepAborted
+from gridagent.train.collectives.group import GroupError
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks import enable
 from gridagent.train.frameworks.accelerate import AccelerateSession
-from gridagent.train.group import GroupError
 from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.session import Session
-from gridagent.train.state import StateError
-from gridagent.train.tolerance import StepAborted
+from gridagent.train.state.inventory import StateError
 
 __all__ = [
     "CONTEXT",

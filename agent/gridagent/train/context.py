@@ -9,9 +9,9 @@ from typing import Any
 
 from gridagent import wire
 from gridagent.environment import seat_of, started_with, told
-from gridagent.train.code import AGENT_CODE, script_digest
-from gridagent.train.group import GroupRegistry
-from gridagent.train.link import Link
+from gridagent.train.agent_link import Link
+from gridagent.train.code_digest import AGENT_CODE, script_digest
+from gridagent.train.collectives.group import GroupRegistry
 
 
 @dataclass

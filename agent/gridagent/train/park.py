@@ -19,14 +19,15 @@ import torch
 from gridagent import wire
 from gridagent.environment import OF_THE_JOB, status_on_leaving
 from gridagent.script import script_of
-from gridagent.train import CONTEXT, backend, fake_dcp
+from gridagent.train import CONTEXT
+from gridagent.train.agent_link import LinkError
 from gridagent.train.auto import run_script
+from gridagent.train.collectives import backend, fake_dcp
+from gridagent.train.collectives.fake_group import StandInGroup, install_rendezvous
 from gridagent.train.context import numeric_facts
-from gridagent.train.handover import refuse_other
-from gridagent.train.link import LinkError
+from gridagent.train.handover.requests import refuse_other
+from gridagent.train.handover.startup_transfer import Receiver
 from gridagent.train.outputs import OUTPUTS, Protected
-from gridagent.train.standin import StandInGroup, install_rendezvous
-from gridagent.train.startup_transfer import Receiver
 
 _WARM_TIMEOUT_S = 600.0
 _SETTLE_S = 2.0

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
-from gridagent.train.deputy import objection
-from gridagent.train.fitness import unsupported_library
-from gridagent.train.hashes import known_hashes
+from gridagent.train.replication.reconstruct import objection
 from gridagent.train.script.watch import Report
-from gridagent.train.state import CATEGORIES, StateError, inventory_digest
+from gridagent.train.state.hashes import known_hashes
+from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
+from gridagent.train.step.eligibility import unsupported_library
 
 if TYPE_CHECKING:
     from gridagent.train.session import Session

@@ -8,7 +8,7 @@
             session.end_step(loss=loss)            # the step boundary: here a rank may change its node
 
 Where `with session.attempt():` encloses what each batch causes, a step that a dead peer spoils is not lost:
-it is repeated once the rank has a new process (see `gridagent.train.attempt`).
+it is repeated once the rank has a new process (see `gridagent.train.step.attempt`).
 
 With nothing to do `end_step` costs a few microseconds. Without an agent everything runs as before.
 """
@@ -27,30 +27,30 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.names import job_flaw
-from gridagent.train import startup_transfer
-from gridagent.train.attempt import Attempts
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.collectives.group import ForwardingGroup
+from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
-from gridagent.train.ending import close_at_exit, say
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.data.loops import Loops
+from gridagent.train.data.preview import SKIP_S, Preview
 from gridagent.train.errors import SessionError
-from gridagent.train.feeding import Feeds
-from gridagent.train.group import ForwardingGroup
-from gridagent.train.handover import Handovers
+from gridagent.train.exit import close_at_exit, say
+from gridagent.train.handover import startup_transfer
+from gridagent.train.handover.requests import Handovers
+from gridagent.train.handover.standby import Shadows
 from gridagent.train.hello import hello_of
-from gridagent.train.loops import Loops
-from gridagent.train.optimizers import with_local_optimizers
 from gridagent.train.outputs import OUTPUTS, Protected
-from gridagent.train.portions import Portioning
-from gridagent.train.preview import SKIP_S, Preview
-from gridagent.train.reducer import show_buckets
+from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import describe
 from gridagent.train.script.watch import ScriptWatch
-from gridagent.train.shadows import Shadows
-from gridagent.train.shares import Shares
-from gridagent.train.snapshots import Snapshots
-from gridagent.train.startup import Phase
-from gridagent.train.state import RankState, StateError, digests
+from gridagent.train.state.inventory import RankState, StateError, digests
+from gridagent.train.state.optimizers import with_local_optimizers
+from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.ddp import show_buckets
+from gridagent.train.step.rebalance import Portioning
+from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
 
 _log = logging.getLogger("gridagent.train")

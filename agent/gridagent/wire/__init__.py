@@ -30,6 +30,15 @@ from gridagent.wire.checkpoint import (
     Terms,
     Vitals,
 )
+from gridagent.wire.maintenance import (
+    MICRO_BATCHES_MAX,
+    Launcher,
+    LoadReport,
+    Portions,
+    PowerCap,
+    Seat,
+    SupervisorStatus,
+)
 from gridagent.wire.message import WIRE_VERSION, Message, Series, plain
 from gridagent.wire.node import (
     INTRODUCED_S,
@@ -79,15 +88,6 @@ from gridagent.wire.session import (
     Startup,
     StepEntry,
     ToSession,
-)
-from gridagent.wire.upkeep import (
-    MICRO_BATCHES_MAX,
-    Launcher,
-    LoadReport,
-    Portions,
-    PowerCap,
-    Seat,
-    SupervisorStatus,
 )
 
 __all__ = [

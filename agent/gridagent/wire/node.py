@@ -2,10 +2,10 @@
 
 from typing import Any
 
+from gridagent.wire.maintenance import PowerCap, Seat, SupervisorStatus
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection
 from gridagent.wire.session import MeetRequest
-from gridagent.wire.upkeep import PowerCap, Seat, SupervisorStatus
 
 # ---- HTTPS: controller -> agent
 

@@ -5,9 +5,9 @@ from typing import Any
 import msgspec
 
 from gridagent.wire.checkpoint import Hash
+from gridagent.wire.maintenance import Seat
 from gridagent.wire.message import WIRE_VERSION, Message
 from gridagent.wire.protection import Following, Protection, Snapshot
-from gridagent.wire.upkeep import Seat
 
 # ---- Unix socket: training process (or parked spare) -> agent
 

@@ -6,15 +6,15 @@ from typing import Any, TypeVar
 import msgspec
 
 from gridagent.journal import Record
-from gridctl.control.incidents import Incidents
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.plots import plots
 from gridctl.history.report.source import Source
+from gridctl.journal.incidents import Incidents
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Run
-from gridctl.runbook import progress
-from gridctl.runbook.progress import Progress
+from gridctl.runbook.engine import progress
+from gridctl.runbook.engine.progress import Progress
 
 T = TypeVar("T")
 

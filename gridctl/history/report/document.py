@@ -7,8 +7,8 @@ import msgspec
 
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_KEPT
+from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import StepRun
-from gridctl.model.upkeep import TICKETS
 
 #: Characters of an entry of the timeline.
 WORDS_MAX = 600

@@ -18,10 +18,10 @@ from gridagent.journal import Record
 from gridagent.wire import StreamRecord
 from gridctl.history import History, HistoryError
 from gridctl.history.report.source import Source, rows
-from gridctl.history.tables import quoted
+from gridctl.history.storage.tables import quoted
 from gridctl.model.findings import WatchedNode
 from gridctl.model.plans import Plan
-from gridctl.ports.recording import Header, Job
+from gridctl.ports.recording.reader import Header, Job
 
 #: What a node has told in so long is asked for at once: a day of it would not fit into memory.
 CHUNK_S = 300.0

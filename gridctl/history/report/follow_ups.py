@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.runbook.evidence import LOST_BY, newest
+from gridctl.runbook.engine.evidence import LOST_BY, newest
 
 
 def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record]) -> Iterator[FollowUp]:

@@ -9,7 +9,7 @@ from gridagent.journal import Record
 from gridctl.errors import Refused
 from gridctl.history import History, HistoryError
 from gridctl.history.report.shapes import sound
-from gridctl.history.tables import BOUNDARY_STEPS, quoted
+from gridctl.history.storage.tables import BOUNDARY_STEPS, quoted
 
 #: A plot shows so much before the first line and after the last record.
 MARGIN_S = 600.0

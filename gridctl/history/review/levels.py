@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from gridctl.history import History
-from gridctl.history.ask import Asked, compose, questions
+from gridctl.history.query.ask import Asked, compose, questions
 from gridctl.history.review.facts import Target
 from gridctl.model.policy import Policy
 

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Slurm(Commands):
-    """Raises as `Commands`. It judges nothing: who may change what is said in `runbook/drains.py`."""
+    """Raises as `Commands`. It judges nothing: who may change what is said in `runbook/slurm/drains.py`."""
 
     def __init__(self, access: SlurmAccess) -> None:
         super().__init__(access)

@@ -86,7 +86,7 @@ class Commands:
         )
 
     async def down(self, name: str, reason: str) -> None:
-        """At once; it ends jobs, see `runbook/allocations.py`."""
+        """At once; it ends jobs, see `runbook/slurm/allocations.py`."""
         await self._run("scontrol", "update", f"NodeName={name}", "State=DOWN", f"Reason={reason}")
 
     async def script(self, job: int) -> str:

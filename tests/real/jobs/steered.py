@@ -15,11 +15,12 @@ import sys
 import time
 from pathlib import Path
 
-from gridagent.train import CONTEXT, Session, driver
-from gridagent.train.attempt import Attempts
+from gridagent.train import CONTEXT, Session
 from gridagent.train.auto import run_script
-from gridagent.train.between import CollectiveLog
 from gridagent.train.frameworks.run import wrap
+from gridagent.train.handover import driver
+from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.between import CollectiveLog
 
 FOLDER = Path(sys.argv[1])
 #: Enough for the watch that follows a cutover.

@@ -11,9 +11,9 @@ import msgspec
 import pytest
 
 from gridagent.wire import StreamRecord
-from gridctl.detect.policy import builtin
-from gridctl.detect.watch import Watch
+from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
+from gridctl.rules.tables import builtin
 
 RECORDINGS = Path(__file__).parents[3] / "recordings"
 GOLDEN = Path(__file__).with_name("ecc-storm.txt")

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from fleets import JOBS, SCENARIOS, facts, records
 
-from gridctl.detect.playback import Playback
-from gridctl.detect.policy import builtin
+from gridctl.replay.playback import Playback
+from gridctl.rules.tables import builtin
 
 TRACES = Path(__file__).with_name("traces")
 

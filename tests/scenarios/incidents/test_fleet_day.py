@@ -2,10 +2,10 @@
 
 from functools import cache
 
-from gridctl.detect.playback import Playback
-from gridctl.detect.policy import builtin
-from gridctl.detect.score import Judge, Score, quantile
-from gridctl.ports.recording import Job, job_members
+from gridctl.ports.recording.reader import Job, job_members
+from gridctl.replay.playback import Playback
+from gridctl.replay.score import Judge, Score, quantile
+from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.layout import fleet
 from gridctl.simulate.plan import life

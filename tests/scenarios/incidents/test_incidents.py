@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from gridctl.detect.playback import Playback
-from gridctl.detect.policy import builtin
-from gridctl.detect.score import Judge, Score
-from gridctl.ports.recording import Job, job_members
+from gridctl.ports.recording.reader import Job, job_members
+from gridctl.replay.playback import Playback
+from gridctl.replay.score import Judge, Score
+from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.incidents import INCIDENTS, incident_story
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from gridctl.control.settings import detect_policy
-from gridctl.detect.playback import Playback
+from gridctl.config import detect_policy
 from gridctl.model.policy import Caps, Policy
-from gridctl.ports.recording import Recording, job_members
+from gridctl.ports.recording.reader import Recording, job_members
+from gridctl.replay.playback import Playback
 
 Line = dict[str, Any]
 NODES = [f"n{number}" for number in range(8)]

@@ -6,13 +6,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from gridagent.checkpoint.line import CheckpointError
-from gridagent.train import parcel
-from gridagent.train.checkpoint.pieces import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.train.checkpoint.reader import VaultReader, key_of
-from gridagent.train.fingerprint import checksum
-from gridagent.train.packing import memory_of
-from gridagent.train.state import Entry, RankState, entry_bytes
+from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
+from gridagent.train.state.fingerprint import checksum
+from gridagent.train.state.inventory import Entry, RankState, entry_bytes
+from gridagent.train.state.packing import memory_of
+from gridagent.train.transport import partial
 from gridagent.wire import Item, Vitals
 
 _AT_ONCE = 1 << 20
@@ -39,15 +39,15 @@ class Loaded:
         if world_size != len(reader.manifests):
             self._check_world(reader, saved)
         if rank != source:  # with another's it would train on the same batches
-            own = {e.name: _copy(e) for e in parcel.undisturbed(state) if self._is_a_stream(e)}
+            own = {e.name: _copy(e) for e in partial.undisturbed(state) if self._is_a_stream(e)}
             self.entries = {n: e for n, e in self.entries.items() if not self._is_a_stream(e)} | own
 
     def install(self, before_rng: Callable[[], None]) -> None:
         """As often as need be. Afterwards the live tensors are hashed, and compared."""
-        settled = parcel.settle(self.entries, parcel.residents(self._state))
+        settled = partial.settle(self.entries, partial.residents(self._state))
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
-        parcel.install(self._state, settled | adopted, before_rng)
-        for name, entry in parcel.residents(self._state).items():
+        partial.install(self._state, settled | adopted, before_rng)
+        for name, entry in partial.residents(self._state).items():
             if self._digest(entry) != self._digests.get(name):
                 raise CheckpointError(f"{name} reads back differently after it was set")
 
@@ -61,8 +61,8 @@ class Loaded:
         return entry.category == "rng" or entry.name.partition("#")[0] in self._state.loaders
 
     def _check_model(self) -> None:
-        live = parcel.residents(self._state)
-        parcel.check_fit(self.entries, live)
+        live = partial.residents(self._state)
+        partial.check_fit(self.entries, live)
         for name, entry in self.entries.items():
             if entry.category == "parameters" and name not in live:
                 raise CheckpointError(f"it has {name}, and this script has no such parameter")
@@ -70,7 +70,7 @@ class Loaded:
     def _check_world(self, reader: VaultReader, saved: list[Item]) -> None:
         """What each rank has of its own goes to another world only where all had the same."""
         shapes = {entry.name: entry.shape for entry in self._state.inventory(loaders=False)}
-        own = {i.name: i for i in saved if i.whole is None and parcel.is_trained(self.entries[i.name])}
+        own = {i.name: i for i in saved if i.whole is None and partial.is_trained(self.entries[i.name])}
         differing = [
             *(i.name for m in reader.manifests for i in m.items if own.get(i.name, i).digest != i.digest),
             *(
@@ -94,7 +94,7 @@ def entry_of(item: Item, tensor: Tensor) -> Entry:
 def vitals(entries: Iterable[Entry]) -> Vitals:
     """Digests prove the bytes, not the sense. A buffer may hold infinities: masks are made of them."""
     diverged, total, count, faint = "", 0.0, 0, []
-    for entry in filter(parcel.is_resident, entries):
+    for entry in filter(partial.is_resident, entries):
         if not isinstance(entry.data, Tensor) or not entry.data.is_floating_point() or not entry.nbytes:
             continue
         its, infinity = 0.0, 0.0 if entry.category == "buffers" else torch.inf

@@ -10,10 +10,10 @@ import torch.distributed.checkpoint as dcp
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
-from gridagent.checkpoint.line import CheckpointError, Line
-from gridagent.train.checkpoint.pieces import Piece, box_of, dtype_of, whole_of
-from gridagent.train.hashes import hash_of
-from gridagent.train.packing import memory_of
+from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, whole_of
+from gridagent.train.state.hashes import hash_of
+from gridagent.train.state.packing import memory_of
 from gridagent.wire import Item, Manifest
 
 #: A chunk may be sought at every place in turn.

@@ -15,11 +15,11 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, Line
 from gridagent.train.checkpoint.saving import provenance
 from gridagent.train.context import CONTEXT
-from gridagent.train.ending import hold_s, requeue
-from gridagent.train.reducer import show_buckets
+from gridagent.train.exit import hold_s, requeue
+from gridagent.train.step.ddp import show_buckets
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import Loaded

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, Line
 from gridagent.redact import redacted_text
 from gridagent.train import park
 from gridagent.train.checkpoint.loading import entry_of, vitals

@@ -14,12 +14,12 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.line import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, Line
 from gridagent.redact import redacted_argv
-from gridagent.train import parcel
-from gridagent.train.checkpoint.clock import Clock
+from gridagent.train.checkpoint.schedule import Clock
+from gridagent.train.collectives.sockets import TELLTALES
 from gridagent.train.context import CONTEXT
-from gridagent.train.sockets import TELLTALES
+from gridagent.train.transport import partial
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.staging import Room, Stager
@@ -115,12 +115,12 @@ class Saver:
         thread.start()
 
     def _stager(self) -> "Stager":
-        from gridagent.train.checkpoint.pieces import Placement
+        from gridagent.train.checkpoint.shards import Placement
         from gridagent.train.checkpoint.staging import Stager
 
         session = self._session
         placement = Placement(session.state, session.rank, session.world_size)
-        return Stager(parcel.undisturbed(session.state), placement, overlap=self._overlap)
+        return Stager(partial.undisturbed(session.state), placement, overlap=self._overlap)
 
     def _room_for(self, size_bytes: int) -> "Room":
         from gridagent.train.checkpoint.staging import Room

@@ -16,13 +16,13 @@ from msgspec.structs import replace
 from torch import Tensor
 from torch.distributed.checkpoint.staging import AsyncStager
 
-from gridagent.checkpoint.line import CheckpointError
+from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.memfd import memfd_create
-from gridagent.train import parcel
-from gridagent.train.checkpoint.pieces import CHUNK_BYTES, Piece, Placement, dtype_of
-from gridagent.train.fingerprint import checksum
-from gridagent.train.packing import memory_of
-from gridagent.train.state import Entry
+from gridagent.train.checkpoint.shards import CHUNK_BYTES, Piece, Placement, dtype_of
+from gridagent.train.state.fingerprint import checksum
+from gridagent.train.state.inventory import Entry
+from gridagent.train.state.packing import memory_of
+from gridagent.train.transport import partial
 from gridagent.wire import PARTS, Item
 
 _ALIGN_BYTES = 64
@@ -82,7 +82,7 @@ class Stager(AsyncStager):
         """The pieces that this rank stores, once all are copied; else `Torn`."""
         entries, self._entries, later = self._entries, [], []
         for entry in entries:
-            if self._overlap and entry.category == "optimizer" and parcel.is_trained(entry):
+            if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):
                 later.append((entry, self._placement.version(entry)))
             else:
                 self._copy(entry)

@@ -10,10 +10,10 @@ import torch.distributed.checkpoint as dcp
 from msgspec.structs import replace
 from torch.distributed.checkpoint.storage import WriteResult
 
-from gridagent.checkpoint.line import Line, give_way
-from gridagent.train.checkpoint.pieces import CHUNK_BYTES, digest_of, hashes_of
+from gridagent.checkpoint.rpc import Line, give_way
+from gridagent.train.checkpoint.shards import CHUNK_BYTES, digest_of, hashes_of
 from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
-from gridagent.train.hashes import hash_of
+from gridagent.train.state.hashes import hash_of
 from gridagent.wire import Chunk, Item, Shard
 
 #: A vault has so long for a checkpoint, and a second for each so many bytes.

@@ -5,13 +5,13 @@ from typing import Any
 
 import torch.distributed as dist
 
-from gridagent.train.attempt import Attempts
+from gridagent.train.data.loaders import LoaderSettings
 from gridagent.train.errors import SessionError
 from gridagent.train.frameworks.notices import NOTICES, untested, version_of
 from gridagent.train.frameworks.run import wrap
-from gridagent.train.loaders import LoaderSettings
 from gridagent.train.session import Session
-from gridagent.train.state import RankState
+from gridagent.train.state.inventory import RankState
+from gridagent.train.step.attempt import Attempts
 
 _PRIVATE = "_models _optimizers _schedulers _dataloaders _custom_objects step gradient_state"
 

@@ -16,7 +16,7 @@ from typing import Any
 
 from torch import nn
 
-from gridagent.train.feeding import Feed
+from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks.lightning_state import Fetcher, Results
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues

@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
+from gridagent.train.data.loaders import ReplayedLoader
 from gridagent.train.frameworks.run import wrap
-from gridagent.train.loaders import ReplayedLoader
 
 _META = (
     *("fx", "name", "prog_bar", "logger", "on_step", "on_epoch", "enable_graph", "add_dataloader_idx"),

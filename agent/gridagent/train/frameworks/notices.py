@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
-from gridagent.train.ending import say
+from gridagent.train.exit import say
 
 #: The adapters use private parts of these, which change between minor releases.
 TESTED = {

@@ -18,9 +18,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gridagent.train.packing import PackError, pack, put_back, unpack
-from gridagent.train.state import StateError
-from gridagent.train.window import Kept
+from gridagent.train.state.inventory import StateError
+from gridagent.train.state.packing import PackError, pack, put_back, unpack
+from gridagent.train.step.undo import Kept
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
 #: A container with more at start-up is data. It counts as unchanged while it keeps its length.

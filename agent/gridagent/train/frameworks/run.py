@@ -9,18 +9,18 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.train.attributes import unwrap
+from gridagent.train.collectives.fake_group import StandInGroup
+from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
+from gridagent.train.data.loaders import generators_of
 from gridagent.train.frameworks.notices import NOTICES, version_of
 from gridagent.train.frameworks.objects import ObjectState, is_scripts
 from gridagent.train.frameworks.variables import Unmoved, Variables
-from gridagent.train.group import ForwardingGroup
-from gridagent.train.instances import instances
-from gridagent.train.loaders import generators_of
 from gridagent.train.outputs import OUTPUTS
-from gridagent.train.rng import Rng
 from gridagent.train.session import Session
-from gridagent.train.standin import StandInGroup
+from gridagent.train.state.attributes import unwrap
+from gridagent.train.state.instances import instances
+from gridagent.train.state.rng import Rng
 from gridagent.train.unsupported import unsupported
 
 _log = logging.getLogger("gridagent.train")

@@ -17,15 +17,15 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gridagent.train.collectives.failures import StepAborted
 from gridagent.train.context import CONTEXT
-from gridagent.train.feeding import Feed
+from gridagent.train.data.feeds import Feed
+from gridagent.train.data.loaders import LoaderWithEpochs
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState
 from gridagent.train.frameworks.run import Run, is_warming, unservable, wrap
-from gridagent.train.loaders import LoaderWithEpochs
-from gridagent.train.rng import Rng
-from gridagent.train.sharding import forget_step
-from gridagent.train.tolerance import StepAborted
+from gridagent.train.state.rng import Rng
+from gridagent.train.step.fsdp import forget_step
 
 _log = logging.getLogger("gridagent.train")
 #: Of the metrics processor: they measure this process, or belong to it.

@@ -14,12 +14,12 @@ from typing import Any
 
 from torch import Tensor
 
-from gridagent.train.feeding import Feed
+from gridagent.train.collectives.failures import StepAborted
+from gridagent.train.data.feeds import Feed
+from gridagent.train.data.loaders import PreparedLoader
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
 from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
-from gridagent.train.loaders import PreparedLoader
-from gridagent.train.tolerance import StepAborted
 
 _PRIVATE = (
     "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"

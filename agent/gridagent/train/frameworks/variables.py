@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_scripts, is_scripts_module
-from gridagent.train.likeness import Likeness, likeness
-from gridagent.train.window import SMALL_BYTES
+from gridagent.train.state.change_detection import Likeness, likeness
+from gridagent.train.step.undo import SMALL_BYTES
 
 #: A nested value with more parts is data: at start-up, and once it has grown.
 _FIRST_PARTS_MAX, _PARTS_MAX = 256, 4096

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from gridagent.train.script.values import SCALARS, UNKNOWN, Marker
-from gridagent.train.state import RankState
+from gridagent.train.state.inventory import RankState
 
 _WIDTH_MAX = 200
 _PARTS_MAX = 2_000

@@ -18,13 +18,13 @@ from typing import Any
 import torch
 
 from gridagent import wire
-from gridagent.train.likeness import Likeness, likeness
 from gridagent.train.script import findings, source
 from gridagent.train.script.calls import Frame
 from gridagent.train.script.library import Registered
 from gridagent.train.script.statements import follow
 from gridagent.train.script.values import SCALARS, UNKNOWN, Flows, Place, Reach, part_of
-from gridagent.train.state import RankState
+from gridagent.train.state.change_detection import Likeness, likeness
+from gridagent.train.state.inventory import RankState
 
 _log = logging.getLogger("gridagent.train")
 _NOTED_MAX = 8

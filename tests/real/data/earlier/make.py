@@ -28,7 +28,7 @@ def journal(home: Path) -> None:
 
 def telemetry(home: Path) -> None:
     from gridagent.wire import StreamRecord
-    from gridctl.history.spool import Spool
+    from gridctl.history.storage.spool import Spool
 
     writer = Spool(home / "spool")
     for part in range(3):  # the newest is taken in by nobody yet
@@ -50,8 +50,8 @@ def telemetry(home: Path) -> None:
 def main(target: Path) -> None:
     home = Path(tempfile.mkdtemp())
     journal(home)
-    if find_spec("gridctl.history.compact"):
-        from gridctl.history.compact import Place, compact
+    if find_spec("gridctl.history.storage.compact"):
+        from gridctl.history.storage.compact import Place, compact
         from gridctl.home import Home
         from gridctl.model.policy import Kept
 

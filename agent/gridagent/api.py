@@ -1,0 +1,320 @@
+"""The node over HTTPS: mutual TLS, and the certificate's role decides who may do what."""
+
+import asyncio
+import contextlib
+import errno
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, TypeVar
+
+import msgspec
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from gridagent import identity
+from gridagent.checkpoint.stores import FILE_BYTES_MAX
+from gridagent.errors import OpFailed, Refused
+from gridagent.home import Home
+from gridagent.launcher.spec import LaunchError, Launches
+from gridagent.names import job_flaw
+from gridagent.ops.checkpoints import Checkpoints
+from gridagent.ops.dispatcher import Desk
+from gridagent.ops.evidence import CollectEvidence
+from gridagent.ops.freeze import Freezes
+from gridagent.ops.handover import Handovers, jobs_of, meet_here
+from gridagent.ops.lease import Lease
+from gridagent.ops.oplog import OpLog
+from gridagent.ops.snapshots import Snapshots
+from gridagent.peers import Meetings
+from gridagent.probe import round_trip_us
+from gridagent.sessions import Sessions
+from gridagent.telemetry.prometheus import OPENMETRICS, PLAIN, Samples, render, wants_openmetrics
+from gridagent.telemetry.spool import Spool
+from gridagent.wire import (
+    FreezeReply,
+    FreezeRequest,
+    Introduction,
+    LeaseRequest,
+    MeetCall,
+    NodeStatus,
+    OpRequest,
+    Refusal,
+    Snapshot,
+)
+
+T = TypeVar("T")
+
+BODY_BYTES_MAX = 1 << 20
+WAIT_S_MAX = 600.0
+
+ANY = ("node", "operator", "viewer")
+READERS = ("operator", "viewer")
+OPERATOR = ("operator",)
+NODE = ("node",)
+
+
+class Node(Protocol):
+    """The parts of the daemon that the service answers from."""
+
+    home: Home
+    spool: Spool
+    samples: Samples
+    sessions: Sessions
+    launches: Launches
+    lease: Lease
+    freezes: Freezes
+    handovers: Handovers
+    meetings: Meetings
+    log: OpLog
+    desk: Desk
+    evidence: CollectEvidence
+    snapshots: Snapshots
+    checkpoints: Checkpoints
+
+    def status(self) -> NodeStatus:
+        """GET /v1/status"""
+        ...
+
+
+Answerer = Callable[[web.Request, identity.Peer], Awaitable[web.StreamResponse]]
+
+
+class Service:
+    """The endpoints of docs/architecture.md, "Contracts"."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._streams: set[asyncio.Task[Any]] = set()
+
+    def application(self) -> web.Application:
+        """The aiohttp application; every way out of it that is no success is a `Refusal`."""
+        app = web.Application(middlewares=[_refusals], client_max_size=BODY_BYTES_MAX)
+        app.add_routes(
+            [
+                web.get("/v1/status", self._for(ANY, self._status)),
+                web.get("/v1/stream", self._for(READERS, self._stream)),
+                web.get("/v1/launch", self._for(OPERATOR, self._launch)),
+                web.post("/v1/lease", self._for(OPERATOR, self._lease)),
+                web.post("/v1/freeze", self._for(OPERATOR, self._freeze)),
+                web.post("/v1/ops", self._for(OPERATOR, self._submit)),
+                web.get("/v1/ops/{id}", self._for(OPERATOR, self._op)),
+                web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
+                web.post("/v1/meet", self._for(NODE, self._meet)),
+                web.post("/v1/introduce", self._for(OPERATOR, self._introduce)),
+                web.put("/v1/snapshot/{as:kept|wanted}", self._for(NODE, self._snapshot)),
+                web.get("/v1/checkpoints/{where:node|object}", self._for(READERS, self._holdings)),
+                web.get(
+                    "/v1/manifest/{tier:disk|memory|erasure|object}/{path:.+}",
+                    self._for(READERS, self._items),
+                ),
+                web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for(NODE, self._give)),
+                web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for(NODE, self._take)),
+                web.post("/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for(NODE, self._hook)),
+                web.post("/v1/probe", self._for(OPERATOR, self._probe)),
+                web.put("/v1/crl", self._for(OPERATOR, self._crl)),
+                web.get("/metrics", self._for(ANY, self._metrics)),
+            ]
+        )
+        return app
+
+    async def stop(self) -> None:
+        """Ends the streams, which would go on for ever."""
+        for task in self._streams:
+            task.cancel()
+        await asyncio.gather(*self._streams, return_exceptions=True)
+
+    def _for(self, roles: tuple[str, ...], answerer: Answerer) -> Handler:
+        async def handle(request: web.Request) -> web.StreamResponse:
+            peer = self._peer(request)
+            if peer.role not in roles:
+                raise Refused(
+                    "forbidden",
+                    f"{request.method} {request.path} is for {' or '.join(roles)}, not for {peer}",
+                )
+            return await answerer(request, peer)
+
+        return handle
+
+    def _peer(self, request: web.Request) -> identity.Peer:
+        tls = request.transport.get_extra_info("ssl_object") if request.transport else None
+        try:
+            return identity.peer_of(tls, self._node.home.trust)
+        except identity.IdentityError as error:
+            raise Refused("forbidden", str(error)) from None
+
+    async def _status(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(self._node.status())
+
+    async def _stream(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        after = _number(request, "after", 0)
+        response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
+        task = asyncio.current_task()
+        assert task is not None
+        self._streams.add(task)
+        try:
+            await response.prepare(request)
+            async for lines in self._node.spool.follow(after):
+                self._peer(request)  # it may have been revoked since
+                await response.write(lines)
+        except (ConnectionError, Refused):
+            pass  # the reader is gone, or no reader any more
+        finally:
+            self._streams.discard(task)
+        return response
+
+    async def _launch(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        job, rank = request.query.get("job", ""), _number(request, "rank", -1)
+        try:
+            spec = self._node.launches.get(job, rank)
+        except LaunchError as error:
+            raise Refused("bad-request", str(error)) from None
+        if spec is None:
+            raise Refused("not-found", f"rank {rank} of {job!a} was not started here with `gridagent exec`")
+        return _json(spec)
+
+    async def _lease(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(self._node.lease.ask(await _body(request, LeaseRequest)))
+
+    async def _freeze(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        freeze = await _body(request, FreezeRequest)
+        if not (freeze.scope and freeze.who and freeze.reason):
+            raise Refused("bad-request", "a freeze needs a scope, a who and a reason")
+        unsaved = self._node.freezes.put(freeze)  # a full disk must not stand in the way of a stop
+        with contextlib.suppress(Refused):
+            self._node.log.note(_actor(peer), {"event": "freeze", **msgspec.to_builtins(freeze)})
+        text = f"a restart of this agent would undo it until it can be written: {unsaved}" if unsaved else ""
+        return _json(FreezeReply(durable=not unsaved, text=text))
+
+    async def _submit(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        op = await _body(request, OpRequest)
+        jobs = jobs_of(op, self._node.sessions)
+        return _json(await self._node.desk.submit(op, _actor(peer), jobs))
+
+    async def _op(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        wait_s = _number(request, "wait_s", 0.0)
+        op = request.match_info["id"]
+        return _json(await self._node.desk.wait(op, min(max(wait_s, 0.0), WAIT_S_MAX)))
+
+    async def _evidence(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        part = self._node.evidence.part(request.match_info["id"], _number(request, "offset", 0))
+        return web.Response(body=part, content_type="application/octet-stream")
+
+    async def _meet(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        call = await _body(request, MeetCall)
+        self._node.handovers.check_incoming(call.request, peer)
+        return _json(await meet_here(self._node.sessions, call.request))
+
+    async def _introduce(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.meetings.introduce((await _body(request, Introduction)).urls))
+
+    async def _snapshot(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        try:
+            snapshot = msgspec.convert(dict(request.query), Snapshot, strict=False)
+        except msgspec.ValidationError as error:
+            raise Refused("bad-request", f"{request.path}: {error}") from None
+        wanted = request.match_info["as"] == "wanted"
+        await self._node.snapshots.take(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
+        return _json({})
+
+    async def _holdings(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        job, bucket = request.query.get("job", ""), request.match_info["where"] == "object"
+        if job and (flaw := job_flaw(job)):
+            raise Refused("bad-request", flaw)
+        return _json(await self._node.checkpoints.holdings(job, bucket=bucket))
+
+    async def _items(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return _json(await self._node.checkpoints.items(**request.match_info))
+
+    async def _give(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return web.Response(body=await self._node.checkpoints.give(**request.match_info))
+
+    async def _take(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        self._node.checkpoints.admit(peer.name, request.match_info["path"])
+        content = await request.clone(client_max_size=FILE_BYTES_MAX).read()
+        await self._node.checkpoints.take(**request.match_info, content=content)
+        return _json({})
+
+    async def _hook(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        status = self._node.status()
+        if peer.name != status.node:
+            raise Refused(
+                "forbidden", f"Slurm's hooks tell their own node's agent, and this is not {peer.name}"
+            )
+        self._node.spool.append(
+            "note", {"text": "{moment} of Slurm's job {job}".format_map(request.match_info)}
+        )
+        return _json(status)
+
+    async def _probe(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        target, host = request.query.get("node", ""), request.query.get("host", "")
+        port = _number(request, "port", 0)
+        if not (target and host and 0 < port < 1 << 16):
+            raise Refused("bad-request", "a probe needs a node, its host and its port")
+        found = {"target": target, "rtt_us": await round_trip_us(host, port)}
+        self._node.spool.append("probe", found)
+        return _json(found)
+
+    async def _crl(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        try:
+            changed = identity.install_crl(self._node.home.trust, await request.read())
+        except identity.IdentityError as error:
+            raise Refused("bad-request", str(error)) from None
+        if changed:
+            with contextlib.suppress(Refused):  # it is in force all the same
+                self._node.log.note(_actor(peer), {"event": "crl"})
+        return _json({})
+
+    async def _metrics(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        openmetrics = wants_openmetrics(",".join(request.headers.getall("Accept", [])))
+        text = render(self._node.status(), self._node.samples, openmetrics=openmetrics)
+        headers = {"Content-Type": OPENMETRICS if openmetrics else PLAIN, "Vary": "Accept"}
+        return web.Response(body=text.encode(), headers=headers)
+
+
+@web.middleware
+async def _refusals(request: web.Request, handler: Handler) -> web.StreamResponse:
+    try:
+        return await handler(request)
+    except Refused as refused:
+        return _refusal(refused.code, str(refused), refused.status)
+    except OpFailed as error:
+        return _refusal("failed", str(error), 502)
+    except web.HTTPException as error:
+        code = {404: "not-found", 405: "bad-request", 413: "bad-request"}.get(error.status, "bad-request")
+        text = f"{request.method} {ascii(request.path)[1:-1]}: {error.reason}"
+        return _refusal(code, text, error.status)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            where = error.filename or "the home"
+            text = f"nothing was done: no space left for {where}; free some, then try again"
+            return _refusal("disk-full", text, 507)
+        return _refusal("internal", f"the agent cannot use its home: {error}", 500)
+    except Exception as error:
+        print(f"gridagent: {request.method} {request.path!r} failed: {error!r}", file=sys.stderr, flush=True)
+        return _refusal("internal", f"the agent failed: {error!r}; please report it", 500)
+
+
+def _refusal(code: str, text: str, status: int) -> web.Response:
+    return _json(Refusal(code=code, text=text), status)
+
+
+def _json(value: Any, status: int = 200) -> web.Response:
+    return web.Response(body=msgspec.json.encode(value), content_type="application/json", status=status)
+
+
+async def _body(request: web.Request, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(await request.read(), type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise Refused("bad-request", f"{request.method} {request.path}: {error}") from None
+
+
+def _number(request: web.Request, name: str, default: T) -> T:
+    try:
+        return msgspec.convert(request.query.get(name, default), type(default), strict=False)
+    except msgspec.ValidationError as error:
+        raise Refused("bad-request", f"{request.path}: {name}: {error}") from None
+
+
+def _actor(peer: identity.Peer) -> str:
+    return f"{peer.role} {peer.name}"

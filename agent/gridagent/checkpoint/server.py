@@ -1,0 +1,171 @@
+"""The vault's socket, and what may be asked there: by the agent, by ranks, by a sandbox."""
+
+import contextlib
+import mmap
+import os
+import socket
+import threading
+from collections.abc import Callable
+from typing import Any, get_type_hints
+
+import msgspec
+
+from gridagent.checkpoint import keys, manifest, rpc
+from gridagent.checkpoint.gc import Stock
+from gridagent.checkpoint.reader import Reader
+from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.checkpoint.tiers import Places, coder
+from gridagent.checkpoint.writer import Writer
+from gridagent.home import Home
+from gridagent.launcher.spec import Launches
+from gridagent.wire import Chunk, Holdings, Item, Manifest, Release, Schedule, Shard
+
+_VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
+
+
+def _verb(method: Callable[..., Any]) -> Callable[..., Any]:
+    """A call's arguments are a list, of the types that the method names."""
+    kinds = [kind for name, kind in get_type_hints(method).items() if name != "return"]
+    _VERBS[method.__name__] = (method, tuple.__class_getitem__(tuple(kinds)))
+    return method
+
+
+class Vault:
+    """What all connections have in common."""
+
+    def __init__(self, home: Home) -> None:
+        self.places, self.launches = Places(home, home.config()), Launches(home.launch)
+        self.offers = keys.Offers(self.places.node)
+        self.readers: dict[str, Reader] = {}  #: by offer
+
+    def serve(self, listener: socket.socket) -> None:
+        """A thread for each connection, for ever."""
+        while True:
+            threading.Thread(target=_Caller(self, listener.accept()[0]).serve, daemon=True).start()
+
+
+class _Caller:
+    """One connection. Keys end with it: the data key that it writes under, those that it has redeemed."""
+
+    def __init__(self, vault: Vault, connection: socket.socket) -> None:
+        self._vault, self._places, self._connection = vault, vault.places, connection
+        self._writer = Writer(vault.places)
+        self._memory, self._inode = memoryview(b""), 0
+        self._launch, self._redeemed = b"", ""
+
+    def serve(self) -> None:
+        with self._connection, contextlib.suppress(OSError, EOFError):
+            while True:
+                rpc.send(self._connection, *self._answer(*rpc.receive(self._connection)))
+        self._vault.readers.pop(self._redeemed, None)
+        self._memory = memoryview(b"")
+        self._writer.close()
+
+    def _answer(self, verb: str, args: msgspec.Raw, files: list[int]) -> tuple[str, Any]:
+        try:
+            for file in files:
+                self._map(file)
+            method, kinds = _VERBS[verb]
+            return "", method(self, *msgspec.msgpack.decode(args, type=kinds))
+        except (CheckpointError, OSError, msgspec.ValidationError) as error:
+            return str(error) or repr(error), None
+        except Exception as error:
+            return f"the vault failed at {verb}: {error!r}; please report it", None
+
+    def _map(self, file: int) -> None:
+        with open(file, "rb"):
+            if (inode := os.fstat(file).st_ino) != self._inode:
+                self._memory, self._inode = memoryview(mmap.mmap(file, 0, prot=mmap.PROT_READ)), inode
+
+    # ------------------------------------------------------------------------------ a rank writes
+
+    @_verb
+    def begin(self, shard: Shard) -> None:
+        self._launch = msgspec.json.encode(self._vault.launches.get(shard.job, shard.rank))
+        self._writer.begin(shard, self._memory)
+
+    @_verb
+    def put(self, chunks: list[Chunk]) -> None:
+        self._writer.put(chunks)
+
+    @_verb
+    def commit(self, items: list[Item], tiers: list[str]) -> list[str]:
+        return self._writer.commit(items, self._launch, tiers)
+
+    # ------------------------------------------------------------------------- a rank, or a sandbox, reads
+
+    @_verb
+    def manifests(self, offer: str, tenant: str) -> list[Manifest]:
+        reader = self._reader(offer)
+        if tenant != reader.terms.tenant:
+            raise CheckpointError(
+                f"foreign key: it is tenant {reader.terms.tenant}'s, and this job is {tenant}'s"
+            )
+        return reader.manifests
+
+    @_verb
+    def chunk(self, offer: str, rank: int, index: int) -> bytes:
+        return self._reader(offer).chunk(rank, index)
+
+    @_verb
+    def launch(self, offer: str, rank: int) -> bytes:
+        return self._reader(offer).launch(rank)
+
+    def _reader(self, offer: str) -> Reader:
+        if (reader := self._vault.readers.get(offer)) is None:
+            raise CheckpointError("stale key: what it was released for is over; ask anew")
+        return reader
+
+    # ---------------------------------------------------------------------------------- the agent
+
+    @_verb
+    def offer(self) -> str:
+        return self._vault.offers.make()
+
+    @_verb
+    def redeem(self, release: Release) -> None:
+        reader = Reader(self._places, release, self._vault.offers.redeem(release))
+        self._redeemed = release.terms.offer
+        self._vault.readers[self._redeemed] = reader
+
+    @_verb
+    def scrub(self) -> None:
+        self._reader(self._redeemed).scrub()
+
+    @_verb
+    def flaws(self) -> list[str]:
+        return list(self._reader(self._redeemed).flaws.values())
+
+    @_verb
+    def usable(self, series: str, schedule: Schedule) -> None:
+        if schedule.erasure_each:
+            coder(schedule)
+        if schedule.object_each:
+            self._places.here("object").listed(f"{series}/{self._places.node}")
+
+    @_verb
+    def holdings(self, job: str, tiers: list[str]) -> Holdings:
+        found = Holdings()
+        for tier in tiers:
+            try:
+                stock = Stock(self._places, tier, job)
+                if any(copy.flaw for copy in stock.copies()):  # a listing is no snapshot
+                    stock = Stock(self._places, tier, job)
+            except OSError as error:
+                found.unread.append(f"{tier}: {error}")
+            else:
+                found.copies.extend(stock.copies())
+                found.flaws.extend(stock.flaws.values())
+        return found
+
+    @_verb
+    def items(self, tier: str, path: str) -> list[Item]:
+        return manifest.read(self._places.here(tier).get(path), path, self._places.trust).manifest.items
+
+    @_verb
+    def drop(self, job: str, checkpoints: dict[str, list[str]]) -> int:
+        return sum(Stock(self._places, tier, job).drop(names) for tier, names in checkpoints.items())
+
+    @_verb
+    def thin(self, series: str) -> None:
+        Stock(self._places, "memory", series).thin()

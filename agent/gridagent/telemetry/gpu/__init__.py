@@ -1,0 +1,1 @@
+"""GPU sources. Vendor libraries run in a child process, since they hang with their GPU."""

@@ -1,0 +1,1 @@
+"""Sources that poll sysfs and procfs."""

@@ -1,0 +1,1 @@
+"""Sources that follow the kernel log and log files."""

@@ -1,0 +1,145 @@
+"""A rank's entries as DCP's planners see them: which are part of a shared tensor, and who stores those."""
+
+import functools
+import hashlib
+import warnings
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Size, Tensor
+from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.planner import TensorWriteData, WriteItem, WriteItemType
+from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+from gridagent.train.state.attributes import unwrap
+from gridagent.train.state.hashes import hash_of
+from gridagent.train.state.inventory import Entry, RankState, is_sharded
+from gridagent.train.state.optimizers import indexed, partitioned
+from gridagent.wire import Hash, Item
+
+CHUNK_BYTES = 8 << 20
+
+# Each rank plans by itself on purpose: a collective here could meet one of the training's, or a dead peer.
+warnings.filterwarnings("ignore", "torch.distributed is disabled, unavailable or uninitialized")
+
+
+@dataclass
+class Piece:
+    """A local tensor and its place, by DCP's protocol for objects that know their own sharding."""
+
+    item: Item
+    tensor: Tensor
+
+    def size(self) -> Size:
+        return whole_of(self.item)
+
+    def __create_chunk_list__(self) -> list[ChunkStorageMetadata]:
+        return [box_of(self.item)]
+
+    def __create_write_items__(self, name: str, _self: object) -> list[WriteItem]:
+        box = box_of(self.item)
+        data = TensorWriteData(box, TensorProperties(dtype=self.tensor.dtype), self.size())
+        return [WriteItem(MetadataIndex(name, box.offsets), WriteItemType.SHARD, tensor_data=data)]
+
+
+def whole_of(item: Item) -> Size:
+    """The shape of what it is a part of, or all of."""
+    return Size(item.shape if item.whole is None else item.whole)
+
+
+def box_of(item: Item) -> ChunkStorageMetadata:
+    """Where it lies in that."""
+    return ChunkStorageMetadata(Size(item.offset or [0] * len(item.shape)), Size(item.shape))
+
+
+def dtype_of(item: Item) -> torch.dtype:
+    """Packed values are bytes."""
+    found: torch.dtype = torch.uint8 if item.dtype == "packed" else getattr(torch, item.dtype)
+    return found
+
+
+def hashes_of(content: memoryview, by: Hash) -> Iterator[str]:
+    """Of each stretch of an item that is, or would be, a chunk."""
+    for at in range(0, len(content), CHUNK_BYTES):
+        yield hash_of(content[at : at + CHUNK_BYTES], by)
+
+
+def digest_of(hashes: Iterable[str]) -> str:
+    """See `Item.digest`."""
+    return hashlib.sha256("".join(hashes).encode()).hexdigest()
+
+
+class Placement:
+    """How the tensors of one rank belong to those of the others. What is not known for sure is its own."""
+
+    def __init__(self, state: RankState, rank: int, world_size: int) -> None:
+        self._rank, self._world_size = rank, world_size
+        self._replicated = {
+            id(parameter)
+            for ddp in state.replicas
+            if ddp.process_group.size() == world_size and not (ddp._comm_hooks or ddp.parameters_to_ignore)
+            for parameter in ddp.parameters()
+        }
+        #: By an entry's name, or that of an optimizer's state of a parameter: tensor and parameter.
+        self._tensors: dict[str, tuple[Any, Any]] = {}
+        for name, module in state.modules.items():
+            for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
+                self._tensors[f"{name}/{key}"] = (tensor, tensor)
+        for name, optimizer in state.optimizers.items():
+            own = partitioned(optimizer)  # the parameters are replicated, and their state is not
+            for index, parameter in enumerate(indexed(optimizer)):
+                self._tensors[f"{name}/{index}"] = (parameter, parameter)
+                for key, value in optimizer.state.get(parameter, {}).items():
+                    self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
+
+    def of(self, entry: Entry) -> tuple[Item, bool, bool]:
+        """Its item; whether other ranks have the same; whether this one stores it."""
+        item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes)
+        tensor, parameter = self._tensors.get(entry.name, (None, None))
+        if box := self._box(tensor):
+            _, offset, replica, replicas = box
+            item = replace(item, whole=list(tensor.shape), offset=list(offset))
+        elif id(parameter) in self._replicated and not is_sharded(tensor):
+            item, replica, replicas = replace(item, whole=item.shape), self._rank, self._world_size
+        else:
+            return item, False, True
+        return item, replicas > 1, zlib.crc32(entry.name.encode()) % replicas == replica
+
+    def here(self, saved: Item) -> Item:
+        """This rank's part of a shared tensor. One that an optimizer has not made yet: as its parameter."""
+        assert saved.whole is not None
+        tensor, _ = self._tensors.get(saved.name) or self._tensors.get(
+            saved.name.rpartition("/")[0], (None, None)
+        )
+        box = self._box(tensor)
+        shape, offset = box[:2] if box and list(tensor.shape) == saved.whole else (saved.whole, ())
+        return replace(saved, shape=list(shape), offset=list(offset))
+
+    def version(self, entry: Entry) -> tuple[int, int]:
+        """Of a tensor of a module or an optimizer: rises when torch writes to it."""
+        assert isinstance(entry.data, Tensor)
+        return self._tensors[entry.name][0]._version, entry.data._version
+
+    def _box(self, tensor: Any) -> tuple[tuple[int, ...], tuple[int, ...], int, int] | None:
+        if not is_sharded(tensor) or tensor.device_mesh.size() != self._world_size:
+            return None
+        if any(placement.is_partial() for placement in tensor.placements):
+            return None
+        return _box(tensor.shape, tensor.device_mesh, tensor.placements)
+
+
+@functools.cache
+def _box(shape: Size, mesh: Any, placements: Any) -> tuple[tuple[int, ...], tuple[int, ...], int, int]:
+    """Shape and offset of the local part; which of how many replicas it is."""
+    replica, replicas = 0, 1
+    for dim, placement in enumerate(placements):
+        if placement.is_replicate():
+            replica, replicas = (
+                replica * mesh.size(dim) + mesh.get_coordinate()[dim],
+                replicas * mesh.size(dim),
+            )
+    return (*compute_local_shape_and_global_offset(shape, mesh, placements), replica, replicas)

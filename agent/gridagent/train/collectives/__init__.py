@@ -1,0 +1,1 @@
+"""Process groups that can be replaced, and that tolerate a dead peer."""

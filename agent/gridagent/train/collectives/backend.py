@@ -1,0 +1,73 @@
+"""Serve the backends that a script names ("gloo", "nccl", a pair of them, none) with forwarding groups.
+
+torch prefers its built-in backends to registered ones, and scripts import `init_process_group` by name. So
+the hook is on `_new_process_group_helper`, through which torch makes every group. Afterwards torch's tables
+are given the name that the script asked for, because libraries branch on `get_backend()`.
+"""
+
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from gridagent.train.collectives.group import ForwardingGroup, GroupError, GroupRegistry, default_cuda_backend
+
+_OURS = "grid"
+_taken_over = False
+
+
+def take_over() -> None:
+    """Make every later gloo or nccl process group of this process a forwarding group. Idempotent."""
+    global _taken_over
+    _taken_over = True
+
+
+def register(registry: GroupRegistry) -> None:
+    """Register the backend "grid" and hook torch's group factory.
+
+    Raises:
+        GroupError: this torch has no gloo.
+    """
+    if not dist.is_gloo_available():
+        raise GroupError(f"torch {torch.__version__} was built without gloo, which gridagent needs")
+    dist.Backend.register_backend(_OURS, registry.create, extended_api=True, devices=["cpu", "cuda"])
+    c10d._new_process_group_helper = _hooked(inspect.unwrap(c10d._new_process_group_helper))
+
+
+def _hooked(make: Callable[..., Any]) -> Callable[..., Any]:
+    signature = inspect.signature(make)
+
+    @functools.wraps(make)
+    def make_group(*args: Any, **kwargs: Any) -> Any:
+        call = signature.bind(*args, **kwargs)
+        named = _served_as(str(call.arguments["backend"]))
+        if not named:
+            return make(*args, **kwargs)
+        config = c10d.BackendConfig(dist.Backend(named))
+        cuda = "nccl" if "nccl" in config.get_device_backend_map().values() else "gloo"
+        call.arguments.update(backend=_OURS, backend_options=cuda)
+        group, store = make(*call.args, **call.kwargs)
+        # Otherwise this rank is no member, or torch has found an older group by its tag.
+        if isinstance(group, ForwardingGroup) and c10d._world.pg_map[group][0] == _OURS:
+            c10d._world.pg_map[group] = (named, store)
+            c10d._world.pg_backend_config[group] = str(config)
+        return group, store
+
+    return make_group
+
+
+def _served_as(backend: str) -> str:
+    """Return the name that a forwarding group reports for this backend; "" if torch makes the group."""
+    backends = set(c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map().values())
+    if backends == {_OURS}:
+        return default_cuda_backend()
+    # A subgroup inherits the reported name of the default group, which never is "grid".
+    if not (_taken_over or isinstance(dist.group.WORLD, ForwardingGroup)):
+        return ""
+    # Without nccl, torch's own error is the right answer: scripts catch it and fall back to gloo.
+    usable = {"gloo", "nccl"} if dist.is_nccl_available() and torch.cuda.is_available() else {"gloo"}
+    return backend if backends <= usable else ""

@@ -1,0 +1,370 @@
+"""What becomes of a collective whose peer died: it never raises into DDP, it makes the step void.
+
+An exception from a collective within DDP's forward or backward leaves it in a state from which it does not
+come back. So while a step is an attempt, the first failure is recorded, the inner groups of all forwarding
+groups are dropped at once, and every later collective returns finished work until `reset`.
+
+Dropping closes gloo's sockets, and that is what frees ranks that are no neighbours of the dead one:
+they would sit out the time-out (gloo's `abort` wakes nobody). It works only if nothing holds the old
+works either, for they hold the sockets; hence `TolerantWork`, which lets go of its own. What gloo
+never ends is left behind: see waits.py.
+"""
+
+import functools
+import math
+import re
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from itertools import islice
+from queue import SimpleQueue
+from types import FrameType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[attr-defined]
+
+from gridagent.train.collectives import sockets
+from gridagent.train.collectives.no_compile import untraced
+from gridagent.train.collectives.waits import Ended, Waits
+
+#: How often a wait that does not end is looked at.
+_LOOK_S = 0.05
+#: gloo never reads to its end a connection whose next message is for a work that has failed.
+_UNREAD_S = 1.0
+#: At each look. Whoever notices a death ends all of its own connections, so the word gets round.
+_PEERS_LOOKED_AT = 16
+#: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
+_FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
+#: gloo finds these wrong arguments late, and raises the same type as for a dead peer.
+_WRONG_ARGUMENTS = re.compile(
+    r"Cannot use ReduceOp|Unhandled ReduceOp|Invalid scalar type|takes a single tensor|tensor has to be"
+)
+#: Collectives whose first argument is nothing but output: what they did not receive is zeros.
+OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
+                "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
+#: A caller below one of these files is torch's own machinery, which no exception may reach.
+_INSIDE = (
+    "/torch/nn/parallel/",
+    "/torch/distributed/fsdp/",
+    "/torch/autograd/",
+    "/torch/nn/modules/_functions.py",
+)
+_OURS = ("/gridagent/train/collectives/group.py", "/gridagent/train/collectives/failures.py")
+DDP_FILE = "/torch/nn/parallel/distributed.py"
+
+
+class StepAborted(BaseException):
+    """The step that runs is void, because a peer is gone; it will be repeated. Let it pass.
+
+    No `Exception`: a script that goes on after those would train on in the middle of a void step.
+    """
+
+
+class Tolerance:
+    """Records the first failure of this process's collectives and answers the later ones."""
+
+    def __init__(self, drop: Callable[[], list[Any]], peers: Callable[[], sockets.Sockets]) -> None:
+        self._peers = peers  #: the connections to all other ranks
+        self._drop = drop  #: takes the inner groups and pending works out of all groups, and returns them
+        self._lock = threading.Lock()
+        self._works: weakref.WeakSet[TolerantWork] = weakref.WeakSet()
+        self._dropping: threading.Thread | None = None
+        self._dropped: sockets.Sockets = {}
+        self._aborted = threading.Event()
+        self._waits = Waits()
+        self.trainer = threading.get_ident()  #: the training thread
+        self.between: Any = None  #: the `CollectiveLog` of what lies between two steps
+        self.armed = False  #: a step is an attempt just now
+        self.failure = ""  #: the first failure since the last `reset`
+        self.failed_s = 0.0  #: when, on the monotonic clock
+        self.spoilt = False  #: the training thread was given what no peer sent
+        self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
+        self.left_early = False  #: a void step was left early, so that DDP still waits for gradients
+        #: Is told who is about to be given what no peer sent, and may raise `StepAborted`: see step/ddp.py.
+        self.exit: Callable[[FrameType], None] = lambda _caller: None
+        self.patience_s = (
+            math.inf
+        )  #: a wait has failed that lasts so long after a peer's connection has ended
+        threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
+
+    def wait(self, wait: Callable[[], object]) -> None:
+        """Until a work's `wait` returns. Raises `RuntimeError` if it, or anything else, has failed."""
+        outcome: SimpleQueue[str] = SimpleQueue()
+        self._waits.aside(self._begin(outcome.put), wait)
+        del wait
+        if why := outcome.get():
+            raise RuntimeError(why)
+
+    def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
+        """A future that has the value of `inner`, or the first argument once anything has failed."""
+        devices: Any = list({tensor.device for tensor in tensors_in(args) if tensor.is_cuda})
+        ours: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+
+        def failed(_why: str) -> None:
+            self._spoil(thread)
+            ours.set_result(args[0] if args else [])
+
+        def settle(done: Any) -> None:
+            if self._waits.take(key) is None:  # given up, perhaps many epochs ago
+                return
+            try:
+                value = done.value()
+            except Exception as error:
+                if self.is_wrong_call(error):
+                    ours.set_exception(error)
+                    return
+                self.fail(f"{method}: {error}")
+                failed(self.failure)
+            else:
+                ours.set_result(value)
+
+        key = self._begin(failed)
+        inner.add_done_callback(settle)
+        return ours
+
+    def _begin(self, ended: Ended) -> object:
+        key = self._waits.begin(ended)
+        if self.failure:
+            self._waits.end(key, self.failure)
+        return key
+
+    def _watch(self) -> None:
+        """Notices the death of which gloo tells nobody."""
+        before: set[object] = set()
+        since_s: dict[object, float] = {}
+        while True:
+            time.sleep(_LOOK_S)
+            now_s, pending = time.monotonic(), self._waits.pending()
+            lasting, before = before & pending, pending
+            cut = lasting and (peers := self._peers()) != sockets.still_open(peers)
+            since_s = {key: since_s.get(key, now_s) for key in lasting if cut}
+            if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
+                self.fail("the connection to a peer ended in the middle of a collective")
+
+    def in_vain(self) -> bool:
+        """Is the step void, with its vote still to come? Looks whether a peer's connection has ended."""
+        if not self.armed or self.patience_s:
+            return False
+        peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
+        if peers != sockets.still_open(peers):
+            self.fail("the connection to a peer has ended")
+        return bool(self.failure)
+
+    def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
+        """Wraps work that was just started."""
+        guarded = TolerantWork(self, work, method, args)
+        with self._lock:
+            self._works.add(guarded)
+        return guarded
+
+    def is_failure(self, method: str, error: Exception) -> bool:
+        """Does an error of the call itself mean that a peer is gone? Wrong arguments do not."""
+        lost = bool(self.failure) or isinstance(error, dist.DistError) or method in _FAIL_IN_CALL
+        return lost and not self.is_wrong_call(error)
+
+    def is_wrong_call(self, error: Exception) -> bool:
+        """Tell whether the caller's arguments caused a collective's error, which a repeat would not cure."""
+        return not self.failure and bool(_WRONG_ARGUMENTS.search(str(error)))
+
+    def fail(self, why: str) -> None:
+        """Records a failure and drops all inner groups. Returns at once, in any thread."""
+        with self._lock:
+            if self.failure:
+                return
+            self.failure, self.failed_s = why, time.monotonic()
+            dropped = self._drop()
+            self._dropped, self._aborted = sockets.of(dropped), threading.Event()
+            for work in list(self._works):
+                dropped.append(work.let_go())
+            # A group's end waits for its works, and a work's callback may be what runs here.
+            self._dropping = threading.Thread(
+                target=_end, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
+            )
+            self._dropping.start()
+        for key in self._waits.pending():
+            self._waits.end(key, why)
+
+    def finished(self, method: str, args: tuple[Any, ...]) -> Any:
+        """Finished work in the place of a collective. Raises `StepAborted` if the script itself called."""
+        self.took(method, args, threading.get_ident())
+        fill(method, args)
+        return None if method == "monitored_barrier" else finished_work(args)
+
+    def took(self, method: str, args: tuple[Any, ...], thread: int) -> None:
+        """Somebody is about to be given what no peer sent. Raises `StepAborted` if it is the script."""
+        self._spoil(thread)
+        frame = sys._getframe(1)
+        if method == "broadcast" and is_bucket_layout(frame, args):
+            self.buckets_spoilt = True
+        if caller := _caller(frame):
+            self.exit(caller)
+        if called_by_script(frame):
+            raise StepAborted(f"a collective failed: {self.failure}")
+
+    def _spoil(self, thread: int) -> None:
+        others = {t.ident for t in threading.enumerate()} - {self.trainer}
+        if thread not in others:  # the training thread, or autograd's own, which Python does not know
+            self.spoilt = True
+
+    def terminal(self, timeout_s: float) -> bool:
+        """Waits until no work of the dropped groups can write any more."""
+        with self._lock:
+            dropping = self._dropping
+        began_s = busy_s = time.monotonic()
+        while dropping is not None:
+            dropping.join(_LOOK_S)
+            sockets.sever(self._dropped)
+            now_s, unread = time.monotonic(), sockets.still_open(self._dropped)
+            if not (dropping.is_alive() or unread):
+                break
+            if not (self._aborted.is_set() and sockets.workers_sleep()):
+                busy_s = now_s
+            if now_s - busy_s > (_UNREAD_S if unread else 2 * _LOOK_S):
+                break
+            if now_s - began_s > timeout_s:
+                return False
+            time.sleep(0.001)
+        return True
+
+    def reset(self) -> None:
+        """New inner groups are in."""
+        with self._lock:
+            self.failure, self._dropping = "", None
+            self.spoilt = self.buckets_spoilt = self.left_early = False
+
+
+@untraced
+class TolerantWork(dist.Work):
+    """Work whose failure is recorded and not raised, unless the script itself waits for it."""
+
+    def __init__(self, tolerance: Tolerance, work: Any, method: str, args: tuple[Any, ...]) -> None:
+        super().__init__()
+        self._tolerance = tolerance
+        self._work = work
+        self._method = method
+        self._args = args
+        self._thread = threading.get_ident()
+
+    def let_go(self) -> Any:
+        """Gives the inner work away: from now on this one counts as finished, and failed."""
+        work, self._work = self._work, None
+        return work
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        try:
+            if self._work is not None:
+                self._tolerance.wait(functools.partial(self._work.wait, timeout))
+                return True
+        except Exception as error:
+            if timeout and not self.is_completed():  # the script's own patience: a slow peer is not dead
+                raise
+            if self._tolerance.is_wrong_call(error):
+                raise
+            self._tolerance.fail(f"{self._method}: {error}")
+        self._tolerance.took(self._method, self._args, self._thread)
+        fill(self._method, self._args)  # else garbage might be read as the size of what comes next
+        return True
+
+    def is_completed(self) -> bool:
+        work = self._work
+        return work is None or bool(work.is_completed())
+
+    def is_success(self) -> bool:
+        work = self._work
+        return work is not None and bool(work.is_success())
+
+    def _source_rank(self) -> int:
+        if (work := self._work) is None:
+            raise StepAborted(f"a collective failed: {self._tolerance.failure}")
+        return int(work._source_rank())
+
+    def result(self) -> Any:
+        return self._args[0]
+
+    def get_future(self) -> Any:
+        work = self._work
+        if work is None:
+            return _future(self._args)
+        return self._tolerance.future(work.get_future(), self._method, self._args, self._thread)
+
+
+def _end(dropped: list[Any], aborted: threading.Event) -> None:
+    """nccl's kernels wait for a dead peer until their communicator is aborted; gloo ends with its objects."""
+    if torch.cuda.is_available():
+        _abort_nccl(dropped)
+    aborted.set()
+    dropped.clear()
+
+
+def _abort_nccl(dropped: list[Any]) -> None:
+    for group in dropped:
+        if isinstance(group, dist.ProcessGroup):
+            backend = group._get_backend(torch.device("cuda"))
+            if not isinstance(backend, dist.ProcessGroupGloo):
+                backend.abort()
+
+
+def _future(args: tuple[Any, ...]) -> Any:
+    future: torch.futures.Future[Any] = torch.futures.Future()
+    future.set_result(args[0] if args else [])
+    return future
+
+
+def finished_work(args: tuple[Any, ...]) -> Any:
+    """Work that has completed, with a future that holds the first argument: its tensors."""
+    return _create_work_from_future(_future(args))
+
+
+def fill(method: str, args: tuple[Any, ...]) -> None:
+    """Zeros where a collective would have written what peers sent."""
+    if args and method.startswith(OUTPUT_FIRST):
+        with torch.no_grad():
+            for tensor in tensors_in(args[0]):
+                tensor.zero_()
+
+
+def tensors_in(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors of a collective's arguments."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from tensors_in(item)
+
+
+def _caller(frame: FrameType | None) -> FrameType | None:
+    """Who has called the collective."""
+    while frame is not None and frame.f_code.co_filename.endswith(_OURS):
+        frame = frame.f_back
+    return frame
+
+
+def is_bucket_layout(frame: FrameType | None, args: tuple[Any, ...]) -> bool:
+    """Is this broadcast DDP's reducer handing out rank 0's order of gradients, as int32 vectors?
+
+    It is called from DDP's own forward, buffers by way of functions that synchronise.
+    """
+    frame = _caller(frame)
+    if frame is None or not frame.f_code.co_filename.endswith(DDP_FILE):
+        return False
+    tensors = list(tensors_in(args[0])) if args else []
+    of_buffers = any(word in frame.f_code.co_name for word in ("sync", "broadcast"))
+    return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
+
+
+def called_by_script(frame: FrameType | None) -> bool:
+    """Was this call made by the user's code, and not by DDP or from within a backward pass?"""
+    script = False
+    while frame is not None:
+        path = frame.f_code.co_filename
+        if any(part in path for part in _INSIDE):
+            return False
+        script = script or not path.endswith(_OURS)
+        frame = frame.f_back
+    return script

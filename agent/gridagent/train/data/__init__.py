@@ -1,0 +1,1 @@
+"""Resume data loaders and loop counters."""

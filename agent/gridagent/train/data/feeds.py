@@ -1,0 +1,297 @@
+"""What a script reads through `session.batches`, and how a process that takes a rank over goes on in it.
+
+Such a process opens its loaders anew on the state that came. That this gives the very batch that reading on
+would have given, and leaves the random states as that would have left them, is up to the loader's own code:
+many draw a seed when they are opened, some only as the first batch is fetched, and a state_dict may miss
+something. So a spare tries it once it is warm: it reads on by one batch, opens the loader anew where that
+began, reads again, and compares.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from gridagent import wire
+from gridagent.train.context import CONTEXT
+from gridagent.train.data.batch import Opaque, Sample, contents
+from gridagent.train.data.loaders import ReplayedLoader, unwrapped
+from gridagent.train.state.inventory import Entry, RankState, received_tree, tree_entries
+from gridagent.train.state.packing import put_back
+from gridagent.train.state.rng import Rng, scramble
+from gridagent.train.step.buddy import Fetched, Packed, Probe, packed, read_loaders
+from gridagent.train.step.undo import Kept
+
+_END = object()
+
+
+class Feed:
+    """One loader that is read."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self._iterator: Iterator[Any] = iter(loader)
+        self._fetched: list[Any] = []  #: the next batch, where it was fetched already
+        self.draws_late = False  #: opening it draws random numbers only as the first batch is fetched
+
+    def next(self) -> Any:
+        """The next batch. Raises `StopIteration`."""
+        batch = self._fetched.pop() if self._fetched else next(self._iterator, _END)
+        if batch is _END:
+            raise StopIteration
+        return batch
+
+    def reopen(self) -> None:
+        """A new iterator on the loader's present state. It may draw random numbers."""
+        self._iterator = iter(self.loader)
+        self._fetched = [next(self._iterator, _END)] if self.draws_late else []
+
+
+class Feeds:
+    """All that a script reads through `session.batches`."""
+
+    def __init__(self, state: RankState) -> None:
+        self._state = state
+        self._open: list[Feed] = []
+        self._read: set[str] = set()  #: names of the registered loaders among them
+        self.used = False
+        self.strange = ""  #: the kind of something that was read and is not registered
+        self.trouble: list[tuple[str, str, bool]] = []  #: (code, text, fatal): what a rehearsal has found
+        self.known_to_differ: dict[str, None] = {}  #: what spares have found of this rank's loaders
+        self.sampling = False  #: each step's first batches are noted in `fetched`
+        self.fetched: dict[str, Fetched] = {}
+        self.probes: dict[str, Probe] = {}
+        self._step = 0
+        self._unread: dict[Feed, str] = {}  #: those with a state_dict that have given no batch in this step
+        self._wanted: dict[str, Packed | None] = {}  #: probes that are asked for; the state at the boundary
+        self._communicates = ""
+
+    def open(self, loader: Any) -> Feed:
+        """The script begins to read `loader`."""
+        self.used = True
+        if name := self._name(loader):
+            self._read.add(name)
+            loader = self._state.loaders[name]
+        else:
+            self.strange = type(loader).__name__
+        feed = Feed(loader)
+        self._open.append(feed)
+        return feed
+
+    def close(self, feed: Feed) -> None:
+        """The script has ended reading."""
+        self._open.remove(feed)
+        if isinstance(feed.loader, ReplayedLoader) and all(f.loader is not feed.loader for f in self._open):
+            feed.loader.close()
+
+    def next(self, feed: Feed) -> Any:
+        """Return the feed's next batch. Raises `StopIteration`."""
+        name, calls = self._unread.pop(feed, ""), CONTEXT.registry.calls
+        before = Rng.read(self._state.generators) if name else None
+        batch = feed.next()
+        if CONTEXT.registry.calls != calls and isinstance(feed.loader, ReplayedLoader):
+            self._communicates = self._name(feed.loader)
+        if before and (digest := Sample(batch).digest):
+            drew = not before.same(Rng.read(self._state.generators))
+            self.fetched[name] = fetched = Fetched(digest, before.pack() if drew else b"")
+            if state := self._wanted.pop(name, None):
+                trees = {key: tree for key, tree in self._state.trees.items() if isinstance(tree, dict)}
+                small = {key: packed(Kept.of(key, tree)) for key, tree in trees.items()}
+                self.probes[name] = Probe(self._step, state, fetched, small)
+        return batch
+
+    def step_ended(self, step: int) -> None:
+        """Prepare to note the next batches, where somebody may need them."""
+        self.fetched, self._step = {}, step
+        if self.sampling or self._wanted:
+            self._unread = {f: name for f in self._open if (name := self._name(f.loader)) in self._stateful()}
+        if self._wanted:
+            rng = Rng.read(self._state.generators)
+            try:
+                self._wanted = dict(read_loaders({name: self._state.loaders[name] for name in self._wanted}))
+            except Exception:  # of the loader's own code, which the plan reports
+                self._wanted = {}
+            rng.put_back()
+
+    def want_probes(self, step: int) -> None:
+        """Make `probes` anew from the next batches. Call it at a boundary."""
+        self._wanted = dict.fromkeys(self._name(feed.loader) for feed in self._open)
+        self._wanted = {name: None for name in self._wanted if name in self._stateful()}
+        self.step_ended(step)
+
+    def replayed(self) -> dict[str, ReplayedLoader]:
+        """Return the registered loaders that are resumed by skipping batches."""
+        return {name: its for name, its in self._state.loaders.items() if isinstance(its, ReplayedLoader)}
+
+    def _stateful(self) -> set[str]:
+        return self._read - self.replayed().keys()
+
+    def follow(self, parts: dict[str, Entry]) -> None:
+        """Skip to the positions in a rank's state ahead of time, so that no pause has to."""
+        for name, loader in self.replayed().items():
+            if not loader.differs:
+                loader.load_state_dict(received_tree(name, parts))
+
+    def check(self, positions: Mapping[str, Packed], probes: Mapping[str, Probe]) -> wire.Joined:
+        """In a spare: skip to the positions, try the probes, and return what that has shown."""
+        for name, loader in self.replayed().items():
+            if name in positions:
+                loader.load_state_dict(positions[name].value())
+        found = self.findings()
+        for feed in self._open:
+            if (name := self._name(feed.loader)) not in self._stateful():
+                continue
+            if name not in probes:
+                found.unverified.append(f"the batches of {name}: none of the rank's was known to compare")
+            elif self._passes(feed, probes[name]):
+                found.verified.append(f"a batch of {name}")
+            else:
+                found.differs.append(
+                    f"{name}, restored from its state_dict on a spare, gives another batch than on the rank:"
+                    " its state_dict must hold all that decides its next batch, such as the epoch"
+                )
+        scramble(self._state.generators)
+        return found
+
+    def findings(self) -> wire.Joined:
+        """Return what skipping to the rank's positions has shown so far."""
+        found = wire.Joined([], [], [])
+        for name, loader in self.replayed().items():
+            if loader.differs:
+                found.differs.append(f"{name}: {loader.differs}")
+            elif loader.unverified:
+                found.unverified.append(f"{name}: {loader.unverified}")
+            elif loader.compared:
+                found.verified.append(f"a batch of {name}")
+        return found
+
+    def _passes(self, feed: Feed, probe: Probe) -> bool:
+        for name, tree in self._state.trees.items():
+            if isinstance(tree, dict) and (sent := probe.trees.get(name)) and not sent.large:
+                put_back(sent.data, [part.tensor() for part in sent.tensors if part], tree, name, fill=True)
+        feed.loader.load_state_dict(probe.state.value())
+        feed.reopen()
+        if probe.fetched.rng:
+            replace(Rng.unpack(probe.fetched.rng), generators=self._state.generators).put_back()
+        try:
+            return Sample(feed.next()).digest == probe.fetched.digest
+        except StopIteration:
+            return False
+
+    def reopen(self) -> None:
+        """Opens all that is read anew; before the random states are restored, for it may draw from them."""
+        for feed in self._open:
+            feed.reopen()
+
+    def blockers(self) -> list[tuple[str, str, bool]]:
+        """(code, text, fatal) for what forbids a swap, or bit identity."""
+        differing = [*self.known_to_differ, *self.findings().differs]
+        found = [*self.trouble, *(("next-batch", text, False) for text in dict.fromkeys(differing))]
+        if self._communicates:
+            text = (
+                f"{self._communicates} gets its batches by collectives, which a spare cannot replay: let each"
+                " rank read its own (Accelerate and Trainer: dispatch_batches=False)"
+            )
+            found.append(("loader-communicates", text, True))
+        if self.strange:
+            text = (
+                f"session.batches() reads something of the kind {self.strange} that is not registered,"
+                " so a new process would read something else: give Session and batches() the same loader, and"
+                " change its batches within the loop or within the loader"
+            )
+            found.append(("unregistered-loader", text, True))
+        for name, loader in self._state.loaders.items():
+            if name not in self._read and hasattr(loader, "__iter__"):
+                text = (
+                    f"{name} is registered but not read through session.batches(): where the script holds an"
+                    " iterator of it, a new process goes on elsewhere"
+                )
+                found.append(("loader-beside", text, False))
+        return found
+
+    def rehearse(self) -> bool:
+        """Tries whether each loader that is read goes on alike when it is opened anew; notes what it finds.
+
+        For a spare that is warm: afterwards nothing of its loaders and random states counts any more. False
+        where a loader came to its end instead: a step later it may tell more.
+        """
+        self.trouble = []
+        told = True
+        for feed in list(self._open):
+            if (name := self._name(feed.loader)) in self._stateful():
+                try:
+                    told &= self._rehearse(name, feed)
+                except Exception as error:  # of the loader's own code
+                    text = f"{name} cannot be opened anew: {type(error).__name__}: {error}"
+                    self.trouble.append(("loader-reopened", text, True))
+        return told
+
+    def rehearse_now(self) -> None:
+        """`rehearse` for who has no further step: a loader that is at its end begins anew."""
+        if not self.rehearse():
+            self.reopen()
+            self.rehearse()
+
+    def _rehearse(self, name: str, feed: Feed) -> bool:
+        begin = _Begin(name, feed.loader, self._state)
+        try:
+            went_on = begin.read_on(feed)
+            feed.draws_late = False
+            if not begin.reads_alike(feed):
+                feed.draws_late = True
+                if not begin.reads_alike(feed):
+                    self._note(name, "gives another batch, or draws other random numbers,")
+        except Opaque as error:
+            self._note(name, f"gives batches that nobody can compare ({error})")
+            return True
+        return went_on
+
+    def _note(self, name: str, does: str) -> None:
+        text = (
+            f"{name}, opened anew on its own state_dict, {does} than if it is read on: later losses would"
+            " differ. Its state_dict must say all that decides its next batch, and the batch must not"
+            " depend on random numbers that are drawn when it is opened"
+        )
+        self.trouble.append(("loader-reopened", text, False))
+
+    def _name(self, loader: Any) -> str:
+        named = self._state.loaders.items()
+        return next((name for name, its in named if its is loader or unwrapped(its) is loader), "")
+
+
+class _Begin:
+    """Where a rehearsal begins: the state of a loader and of all generators, and what reading on gave."""
+
+    def __init__(self, name: str, loader: Any, state: RankState) -> None:
+        self._name = name
+        self._generators = state.generators
+        self._parts = {e.name: _copy(e) for e in tree_entries(name, "other", loader.state_dict())}
+        self._rng = Rng.read(self._generators)
+        self._batch: list[Any] = []
+        self._after = self._rng
+
+    def read_on(self, feed: Feed) -> bool:
+        """Fetches the next batch; False at the loader's end. Raises `Opaque`."""
+        self._batch, went_on = self._fetch(feed)
+        self._after = Rng.read(self._generators)
+        return went_on
+
+    def reads_alike(self, feed: Feed) -> bool:
+        """Does the loader, opened anew, give the same batch and leave the same random states?"""
+        scramble(self._generators)
+        parts = {name: _copy(entry) for name, entry in self._parts.items()}
+        feed.loader.load_state_dict(received_tree(self._name, parts))
+        feed.reopen()
+        self._rng.put_back()
+        batch, _ = self._fetch(feed)
+        return batch == self._batch and Rng.read(self._generators).same(self._after)
+
+    def _fetch(self, feed: Feed) -> tuple[list[Any], bool]:
+        try:
+            return contents(feed.next()), True
+        except StopIteration:
+            return [], False
+
+
+def _copy(entry: Entry) -> Entry:
+    data = entry.data if isinstance(entry.data, bytes) else entry.data.clone()
+    return Entry(entry.name, entry.category, data)

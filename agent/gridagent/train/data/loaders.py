@@ -1,0 +1,371 @@
+"""Make data loaders resumable: what a loader's own `state_dict` lacks, or a whole one where it has none.
+
+A stock `DataLoader` is resumed by replay: its state is the random states and sampler epochs with which the
+iteration began, and the number of batches since. The last batch's digest shows whether the replay was exact.
+"""
+
+import contextlib
+import itertools
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from gridagent.train.data.batch import Sample
+from gridagent.train.state.packing import memory_of
+from gridagent.train.state.rng import Rng
+
+_PARTS = ("base_dataloader", "batch_sampler", "sampler", "dataset")
+_DEPTH_MAX = 6
+#: So many batches are read rather than jumped over.
+_NEAR_BATCHES = 16
+#: Workers' random states depend on every sample that they loaded, so their batches are read while that
+#: takes less than this.
+_REPLAY_S = 20.0
+_END = object()
+
+
+def is_loader(name: str, value: Any) -> bool:
+    """Is a registered object a data loader? An iterator without a state cannot be opened again."""
+    stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+    if name == "loader":
+        return stateful or (isinstance(value, Iterable) and not isinstance(value, Iterator | Mapping | str))
+    return isinstance(value, DataLoader) or (stateful and hasattr(value, "__iter__"))
+
+
+def adapt(loader: Any) -> Any:
+    """Return `loader`, or a wrapper whose `state_dict` holds all that decides its next batch."""
+    if isinstance(loader, ReplayedLoader | LoaderWithEpochs):
+        return loader
+    if hasattr(loader, "base_dataloader"):
+        return PreparedLoader(loader)  # its own state_dict is a batch ahead, and lacks the epoch
+    if not hasattr(loader, "state_dict"):
+        return ReplayedLoader(loader)
+    return LoaderWithEpochs(loader) if _epochs([loader]) else loader
+
+
+def unwrapped(loader: Any) -> Any:
+    """Return the object that the script registered."""
+    return loader.wrapped if isinstance(loader, ReplayedLoader | LoaderWithEpochs) else loader
+
+
+def _parts(roots: Iterable[Any]) -> Iterator[tuple[str, Any]]:
+    """Yield loaders and their samplers and datasets by path, outer ones first."""
+    level, seen = [(str(index), root) for index, root in enumerate(roots)], set()
+    for _ in range(_DEPTH_MAX):
+        below = []
+        for path, part in level:
+            if id(part) not in seen:
+                seen.add(id(part))
+                yield path, part
+                inside = getattr(part, "__dict__", {})
+                below += [(f"{path}.{key}", inside[key]) for key in _PARTS if inside.get(key) is not None]
+        level = below
+
+
+def _epochs(roots: Iterable[Any]) -> dict[str, int]:
+    """Return what `set_epoch` was last called with, for each part that keeps it under a usual name."""
+    found = {}
+    for path, part in _parts(roots):
+        if hasattr(type(part), "set_epoch"):
+            values = (getattr(part, name, None) for name in ("epoch", "_epoch", "iteration"))
+            if (epoch := next((value for value in values if isinstance(value, int)), None)) is not None:
+                found[path] = epoch
+    return found
+
+
+def _set_epochs(roots: Iterable[Any], epochs: dict[str, int]) -> None:
+    for path, part in _parts(roots):
+        if path in epochs:
+            part.set_epoch(epochs[path])
+
+
+def generators_of(roots: Iterable[Any]) -> dict[str, torch.Generator]:
+    """Return the generators of these loaders and of their samplers, by path."""
+    found = {path: getattr(part, "__dict__", {}).get("generator") for path, part in _parts(roots)}
+    return {path: value for path, value in found.items() if isinstance(value, torch.Generator)}
+
+
+class LoaderWithEpochs:
+    """A loader with a `state_dict` of its own, which omits what `sampler.set_epoch` has set."""
+
+    def __init__(self, loader: Any) -> None:
+        self.wrapped = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.wrapped)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"loader": self.wrapped.state_dict(), "sampler_epochs": _epochs([self.wrapped])}
+
+    def load_state_dict(self, state: Any) -> None:
+        if isinstance(state, dict) and "sampler_epochs" in state:  # older checkpoints have none
+            _set_epochs([self.wrapped], state["sampler_epochs"])
+            state = state["loader"]
+        self.wrapped.load_state_dict(state)
+
+
+class LoaderSettings:
+    """The sampler epochs and generators of loaders that are not being read, such as those of evaluations."""
+
+    def __init__(self, loaders: list[Any]) -> None:
+        self._loaders = loaders
+
+    def state_dict(self) -> dict[str, Any]:
+        generators = generators_of(self._loaders)
+        states = {path: bytes(memory_of(value.get_state())) for path, value in generators.items()}
+        return {"epochs": _epochs(self._loaders), "generators": states}
+
+    def load_state_dict(self, settings: dict[str, Any]) -> None:
+        _set_epochs(self._loaders, settings["epochs"])
+        for path, generator in generators_of(self._loaders).items():
+            if state := settings["generators"].get(path):
+                generator.set_state(torch.frombuffer(bytearray(state), dtype=torch.uint8))
+
+
+class ReplayedLoader:
+    """Any re-iterable without a `state_dict`, resumed by opening it as it was opened and skipping ahead.
+
+    After `load_state_dict` the next `iter()` continues the restored iteration. `differs` then says whether
+    the replay led to another batch, and `unverified` what the comparison could not show.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self.wrapped = loader
+        self.differs = ""
+        self.unverified = ""
+        self.compared = False
+        self.last: Any = None  #: the batch that was given out last
+        self._iterator: Iterator[Any] | None = None
+        self._restored = False
+        #: Replaced as a whole, so that another thread can read it.
+        self._position: dict[str, Any] = {"batches": -1}
+
+    # What subclasses adapt.
+
+    def roots(self) -> list[Any]:
+        """Return the loaders whose samplers and generators decide the order."""
+        return [self.wrapped]
+
+    def open(self, skipped: int) -> Iterator[Any]:
+        """Return a new iterator, of which `skipped` batches are left out by the sampler."""
+        return iter(self.wrapped)
+
+    def close(self) -> None:
+        """End the iteration."""
+        self._iterator, self._restored, self._position = None, False, {"batches": -1}
+
+    # Iteration.
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self._restored:
+            self.begin()
+        self._restored = False
+        return self._batches()
+
+    def _batches(self) -> Iterator[Any]:
+        while (batch := self._fetch()) is not _END:
+            yield batch
+
+    def begin(self) -> None:
+        """Start a new iteration."""
+        self.close()
+        reused = [getattr(part, "_iterator", None) is not None for part in self._torch_loaders()]
+        opened = {**self._settings(), "rng": Rng.read({}).pack(), "reused_workers": reused}
+        self._iterator = self.open(0)
+        self._position = {"batches": 0, "opened": opened, "draws": {}}
+
+    def _fetch(self) -> Any:
+        if self._iterator is None:
+            return _END
+        position, before = self._position, Rng.read({})
+        count = position["batches"]
+        first = position.get("first") or self._settings()
+        batch = next(self._iterator, _END)
+        if batch is _END:
+            self.close()
+            self._position = {"batches": -1, "exhausted": True}
+            return batch
+        # The first fetch may draw the order. The last two decide a batch that a loader has read ahead.
+        draws = {at: rng for at, rng in position["draws"].items() if at in (0, count - 1)}
+        if not before.same(Rng.read({})):
+            draws[count] = before.pack()
+        news = {"batches": count + 1, "first": first, "draws": draws, "digest": Sample(batch)}
+        self._position = {**position, **news}
+        self.last = batch
+        return batch
+
+    # State.
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position. Safe in any thread."""
+        position = self._position
+        digest = position["digest"].digest if position["batches"] > 0 else ""
+        return {**position, "digest": digest, "now": self._settings()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Skip to the position. Changes the global random states."""
+        self.differs = ""
+        if state["batches"] < 0:
+            self.close()
+            self._position = {"batches": -1, **({"exhausted": True} if "exhausted" in state else {})}
+        else:
+            self._seek(state)
+        self._apply(state["now"])
+        self._restored = self._iterator is not None or "exhausted" in state
+
+    def _seek(self, state: dict[str, Any]) -> None:
+        wanted, digest = state["batches"], state["digest"]
+        workers = max((part.num_workers for part in self._torch_loaders()), default=0)
+        jump = (wanted - 2) // max(workers, 1) * max(workers, 1) if self._can_jump() else 0
+        jump = jump if jump > _NEAR_BATCHES else 0
+        here = self._position
+        ahead = wanted - here["batches"]
+        same_order = all(here.get(key) == state.get(key) for key in ("opened", "first"))
+        tries: list[Callable[[], bool]] = []
+        if same_order and ahead >= 0 and (ahead <= _NEAR_BATCHES or workers or not jump):
+            tries.append(lambda: self._advance(state, math.inf))
+        if jump and not workers:
+            tries.append(lambda: self._replay(state, jump, math.inf))
+        tries.append(lambda: self._replay(state, 0, time.monotonic() + _REPLAY_S if jump else math.inf))
+        if jump and workers:
+            tries.append(lambda: self._replay(state, jump, math.inf))
+        if not any(done() and digest in ("", self.state_dict()["digest"]) for done in tries):
+            self.differs = (
+                f"skipping to batch {wanted} of the epoch gives another batch than the rank had: the dataset,"
+                " sampler or collate function keeps state of its own, or draws random numbers that cannot be"
+                " replayed. Seed each sample by its index and epoch, or use a loader with a state_dict"
+            )
+        self.compared = bool(digest)
+        if wanted and not digest:
+            self.unverified = "its batches hold objects that cannot be compared"
+        if self._iterator is not None:
+            self._position = {**self._position, "draws": state["draws"]}
+
+    def _replay(self, state: dict[str, Any], jump: int, until_s: float) -> bool:
+        self.close()
+        opened = state["opened"]
+        for part, reused in zip(self._torch_loaders(), opened["reused_workers"], strict=True):
+            if not reused and part.persistent_workers:
+                part._iterator = None  # new workers draw a seed, and old ones do not
+            elif reused and part._iterator is None:
+                iter(part)
+        self._apply(opened)
+        _put_back(opened["rng"])
+        with self._skipping(jump):
+            self._iterator = self.open(jump)
+            self._position = {"batches": 0, "opened": opened, "draws": {}}
+            if not state["batches"]:
+                return True
+            self._apply(state["first"])
+            if not self._advance({**state, "batches": 1}, until_s):
+                return False
+        self._position = {**self._position, "batches": jump + 1}
+        jumped_workers = jump and any(part.num_workers for part in self._torch_loaders())
+        self.unverified = (
+            f"{jump} batches were skipped without loading them, so random numbers that workers draw for"
+            " only a few samples may differ"
+            if jumped_workers
+            else ""
+        )
+        return self._advance(state, until_s)
+
+    def _advance(self, state: dict[str, Any], until_s: float) -> bool:
+        while (count := self._position["batches"]) < state["batches"]:
+            if count in state["draws"]:
+                _put_back(state["draws"][count])
+            if time.monotonic() > until_s or self._fetch() is _END:
+                return False
+        return True
+
+    def _torch_loaders(self) -> list[Any]:
+        return [part for _, part in _parts(self.roots()) if issubclass(type(part), DataLoader)]
+
+    def _can_jump(self) -> bool:
+        loaders = self._torch_loaders()
+        return len(loaders) == 1 and all(
+            part.batch_sampler is not None
+            and not (part.persistent_workers or hasattr(part, "state_dict"))
+            and not isinstance(part.dataset, IterableDataset)
+            for part in loaders
+        )
+
+    @contextlib.contextmanager
+    def _skipping(self, count: int) -> Iterator[None]:
+        """Within, a new iterator leaves out the first `count` batches' indices."""
+        if not count:
+            yield
+            return
+        attributes = vars(self._torch_loaders()[0])  # DataLoader refuses to have its sampler set
+        sampler = attributes["batch_sampler"]
+        attributes["batch_sampler"] = _Skipping(sampler, count)
+        try:
+            yield
+        finally:
+            attributes["batch_sampler"] = sampler
+
+    def _settings(self) -> dict[str, Any]:
+        return LoaderSettings(self.roots()).state_dict()
+
+    def _apply(self, settings: dict[str, Any]) -> None:
+        LoaderSettings(self.roots()).load_state_dict(settings)
+
+
+class PreparedLoader(ReplayedLoader):
+    """What `Accelerator.prepare` makes of a DataLoader."""
+
+    def __init__(self, loader: Any) -> None:
+        super().__init__(loader)
+        #: Kept apart, because the Accelerate adapter has the script's own `for` come through the session.
+        self._iterate = type(loader).__iter__
+
+    def begin(self) -> None:
+        # Its first fetch would broadcast rank 0's generator, which a spare cannot repeat alone.
+        if types := getattr(self.wrapped, "rng_types", None):
+            from accelerate.utils import synchronize_rng_states
+
+            synchronize_rng_states(types, self.wrapped.synchronized_generator)
+        super().begin()
+
+    def open(self, skipped: int) -> Iterator[Any]:
+        if not hasattr(self.wrapped, "base_dataloader"):  # a Trainer of the script's own may give any
+            return super().open(skipped)
+        return _without_rng_sync(self.wrapped, self._iterate(self.wrapped))
+
+    def close(self) -> None:
+        if self._iterator is not None and hasattr(self.wrapped, "base_dataloader"):
+            self.wrapped.end()
+        super().close()
+
+
+def _without_rng_sync(loader: Any, batches: Iterator[Any]) -> Iterator[Any]:
+    """Yield the `batches` of a prepared loader, without the broadcast before the first."""
+    types, loader.rng_types = vars(loader).get("rng_types"), None
+    try:
+        first = list(itertools.islice(batches, 1))
+    finally:
+        loader.rng_types = types
+    yield from itertools.chain(first, batches)
+
+
+class _Skipping:
+    """A batch sampler without its first batches."""
+
+    def __init__(self, sampler: Any, count: int) -> None:
+        self._sampler, self._count = sampler, count
+
+    def __iter__(self) -> Iterator[Any]:
+        return itertools.islice(self._sampler, self._count, None)
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+
+def _put_back(packed: bytes) -> None:
+    Rng.unpack(packed).put_back()

@@ -1,0 +1,66 @@
+"""Before the pause, a spare brings its loaders to the rank's position and proves that it reads the same.
+
+A loader without a `state_dict` skips there, as often as it takes to catch up with the training. One with a
+`state_dict` is given a probe: an earlier state of the rank's, with the digest of the batch that followed.
+"""
+
+import time
+from collections.abc import Callable
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.step.buddy import Packed, Probe, read_loaders
+from gridagent.train.transport.encrypted import SealedSocket
+
+#: Catching up ends once a round takes less than this: about so much is left for the pause.
+_CAUGHT_UP_S = 0.1
+_ROUNDS_MAX = 6
+#: Whoever asks has a deadline of its own.
+SKIP_S = 3600.0
+
+
+class Preview(msgspec.Struct, frozen=True):
+    """From the source, by loader."""
+
+    positions: dict[str, Packed] = {}
+    probes: dict[str, Probe] = {}
+    last: bool = False  #: the job is stalled, so its loaders do not move on
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    found: wire.Joined
+    again: bool
+
+
+def of_rank(feeds: Feeds) -> Preview:
+    """Return the preview of a rank that trains. Safe in any thread."""
+    return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes))
+
+
+def offer(channel: SealedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
+    """Do the source's part. Returns new differences, which the next plan lists. Raises `SealedError`."""
+    channel.settimeout(SKIP_S)
+    while True:
+        channel.send(msgspec.msgpack.encode(preview()))
+        answer = msgspec.msgpack.decode(channel.receive(), type=_Answer)
+        if not answer.again:
+            new = [text for text in answer.found.differs if text not in feeds.known_to_differ]
+            feeds.known_to_differ.update(dict.fromkeys(new))
+            return new
+
+
+def follow(channel: SealedSocket, check: Callable[[Preview], wire.Joined]) -> wire.Joined:
+    """Do the spare's part, and return what `check` found last. Raises `SealedError`."""
+    channel.settimeout(SKIP_S)
+    rounds = 0
+    while True:
+        preview = msgspec.msgpack.decode(channel.receive(), type=Preview)
+        began_s, rounds = time.monotonic(), rounds + 1
+        found = check(preview)
+        behind = bool(preview.positions) and time.monotonic() - began_s > _CAUGHT_UP_S
+        again = behind and rounds < _ROUNDS_MAX and not (preview.last or found.differs)
+        channel.send(msgspec.msgpack.encode(_Answer(found, again)))
+        if not again:
+            return found

@@ -1,0 +1,1 @@
+"""Move a rank to another process."""

@@ -1,0 +1,118 @@
+"""How a shadow comes about: a rank and a warm spare meet, and one leads the other."""
+
+import threading
+import time
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train.context import CONTEXT
+from gridagent.train.data import preview
+from gridagent.train.errors import HandoverError
+from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
+from gridagent.train.replication.follower import Follower
+from gridagent.train.replication.leader import Leader
+from gridagent.train.step.eligibility import wrapped
+from gridagent.train.transport.encrypted import SealedSocket
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_LOOK_S = 0.1
+
+
+class Shadows:
+    """This process's part in one: it leads at most one spare, or follows one rank."""
+
+    def __init__(self, session: "Session") -> None:
+        self.leader: Leader | None = None
+        self.follower: Follower | None = None
+        self.given_up: list[str] = []  #: sessions of spares; a frozen one cannot say so itself
+        self.found = wire.Joined()  #: what a follower has compared with its rank as it began
+        self._led = ""
+        self._session = session
+        self._channels: Channels | None = None
+        self._expects = threading.Event()
+
+    def begin(self, args: dict[str, Any]) -> Any:
+        """The command `shadow`, to either end. Returns once the shadow is hot. Raises `HandoverError`."""
+        order = msgspec.convert(args, wire.Shadow)
+        source, target = order.members
+        until_s = time.monotonic() + order.ttl_s
+        channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+        if CONTEXT.session_id == target.session:
+            return wire.plain(self._follow(order, channels))
+        assert CONTEXT.link is not None
+        channels.call(CONTEXT.link, target, "shadow", source)
+        channel = channels.state(source.rank, MEET_TIMEOUT_S)
+        try:
+            feeds = self._session.feeds
+            if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
+                raise HandoverError(f"{'; '.join(differs)}. A new plan says so, and can be applied")
+            leader: Leader = self._session.at_boundary(
+                lambda: self._lead(channel, target.session), order.ttl_s
+            )
+            while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
+                if self._session.attempts.broken:  # the recovery waits for this run's end
+                    raise HandoverError("the job has come to stand before the shadow was equal")
+            if not leader.settled.is_set() or leader.why:
+                raise HandoverError(f"the shadow did not become equal: {leader.why or 'too few steps came'}")
+        except Exception:
+            channel.close()
+            raise
+        return {}
+
+    def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
+        """The rank wants its channel to us. Raises `HandoverError`."""
+        if not self._expects.wait(MEET_TIMEOUT_S) or self._channels is None:
+            raise HandoverError("this process was not told to follow anybody")
+        return self._channels.meet(request)
+
+    def ended(self) -> None:
+        """A step has ended. In the training thread."""
+        assert self.leader is not None
+        self.leader.ended()
+        if self.leader.why:
+            self.close()
+            self.given_up.append(self._led)
+            self._session.greet()
+
+    def close(self) -> None:
+        """Leads nobody any more."""
+        if self.leader is not None:
+            self.leader.close()
+            self.leader = None
+
+    def _lead(self, channel: SealedSocket, spare: str) -> Leader:
+        if self.leader is not None:
+            raise HandoverError(f"rank {self._session.rank} has a shadow already")
+        if hidden := wrapped(self._session.state):
+            raise HandoverError(f"{hidden} is a wrapper around another optimizer: register that one")
+        self.leader, self._led = Leader(self._session, channel), spare
+        return self.leader
+
+    def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:
+        session, source = self._session, order.members[0]
+        if session.is_owner or self._channels is not None:
+            raise HandoverError("this process holds or follows a rank already")
+        self._channels = channels
+        self._expects.set()
+        status = wire.Following(
+            handover=order.handover,
+            job=session.job,
+            rank=source.rank,
+            leader=source.session,
+            standby=order.standby,
+        )
+        try:
+            channel = channels.state(source.rank, MEET_TIMEOUT_S)
+            self.found = preview.follow(channel, session.check_loaders)
+            self.follower = Follower(session, channel, status)
+        finally:
+            channels.stop_listening()
+        self.follower.start()
+        self.follower.settled.wait(order.ttl_s)
+        if (status := self.follower.status).state != "hot":
+            raise HandoverError(f"the shadow did not become equal: {status.why or 'too few steps came'}")
+        return status

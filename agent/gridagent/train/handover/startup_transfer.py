@@ -1,0 +1,81 @@
+"""Send a rank's start-up recording to a parked spare, through an encrypted channel between the two."""
+
+import threading
+import time
+from typing import Any
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import HandoverError
+from gridagent.train.handover.channels import Channels
+
+_FRAME_BYTES = 1 << 20
+
+
+def send(rank: int, args: dict[str, Any]) -> Any:
+    """Carry out the command `startup` in the process of `rank`, which may speak for a dead peer."""
+    order = msgspec.convert(args, wire.Startup)
+    source, target = order.members
+    recording = CONTEXT.registry.recording
+    peer, data = recording.peer
+    if source.rank == rank or source.rank != peer:
+        data = recording.dump()
+    assert CONTEXT.link is not None
+    channels = _channels(order)
+    try:
+        channels.call(CONTEXT.link, target, "startup", source)
+        channel = channels.state(source.rank, order.ttl_s)
+        for start in range(0, len(data), _FRAME_BYTES):
+            channel.send(data[start : start + _FRAME_BYTES])
+        channel.send(b"", last=True)
+    finally:
+        channels.close()
+    return {}
+
+
+class Receiver:
+    """The parked spare's end."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._listening: dict[str, Channels] = {}
+        self._received: dict[str, bytes] = {}
+
+    def receive(self, args: dict[str, Any]) -> Any:
+        """Carry out the command `startup`. Returns once the recording is here."""
+        order = msgspec.convert(args, wire.Startup)
+        channels, data, last = _channels(order), bytearray(), False
+        with self._changed:
+            self._listening[order.handover] = channels
+            self._changed.notify_all()
+        try:
+            channel = channels.state(order.members[0].rank, order.ttl_s)
+            while not last:
+                frame, last = channel.receive_frame()
+                data += frame
+        finally:
+            channels.close()
+            self._listening.pop(order.handover, None)
+        self._received = {order.handover: bytes(data)}
+        return {}
+
+    def meet(self, args: dict[str, Any]) -> Any:
+        """Carry out the command `meet`. Raises `HandoverError` if no recording is expected."""
+        request = msgspec.convert(args, wire.MeetRequest)
+        with self._changed:
+            channels = self._changed.wait_for(lambda: self._listening.get(request.handover), timeout=10.0)
+        if channels is None:
+            raise HandoverError(f"this spare expects no recording for handover {request.handover}")
+        return wire.plain(channels.meet(request))
+
+    def take(self, handover: str) -> bytes:
+        """Return the recording of this handover. One of an aborted run, perhaps another job's, is dropped."""
+        received, self._received = self._received, {}
+        return received.get(handover, b"")
+
+
+def _channels(order: wire.Startup) -> Channels:
+    until_s = time.monotonic() + order.ttl_s
+    return Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)

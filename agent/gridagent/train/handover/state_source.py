@@ -1,0 +1,196 @@
+"""Where the state of a rank that moves comes from (`wire.Member.state_from`), at both ends of its channel.
+
+""        all of it is streamed: by the rank itself, or by the deputy of a dead one
+shadow    the target has it. Where the rank died between its vote and the end of its step, the target
+          applies that step and gets the small rest from the deputy
+snapshot  the target has it from a file, and so has everybody else: all go back to that step
+"""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from gridagent import wire
+from gridagent.train.data import preview
+from gridagent.train.errors import HandoverError
+from gridagent.train.exit import requeue
+from gridagent.train.replication.reconstruct import deputy_state, own_state
+from gridagent.train.state.fingerprint import BEGUN
+from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.transport import partial
+from gridagent.train.transport.encrypted import SealedSocket
+from gridagent.train.transport.fault_injection import Damage
+from gridagent.train.transport.partial import Head
+from gridagent.train.transport.transfer import TransferError, TransferReport, receive_state, send_state
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+
+class Cargo:
+    """Of one hand-over in this process. Made as it joins; the rest runs in the training thread.
+
+    Raises `StateError`, `TransferError` and `SealedError`.
+    """
+
+    def __init__(self, session: "Session", order: wire.HandoverJoin, damage: Damage) -> None:
+        self._session, self._damage = session, damage
+        self._sources = {member.rank: member for member in order.members if member.role == "source"}
+        self._standing = order.standing
+        self.found = wire.Joined()  #: what a target has compared with its source
+        _check_between(session, order)
+        #: Read and verified before anybody stops for it.
+        self._snapshot = session.snapshots.load(order.back_to) if order.back_to else None
+        follower = session.shadows.follower
+        living = {member.session for member in order.members if member.role == "survivor"}
+        #: It is the standby of a dead rank, and perhaps the only one who has its state.
+        self.heir = follower is not None and self._sources[session.rank].session in living
+        if follower and (order.standing or self._sources[session.rank].state_from != "shadow"):
+            follower.stop()
+
+    def offer(self, channel: SealedSocket, rank: int, boundary: int) -> None:
+        """The source's part before the pause, for our own rank or for a dead one. In the joining thread."""
+        if not self._sources[rank].state_from:
+            preview.offer(channel, self._session.feeds, lambda: self._preview(rank, boundary))
+
+    def prepare(self, channel: Callable[[], SealedSocket]) -> None:
+        """The target's part before the pause. In the joining thread."""
+        session = self._session
+        if not self._sources[session.rank].state_from:
+            self.found = preview.follow(channel(), session.check_loaders)
+        elif snapshot := self._snapshot:
+            session.at_boundary(lambda: session.feeds.follow(snapshot[1]), preview.SKIP_S)
+            self.found = session.feeds.findings()
+        else:
+            first, now = session.shadows.found, session.feeds.findings()
+            pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
+            self.found = wire.Joined(*(list(dict.fromkeys([*one, *two])) for one, two in pairs))
+
+    def _preview(self, rank: int, boundary: int) -> preview.Preview:
+        feeds, keeper = self._session.feeds, self._session.attempts.memory.keeper
+        if rank == self._session.rank and not self._standing:
+            return preview.of_rank(feeds)
+        if keeper is None:
+            return preview.Preview(last=True)
+        if rank == self._session.rank:
+            return preview.Preview(keeper.ended.loaders if keeper.ended else {}, last=True)
+        ward = keeper.wards.get(boundary)
+        return preview.Preview(ward.letter.loaders if ward else {}, keeper.probes(boundary), last=True)
+
+    def give(self, channel: SealedSocket, rank: int, boundary: int) -> TransferReport:
+        """The source's part, for our own rank or for a dead one."""
+        session = self._session
+        if not self._sources[rank].state_from:
+            entries, rng_entries = self._state(rank, boundary)
+            return send_state(channel, self._damage.entries(entries), rng_entries, self._damage.sending)
+        partial.send(channel, Head("boundary"))
+        has = partial.receive(channel)
+        if has.digests:
+            # Nobody knows a dead rank's state but by what it has said itself, to its shadow or into its file.
+            leader = session.shadows.leader if rank == session.rank else None
+            return TransferReport((leader.said if leader else has).digests, 0, key_id=channel.key_id)
+        entries, _ = self._state(rank, boundary)
+        sums = partial.checksums(entries, boundary)
+        if rank != session.rank and session.attempts.memory.sharded:
+            if has.kind != "tail":
+                raise StateError(
+                    f"rank {rank} has no replica, and its shadow has not come to step {boundary}"
+                )
+            # Our shard is another one: what is compared is the small rest.
+            entries = [entry for entry in entries if not partial.is_trained(entry)]
+            head = Head("rest", about="small")
+        else:
+            head = Head("rest", kept=[name for name in sums if sums[name] == has.sums.get(name)])
+        kept = set(head.kept)
+        sent_bytes = partial.send(channel, head, [entry for entry in entries if entry.name not in kept])
+        return TransferReport(partial.proof(entries, sums), sent_bytes, key_id=channel.key_id)
+
+    def take(self, channel: SealedSocket, boundary: int) -> TransferReport:
+        """The target's part: afterwards this process is the rank."""
+        session = self._session
+        if not self._sources[session.rank].state_from:
+            report = receive_state(channel, session.state, session.feeds.reopen)
+        else:
+            partial.receive(channel)  # the source has come to the boundary
+            if self._snapshot:
+                said, came = self._snapshot
+                partial.send(channel, Head("whole", digests=said.digests))
+                parts, boundary = partial.settle(came, partial.residents(session.state)), said.step
+                report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
+            else:
+                parts, report = self._of_shadow(channel, boundary)
+            partial.install(session.state, parts, session.feeds.reopen)
+            self._snapshot = None
+        if (differs := session.feeds.findings().differs) and not (self._standing or self.found.differs):
+            raise TransferError(differs)
+        mark = self._sources[session.rank].mark
+        session.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
+        session.take_over(boundary)
+        return report
+
+    def go_back(self) -> None:
+        """A survivor's part where all go back to a snapshot, once the new epoch runs: it has no inverse."""
+        if self._snapshot is None:
+            return
+        session, (said, came), self._snapshot = self._session, self._snapshot, None
+        try:
+            session.saver.settle()
+            session.attempts.abandon()
+            session.feeds.rehearse_now()
+            parts = partial.settle(came, partial.residents(session.state))
+            partial.install(session.state, parts, session.feeds.reopen)
+        except Exception as error:  # of the script's own load_state_dict
+            requeue(session, f"it cannot go back to step {said.step}: {error}")
+        session.take_over(said.step)
+        if session.shadows.leader:
+            session.shadows.ended()
+
+    def _of_shadow(self, channel: SealedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
+        follower = self._session.shadows.follower
+        if follower is None:
+            raise StateError("this spare has followed nobody")
+        follower.stop()
+        if follower.has(boundary):
+            partial.send(channel, Head("whole", digests=follower.said.digests))
+            proof = partial.proof(follower.parts.values(), follower.sums)
+            return follower.parts, TransferReport(proof, 0, key_id=channel.key_id)
+        tail = follower.catch_up(boundary)
+        live = partial.residents(self._session.state)
+        sums = partial.checksums(live.values(), boundary)
+        partial.send(channel, Head("tail" if tail else "behind", sums=sums))
+        head = partial.receive(channel)
+        came = partial.settle(partial.land(channel, head), live)
+        parts = {name: live[name] for name in head.kept} | came
+        proof = partial.proof(parts.values(), sums | partial.checksums(came.values(), boundary))
+        if head.about == "small":
+            parts |= {name: entry for name, entry in live.items() if partial.is_trained(entry)}
+        partial.check_fit(parts, live)
+        return parts, TransferReport(proof, sum(e.nbytes for e in came.values()), key_id=channel.key_id)
+
+    def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+        session, source = self._session, self._sources[rank]
+        if rank == session.rank:
+            live = not session.attempts.void
+            return (
+                (session.state.inventory(), session.state.rng_entries)
+                if live
+                else own_state(session, boundary)
+            )
+        memory = session.attempts.memory
+        if rank != memory.ward or (memory.sharded and not source.state_from):
+            raise StateError(f"rank {session.rank} has not what rank {rank} had before step {boundary}")
+        return deputy_state(session, boundary, source.mark)
+
+
+def _check_between(session: "Session", order: wire.HandoverJoin) -> None:
+    """Raises `HandoverError` if this rank could not repeat what lies between two steps with the others."""
+    attempts = session.attempts
+    if order.back_to and attempts.blocked_between and not attempts.restarts:
+        raise HandoverError(
+            f"rank {session.rank} is blocked in a collective between two steps, from where it cannot go back"
+            " to a snapshot: requeue the job"
+        )
+    new_process = any(member.role == "target" for member in order.members)
+    if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):
+        raise HandoverError(f"on rank {session.rank} {why}")

@@ -1,0 +1,1 @@
+"""Copies of a rank's state: hot standbys, snapshots and replicas."""

@@ -1,0 +1,168 @@
+"""The spare's end of a shadow: it steps its own optimizers with a rank's gradients. See `leader.py`."""
+
+import threading
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import torch
+from msgspec.structs import replace
+
+from gridagent import wire
+from gridagent.train.exit import end_process, hold_s
+from gridagent.train.state.inventory import (
+    Entry,
+    StateError,
+    is_sharded,
+    like_parameter,
+    local,
+    received_tree,
+)
+from gridagent.train.state.optimizers import indexed, put_back_groups
+from gridagent.train.transport import partial
+from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.partial import Head
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+
+class Follower:
+    """Follows in a thread of its own; others touch the rank's state only after `stop`."""
+
+    def __init__(self, session: "Session", channel: SealedSocket, status: wire.Following) -> None:
+        self.status = status
+        self.settled = threading.Event()  #: it is hot, or orphaned
+        self.said = Head("ended")  #: by the rank, of the last boundary that came whole
+        self.parts: dict[str, Entry] = {}  #: the state there
+        self.sums: dict[str, str] = {}  #: our own, there
+        self._session, self._channel = session, channel
+        self._update: tuple[str, dict[str, Entry]] | None = None  #: that waits for its vote
+        self._gradients: dict[str, dict[str, Entry]] = {}  #: optimizer -> where they land
+        self._commits = 0  #: since that boundary
+        self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
+        #: One update a step has always been all that changed parameters and moments.
+        self._enough = len(session.state.optimizers) == 1
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
+        channel.settimeout(None)  # a rank may evaluate for an hour
+
+    def start(self) -> None:
+        """Begins to follow."""
+        self._session.greet()
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Follows no longer; what it is at is finished or left undone, whole."""
+        self._stopped.set()
+        self._channel.close()
+        self._thread.join()
+
+    @property
+    def voted(self) -> int:
+        """All steps before this one have had their vote."""
+        return self.said.step + bool(self._commits)
+
+    def has(self, boundary: int) -> bool:
+        """Has it all of the rank's state there?"""
+        return bool(self.said.digests) and self.said.step == boundary and not self._commits
+
+    def catch_up(self, boundary: int) -> bool:
+        """Applies a step whose vote the rank has not outlived. Are parameters and moments right then?"""
+        if self.said.step != boundary - 1:
+            return False
+        if self._update is not None:
+            self._commit()
+        return self._tail
+
+    @property
+    def _tail(self) -> bool:
+        return bool(self.said.digests) and self._enough and self._commits + (self._update is not None) == 1
+
+    def _run(self) -> None:
+        try:
+            while (head := partial.receive(self._channel)).kind != "farewell":
+                self._take(head)
+        except Exception as error:  # also of the script's own optimizer
+            if not isinstance(error, SealedError):
+                self.said = Head("ended")  # it may have stopped half way
+                with suppress(SealedError):
+                    partial.send(self._channel, Head("failed", about=f"{type(error).__name__}: {error}"))
+            self._channel.close()
+            if not self._stopped.is_set():
+                self._tell("orphaned", str(error))
+            if self._stopped.wait(hold_s()):  # as long as a job stands for it
+                return
+        end_process(self._session, "retired", 0)
+
+    def _take(self, head: Head) -> None:
+        sums: dict[str, str] = {}
+        match head.kind:
+            case "update":
+                self._update = None  # of a step that was void
+                self._update = (head.about, partial.land(self._channel, head, self._places(head)))
+            case "commit":
+                self._commit()
+                return
+            case "compare":
+                live = partial.residents(self._session.state)
+                sums = partial.checksums(live.values(), head.step)
+                self._compared = (live, sums)
+            case "ended":
+                self._ended(head, partial.land(self._channel, head))
+        partial.send(self._channel, Head("done", sums=sums))
+        if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
+            self._session.feeds.follow(self.parts)
+
+    def _places(self, head: Head) -> dict[str, Entry]:
+        """Gradients lie as their parameters do, in the same memory step after step."""
+        parameters = indexed(self._session.state.optimizers[head.about])
+        places = self._gradients.setdefault(head.about, {})
+        for wanted in head.manifest:
+            if wanted.name.isdecimal() and wanted.name not in places:
+                like = torch.empty_like(local(parameters[int(wanted.name)]))
+                places[wanted.name] = Entry(wanted.name, wanted.category, like)
+        return places
+
+    def _commit(self) -> None:
+        assert self._update is not None, "a vote follows its gradients"
+        (name, came), self._update = self._update, None
+        self._commits += 1
+        optimizer = self._session.state.optimizers[name]
+        groups, scaled = received_tree("settings", came)
+        put_back_groups(optimizer, groups)
+        parameters = indexed(optimizer)
+        before = [parameter.grad for parameter in parameters]  # they may be views of DDP's buckets
+        for index, parameter in enumerate(parameters):
+            gradient: Any = came[str(index)].data if str(index) in came else None
+            sharded = gradient is not None and is_sharded(parameter)
+            parameter.grad = like_parameter(gradient, parameter) if sharded else gradient
+        vars(optimizer).update(scaled)
+        try:
+            optimizer.step()
+        finally:
+            for key in scaled:
+                delattr(optimizer, key)
+            for parameter, its in zip(parameters, before, strict=True):
+                parameter.grad = its
+
+    def _ended(self, head: Head, came: dict[str, Entry]) -> None:
+        live, sums = self._compared
+        follows = bool(self.said.digests) and head.step == self.said.step + 1
+        if follows and (self._commits > 1 or any(map(partial.is_trained, came.values()))):
+            self._enough = False
+        came = partial.settle(came, live)
+        self.parts = {name: live[name] for name in head.kept} | came
+        self.sums = sums | partial.checksums(came.values(), head.step)
+        partial.check_fit(self.parts, live)
+        self._session.state.apply_optimizers(self.parts)
+        if head.digests and partial.proof(self.parts.values(), self.sums) != head.digests:
+            raise StateError(f"what it has before step {head.step} is not what was sent")
+        self.said, self._commits, self._update = head, 0, None
+        if head.digests and self.status.state == "copying":
+            self._tell("hot")
+
+    def _tell(self, state: str, why: str = "") -> None:
+        step = self.said.step if self.said.digests else -1
+        self.status = replace(self.status, state=state, step=step, tail=self._tail, why=why)
+        self._session.greet()
+        self.settled.set()

@@ -1,0 +1,167 @@
+"""The rank's end of a shadow: it keeps a spare (`follower.py`) equal to itself while it trains.
+
+    update   before the vote: the gradients that an optimizer is about to see. Answered once they are there,
+             so that no rank can apply a step that the shadow could not
+    commit   the vote has succeeded: the shadow steps its own optimizer, beside ours
+    compare  at the boundary, answered by the checksums of its tensors
+    ended    all that differs, and all small state. Answered once its digests are ours
+
+So whatever changes a tensor beside the optimizer (an EMA, a clamp, a closure) costs bandwidth, never
+equality. A shadow that fails or lags is given up, and training goes on.
+"""
+
+import logging
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from gridagent.train.context import CONTEXT
+from gridagent.train.state.attributes import unwrap
+from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
+from gridagent.train.state.optimizers import OF_THE_SCALER, indexed, plain_groups
+from gridagent.train.transport import partial as parcel
+from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.partial import Head
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_log = logging.getLogger("gridagent.train")
+#: The first copy is spread over so many steps, but no finer than this.
+_COPY_STEPS, _COPY_BYTES_MIN = 12, 4 << 20
+#: A shadow that says nothing holds training up once, for so long and a second for each so many bytes.
+_PATIENCE_S, _PATIENCE_BYTES = 10.0, 100e6
+
+
+class Leader:
+    """Lives in the training thread. `settled` is set once the shadow is hot, or given up (`why`)."""
+
+    def __init__(self, session: "Session", channel: SealedSocket) -> None:
+        self.why = ""
+        self.settled = threading.Event()
+        self.said = Head("ended")  #: at the last boundary
+        self._session, self._channel = session, channel
+        self._groups = CONTEXT.registry.created
+        self._waiting = _units(session.state)
+        self._heat: dict[int, tuple[int, int]] = {}  #: parameter -> its last gradient's step and bytes
+        self._offered = self._stepping = ""  #: names of optimizers
+        state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
+        self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
+        channel.settimeout(_PATIENCE_S + state_bytes / _PATIENCE_BYTES)
+        self._hooks: list[Any] = []
+        for name, optimizer in session.state.optimizers.items():
+            offer = partial(self._offer, name)
+            offer.__module__ = __name__  # by which a pre-flight knows that it is not the script's
+            first = optimizer.register_step_pre_hook(offer)
+            hooks: Any = optimizer._optimizer_step_pre_hooks
+            hooks.move_to_end(first.id, last=False)  # before the vote
+            last = optimizer.register_step_pre_hook(self._commit)
+            self._hooks += [first, last, optimizer.register_step_post_hook(self._stepped)]
+
+    def ended(self) -> None:
+        """A step has ended: the shadow is made equal, as far as it is copied."""
+        with self._giving_up():
+            if self._groups != CONTEXT.registry.created:
+                raise StateError("process groups were made or destroyed since it warmed up")
+            step = self._session.step
+            parcel.send(self._channel, Head("compare", step))
+            entries = parcel.undisturbed(self._session.state)
+            ours = parcel.checksums(entries, step)
+            theirs = self._answer().sums
+            self._copy_next()
+            later = {name for unit in self._waiting.values() for name in unit}
+            kept = {
+                name for name in ours.keys() & theirs.keys() if name in later or ours[name] == theirs[name]
+            }
+            digests = {} if later else parcel.proof(entries, ours)
+            self.said = Head("ended", step, kept=sorted(kept), digests=digests)
+            parcel.send(self._channel, self.said, [entry for entry in entries if entry.name not in kept])
+            self._answer()
+            if digests:
+                self.settled.set()
+
+    def close(self) -> None:
+        """Tells the shadow to end, if it listens. Not from within an optimizer's step."""
+        with suppress(SealedError):
+            parcel.send(self._channel, Head("farewell"))
+        self._stop("its rank has ended")
+        for hook in self._hooks:
+            hook.remove()
+
+    def _copy_next(self) -> None:
+        """The stalest first, the largest gradients last: those of what is copied travel in every step."""
+        room_bytes = self._copy_bytes
+        for parameter in sorted(self._waiting, key=lambda its: self._heat.get(its, (-1, 0))):
+            if room_bytes <= 0:
+                return
+            room_bytes -= sum(self._waiting.pop(parameter).values())
+
+    def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._offered = ""
+        closure = kwargs.get("closure") or any(args[1:])
+        if self.why or self._stepping or closure or self._session.attempts.broken:
+            return
+        with self._giving_up():
+            scaled = {key: value for key in OF_THE_SCALER if (value := vars(optimizer).get(key)) is not None}
+            entries = tree_entries("settings", "other", [plain_groups(optimizer), scaled])
+            entries += self._gradients(optimizer)
+            parcel.send(self._channel, Head("update", self._session.step, name), entries)
+            self._answer()
+            self._offered = name
+
+    def _gradients(self, optimizer: Any) -> Iterator[Entry]:
+        for index, parameter in enumerate(indexed(optimizer)):
+            if parameter.grad is not None and parameter.grad.layout == torch.strided:
+                entry = Entry(str(index), "buffers", local(parameter.grad))
+                self._heat[id(parameter)] = (self._session.step, entry.nbytes)
+                if id(parameter) not in self._waiting:
+                    yield entry
+
+    def _commit(self, *_: Any) -> None:
+        if self._offered:
+            # A subclass's step() that calls its parent's runs the hooks once more.
+            self._stepping = self._offered
+            with self._giving_up():
+                parcel.send(self._channel, Head("commit"))
+
+    def _stepped(self, *_: Any) -> None:
+        self._stepping = ""
+
+    def _answer(self) -> Head:
+        head = parcel.receive(self._channel)
+        if head.kind == "failed":
+            raise StateError(head.about)
+        return head
+
+    @contextmanager
+    def _giving_up(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # also of a registered object's own code: training must not notice
+            if not self.why:
+                _log.warning("rank %d has no shadow any more: %s", self._session.rank, error)
+            self._stop(str(error) or type(error).__name__)
+
+    def _stop(self, why: str) -> None:
+        self.why = self.why or why
+        self._channel.close()
+        self.settled.set()
+
+
+def _units(state: RankState) -> dict[int, dict[str, int]]:
+    """What is copied together, a parameter and what optimizers keep of it: its id -> name -> bytes."""
+    units: dict[int, dict[str, int]] = {}
+    for name, module in state.modules.items():
+        for key, parameter in unwrap(module).named_parameters():
+            units.setdefault(id(parameter), {})[f"{name}/{key}"] = local(parameter).nbytes
+    for name, optimizer in state.optimizers.items():
+        for index, trained in enumerate(indexed(optimizer)):
+            for key, value in optimizer.state.get(trained, {}).items():
+                if isinstance(value, Tensor):
+                    units.setdefault(id(trained), {})[f"{name}/{index}/{key}"] = local(value).nbytes
+    return units

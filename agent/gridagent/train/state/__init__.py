@@ -1,0 +1,1 @@
+"""List, pack, compare and digest a rank's state."""

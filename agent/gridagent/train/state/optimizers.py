@@ -1,0 +1,141 @@
+"""What optimizers keep beside the state of each parameter: groups, and what other kinds have more."""
+
+from collections.abc import Collection
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from gridagent.train.state.instances import instances
+from gridagent.train.state.packing import pack
+
+_USUAL = ("state", "param_groups")
+#: A grad scaler sets these on a fused optimizer for the time of its step.
+OF_THE_SCALER = ("grad_scale", "found_inf")
+#: Parameter -> its place in DDP's bucket, while it is to have no gradient.
+_places: Any = WeakTensorKeyDictionary()
+_ZERO = "ZeroRedundancyOptimizer"
+_partitioned: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
+
+
+class GroupSettings:
+    """The learning rates and other settings of a ZeroRedundancyOptimizer, which schedulers write to.
+
+    Its state is in its local optimizer, which is registered in its place and gets these at each step.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"groups": plain_groups(self._optimizer)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        put_back_groups(self._optimizer, state["groups"])
+
+
+def with_local_optimizers(objects: dict[str, Any]) -> dict[str, Any]:
+    """Replace each ZeroRedundancyOptimizer among the objects by its local optimizer and its settings."""
+    found = dict(objects)
+    for name, value in objects.items():
+        if any(kind.__name__ == _ZERO for kind in type(value).__mro__) and not value._overlap_with_ddp:
+            found |= {name: value.optim, f"{name}#settings": GroupSettings(value)}
+    return found
+
+
+def partitioned(optimizer: Optimizer) -> bool:
+    """Return whether it is the local optimizer of a ZeroRedundancyOptimizer, so that each rank's differs."""
+    if optimizer not in _partitioned:
+        owners = instances("torch.distributed.optim.zero_redundancy_optimizer", _ZERO)
+        _partitioned[optimizer] = any(getattr(its, "optim", None) is optimizer for its in owners)
+    return _partitioned[optimizer]
+
+
+def indexed(optimizer: Optimizer) -> list[Tensor]:
+    """Parameters in the order of the optimizer's own state_dict numbering."""
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def zeroed(optimizer: Optimizer) -> list[int]:
+    """Parameters that have a gradient between two steps, as `zero_grad(set_to_none=False)` leaves them.
+
+    The optimizer steps these also where a step does not use them, and passes over the others.
+    """
+    return [index for index, parameter in enumerate(indexed(optimizer)) if parameter.grad is not None]
+
+
+def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
+    """Sets what `zeroed` gave."""
+    for index, parameter in enumerate(indexed(optimizer)):
+        if index in wanted and parameter.grad is None:
+            place = _places.pop(parameter, None)
+            parameter.grad = torch.zeros_like(parameter) if place is None else place.zero_()
+        elif index not in wanted and parameter.grad is not None:
+            if parameter.grad._is_view():
+                _places[parameter] = parameter.grad
+            parameter.grad = None
+
+
+def plain_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """A copy of each group's settings."""
+    return [
+        {
+            key: value.clone() if isinstance(value, Tensor) else value
+            for key, value in group.items()
+            if key not in ("params", "param_names")
+        }
+        for group in optimizer.param_groups
+    ]
+
+
+def put_back_groups(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
+    """Sets what `plain_groups` gave."""
+    for group, plain in zip(optimizer.param_groups, groups, strict=True):
+        for key, value in plain.items():
+            if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
+                group[key].copy_(value)
+            else:
+                group[key] = value
+
+
+def kept_elsewhere(optimizer: Optimizer) -> str:
+    """Why an optimizer's state cannot be read where it ought to be; "" if it can.
+
+    Raises whatever the optimizer's own `state_dict` raises.
+    """
+    if getattr(optimizer, "_overlap_with_ddp", False):
+        return f"{_ZERO} with overlap_with_ddp=True steps in a DDP hook and cannot move: switch that off"
+    own = not _is_torchs(optimizer) and not optimizer.state
+    zero = any(kind.__name__ == _ZERO for kind in type(optimizer).__mro__)
+    if not zero and not (own and optimizer.state_dict().get("state")):
+        return ""
+    return (
+        f"{type(optimizer).__name__} keeps its parameters' state where it is not found (optimizer.state is"
+        " empty), so that it cannot move: register the optimizer inside; for sharded state use FSDP2"
+    )
+
+
+def further(optimizer: Optimizer) -> dict[str, Any]:
+    """What its own `state_dict` tells beside state and groups."""
+    if _is_torchs(optimizer):
+        return {}
+    return {key: value for key, value in optimizer.state_dict().items() if key not in _USUAL}
+
+
+def set_further(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
+    """Gives an optimizer what `further` told of another one. State and groups stay the objects they are."""
+    tensors: list[Tensor] = []
+    if pack(wanted, tensors) == pack(further(optimizer), []) and not tensors:
+        return
+    held = {key: vars(optimizer)[key] for key in _USUAL if key in vars(optimizer)}
+    optimizer.load_state_dict({**optimizer.state_dict(), **wanted})
+    vars(optimizer).update(held)
+
+
+def _is_torchs(optimizer: Optimizer) -> bool:
+    """Does its `state_dict` tell no more than state and groups?"""
+    told = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
+    return told and not optimizer._optimizer_state_dict_post_hooks

@@ -1,0 +1,1 @@
+"""Run a training step so that it can be aborted and repeated."""

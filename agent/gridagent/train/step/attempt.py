@@ -1,0 +1,516 @@
+"""A training step that can be repeated: `with session.attempt():` around all that one batch causes.
+
+If a peer dies, the step is void for all: each rank stands until its process groups have been made anew,
+then either repeats the step from the start of its window or, where some rank had already applied it,
+applies it too. What decides is a vote, once a step, before anything is applied: who has entered it says
+that his gradients are complete.
+
+The window begins with the first batch after `end_step`; several batches may fall into one step.
+"""
+
+import functools
+import logging
+import queue
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from gridagent.train.collectives.failures import StepAborted, Tolerance
+from gridagent.train.context import CONTEXT
+from gridagent.train.data.feeds import Feed
+from gridagent.train.errors import SessionError
+from gridagent.train.exit import hold_s, requeue
+from gridagent.train.outputs import OUTPUTS
+from gridagent.train.state.inventory import StateError
+from gridagent.train.state.rng import Rng
+from gridagent.train.step.batches import StepBatches
+from gridagent.train.step.between import CollectiveLog
+from gridagent.train.step.buddy import Memory
+from gridagent.train.step.ddp import add_exits, can_disarm, disarm
+from gridagent.train.step.eligibility import all_fit, unfit
+from gridagent.train.step.fsdp import evaluation_ender, forget_step
+from gridagent.train.step.undo import Window
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_log = logging.getLogger("gridagent.train")
+#: Steps of a process that are looked at for what would keep them from being repeated.
+_LOOKS = 3
+#: Before our vote no peer can be through with a step. From then on one may be, and end as it should.
+_VOTE_PATIENCE_S, _TAIL_PATIENCE_S = 5.0, 60.0
+
+
+class Attempts:
+    """The steps of one session as attempts. It is also the context manager that `attempt` gives.
+
+    `void`: the training thread stands in a spoilt step, which is `session.step`. `entered`: it had
+    entered that step's vote. `apply()`: the step is to be applied, not repeated.
+    """
+
+    def __init__(self, session: "Session") -> None:
+        self.void = False
+        self.entered = False
+        self.used = False  #: the script calls `attempt`
+        self.off = ""  #: why steps are no attempts although the script asks for it
+        self.memory = Memory(session)
+        self._session = session
+        self._window: Window | None = None
+        self._tolerance: Tolerance | None = None
+        self._inside = False
+        self._open = False  #: a window is open, in which the script has begun its attempt
+        self._voted = False
+        self._apply = False
+        self._aborted = False  #: the vote has raised, after it stood
+        self._rewound = self._abandoned = False
+        self._micros = 0
+        self._micros_before = 0  #: of the last step
+        self._fed = 0  #: attempts of the window that had a batch from `batches`
+        self._fed_now = False
+        self._ended = False  #: a step has ended in this process since its state was last replaced
+        self._batches = StepBatches(session.state)
+        self._between: CollectiveLog | None = None
+        self._kept_at_vote = 0
+        self._repeats = False  #: the step was aborted, and has not begun again yet
+        self._rngs: list[Rng] = []  #: as the last step ended, and as the script first asked for a batch
+        self.blocked_between = False  #: the training thread is blocked in a collective between two steps
+        self.restarts = False  #: an adapter begins an aborted step anew, wherever it was aborted
+        self.ends_step: Callable[[], None] | None = None  #: called as the next attempt is left
+        self._contents = ""  #: of a void step: of what is not put back, as it was void
+        self._looks = _LOOKS
+
+    # -------------------------------------------------------------------- what is asked of it
+
+    @property
+    def window(self) -> Window:
+        """What was kept of the step that runs. Raises `StateError` before there is anything."""
+        if self._window is None:
+            raise StateError(f"the steps of this rank are no attempts: {self.off or 'none has begun'}")
+        return self._window
+
+    @property
+    def on(self) -> bool:
+        """Does this rank stand when a peer dies?"""
+        return self._window is not None and not self._session.sharing.absent
+
+    @property
+    def broken(self) -> bool:
+        """Its groups are dropped: it stands, or will before it applies another step."""
+        return self._tolerance is not None and bool(self._tolerance.failure)
+
+    def abandon(self) -> None:
+        """The rank goes back to an earlier step: a void one is not repeated, and no memory of it holds."""
+        self.rewind()
+        self._abandoned, self._ended = self.void, False
+        self.memory.keeper = None
+
+    def unrepeatable_collectives(self) -> str:
+        """Why a new process could not make the collectives since the last step again; "" if it could."""
+        if self._between is None or not (kind := self._between.incomplete):
+            return ""
+        return (
+            f"the script used collectives {kind} between the end of the step before and this one's batch,"
+            " which a new process would call alone"
+        )
+
+    def apply(self) -> None:
+        """Some rank has applied this step: this one goes on and applies it too, as far as the step's end.
+
+        Whether there are new groups by then is of no account: after the vote there are no collectives.
+        """
+        if not self.void or not self.entered or self._rewound:
+            raise SessionError("this rank does not stand in a vote whose step could still be applied")
+        self._apply = True
+        self._session.leave()
+
+    def spoilt(self) -> str:
+        """Why the step that runs cannot be repeated by this process; "" if it can, as far as is known."""
+        if not self._open or self._window is None:
+            return ""
+        return self._unrepeatable() or self._window.spoilt()
+
+    def rewind(self) -> None:
+        """Puts everything back to where the window began. The step can only be repeated after that.
+
+        Raises `StateError` if something was changed that cannot be put back.
+        """
+        if not self._open or self._window is None:
+            return
+        if why := self._unrepeatable():
+            raise StateError(why)
+        self._window.rewind()
+        self._rewound = True
+
+    # ---------------------------------------------------------------------- what a script causes
+
+    def __enter__(self) -> "Attempts":
+        if self._inside:
+            raise SessionError("session.attempt() inside session.attempt(): one for each batch")
+        self.used = self._inside = True
+        self._session.micro = self._micros
+        if self._active():
+            assert self._tolerance is not None
+            self._fed_now = self._batches.use()
+            if not self._fed_now:
+                self._polled()
+                self._begin(None)
+            self._tolerance.armed, self._tolerance.patience_s = True, 0.0
+            self._open, self._fed = True, self._fed + self._fed_now
+        self._micros += 1
+        return self
+
+    def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> bool:
+        ends_step, self.ends_step = self.ends_step, None
+        tolerance = self._tolerance
+        try:
+            if ends_step and error is None:
+                try:
+                    ends_step()
+                except StepAborted as aborted:
+                    error = aborted
+            self._inside = False
+            return tolerance is not None and tolerance.armed and self._leave(tolerance, error)
+        finally:
+            self._inside = False
+            if tolerance is not None:
+                tolerance.armed = False
+
+    def next(self, feed: Feed) -> Any:
+        """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
+        active = self.used and self._active()
+        if active:
+            self._polled()
+        again = self._batches.again(feed.loader)
+        batch = again.value if again else self._session.feeds.next(feed)
+        if active:
+            self._begin(again.rng if again else None)
+            self._batches.add(feed.loader, batch, in_attempt=self._inside and self._open)
+            if self._inside and not self._fed_now:
+                self._fed_now, self._fed = True, self._fed + 1
+        return batch
+
+    def end_step(self) -> None:
+        """Before a step is counted: the vote, where it has not been, and what the step left behind."""
+        if not self._inside:
+            raise SessionError(
+                "session.end_step() outside of session.attempt(): call it as the last line within"
+            )
+        if self._tolerance is not None and self._tolerance.armed:
+            if not self._open:
+                raise SessionError("session.end_step() twice in one session.attempt()")
+            self.vote()
+            if self._tolerance.spoilt:
+                requeue(
+                    self._session,
+                    f"a collective failed after step {self._session.step} was applied"
+                    f" ({self._tolerance.failure}), which cannot be repeated",
+                )
+            if self.on:
+                self.memory.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
+                if why := self._failure_of(self.memory.exchange_final):
+                    self._tolerance.fail(why)
+
+    def ended(self) -> None:
+        """The step is counted; the next batch begins a new window."""
+        if self._open and self._window is not None:
+            if (read := self.memory.ended) is None:
+                self._window.ended()
+            else:
+                self._window.ended(read.trees, read.attributes)
+            self._ended, self._micros_before = True, self._micros
+        if self._tolerance is not None:
+            self._tolerance.armed = False
+        self._close()
+
+    def between_steps(self) -> None:
+        """The script goes on from a boundary: what it does until its next batch is recorded."""
+        if self.used and self._active():
+            assert self._between is not None
+            self._between.begin()
+            self._rngs = [Rng.read(self._session.state.generators)]
+
+    def stop(self) -> None:
+        """The training has ended: later collectives fail as they would without us."""
+        if self._between is not None:
+            self._between.end()
+            OUTPUTS.release()
+
+    def _close(self) -> None:
+        self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
+        self._abandoned = self._repeats = False
+        self._micros = self._fed = 0
+        self._batches = StepBatches(self._session.state)
+
+    def vote(self) -> None:
+        """Called before anything is applied. Returns if the step is to be applied, else raises."""
+        if not self._open or self._voted:
+            return
+        if self._aborted:
+            raise StepAborted("this step is void and will be repeated")
+        assert self._tolerance is not None
+        if not self._tolerance.failure:
+            self._session.snapshots.settle()
+            self.entered = True
+            self._kept_at_vote = len(self._batches.kept)
+            if why := self._failed_vote():  # by now nothing holds the works that failed
+                self._tolerance.fail(why)
+        if self._tolerance.failure:
+            self._stand()
+            if not self._apply:
+                self._aborted = True
+                raise StepAborted("this step is void and will be repeated")
+        self._voted = True
+        self.memory.applied(self._session.step)
+        self._look()
+
+    def _look(self) -> None:
+        """Says in the first steps what would keep them from being repeated: better now than in need."""
+        if self._looks and not self._apply:
+            self._looks -= 1
+            if why := self.spoilt():
+                self._looks = 0
+                _log.warning("if a peer dies in a step like this one, the job ends: %s", why)
+
+    # ------------------------------------------------------------------------------- within
+
+    def _active(self) -> bool:
+        """Are the steps of this process attempts by now?"""
+        session = self._session
+        if self._window is not None or self.off or not session.is_owner:
+            return self._window is not None and session.is_owner
+        self.off = unfit(session)
+        if (
+            session.epoch == session.first_epoch
+            and session.world_size > 1
+            and not all_fit(session, not self.off)
+        ):
+            self.off = self.off or "another rank says that its steps cannot be attempts"
+        if self.off:
+            if CONTEXT.link is not None:
+                _log.warning("a step that a dead peer spoils is lost with the job: %s", self.off)
+            return False
+        self._tolerance = CONTEXT.registry.tolerate()
+        give_up = functools.partial(requeue, session)
+        self._tolerance.between = self._between = CollectiveLog(self._tolerance, self._block, give_up)
+        self._window = Window(session.state)
+        self._end_evaluation = evaluation_ender(session.state)
+        session.feeds.sampling = True
+        for optimizer in session.state.optimizers.values():
+            optimizer.register_step_pre_hook(self._before_optimizer)
+        add_exits(session.state, self._tolerance)
+        for tree in session.state.trees.values():
+            if isinstance(tree, torch.amp.GradScaler):
+                # It passes over the optimizer, and so over the vote, where it finds an infinity.
+                vars(tree)["update"] = self._after_vote(tree.update)
+        session.greet()
+        return True
+
+    def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        closure = kwargs.get("closure") or any(args[1:])
+        if closure and self.restarts:
+            return  # the adapter's closure votes
+        if closure and self._open:
+            raise SessionError(
+                f"{type(optimizer).__name__}.step() with a closure within session.attempt(): the gradients"
+                " must be complete before the optimizer's step"
+            )
+        self.vote()
+
+    def _after_vote(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            self.vote()
+            return function(*args, **kwargs)
+
+        return call
+
+    def _polled(self) -> None:
+        """The script asks for the step's first batch, or begins a step without one."""
+        if self._micros:
+            return
+        rng = Rng.read(self._session.state.generators)
+        if not self._repeats:
+            self._rngs = [*self._rngs, rng][:2]
+            return
+        # What it has drawn since the abort, it may use in the step.
+        if not any(map(rng.same, self._rngs)):
+            requeue(
+                self._session, "the script draws random numbers before it takes a batch, each time other ones"
+            )
+        self._repeats = False
+        self._undo_between()
+
+    def _begin(self, rng: Rng | None) -> None:
+        """A batch is given out, with these random states if that is the second time."""
+        assert self._window is not None
+        assert self._between is not None
+        if self._micros == 0:
+            self._end_evaluation()
+            self._between.end()
+            self.memory.begun()
+            OUTPUTS.release()
+        if rng:
+            rng.put_back()
+        if self._micros == 0:
+            self._window.begin()
+
+    def _undo_between(self) -> None:
+        """The script came here a second time from the end of its void attempt: what lies between that and the
+        next batch, a scheduler's step say, it has done once already before this window began."""
+        assert self._window is not None
+        try:
+            self._window.rewind()
+        except StateError as error:
+            requeue(
+                self._session, f"step {self._session.step} cannot be repeated, between two attempts: {error}"
+            )
+        if self._contents != self._window.contents():
+            requeue(
+                self._session,
+                "the script changes parameters or the optimizers' state between two attempts, which cannot be"
+                " undone: do that within session.attempt()",
+            )
+        self._contents = ""
+
+    def _unrepeatable(self) -> str:
+        """Why the window's batches cannot be given out once more; "" if they can, as far as is known."""
+        if self.restarts:
+            return self._batches.trouble()
+        counted = self._session.loops.counts_steps
+        if counted and max(self._micros, self._micros_before) > 1:
+            return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
+        # Nothing makes a loop without batches begin a step anew, unless that is one attempt.
+        repeated_anyway = self._micros == 1 and (counted or not self._session.feeds.used)
+        if self._fed < self._micros and self._ended and not repeated_anyway:
+            return "its batch did not come through session.batches()"
+        return self._batches.trouble()
+
+    def _leave(self, tolerance: Tolerance, error: BaseException | None) -> bool:
+        if not (tolerance.failure or self._aborted) or _passes(error):
+            return False
+        if self._voted:
+            requeue(
+                self._session,
+                f"a collective failed after step {self._session.step} was applied ({tolerance.failure}),"
+                " which cannot be repeated",
+            )
+        if error is not None and not isinstance(error, StepAborted):
+            _log.warning("taken for a consequence of the failed collective: %r", error)
+        if not self._aborted:
+            self._stand(midway=error is not None)
+        if self._abandoned:
+            self._start_over()
+            return True
+        try:
+            self.rewind()
+        except StateError as cause:
+            requeue(self._session, f"step {self._session.step} cannot be repeated: {cause}")
+        batches = self._batches.for_repeat()
+        self._close()
+        self._batches, self._repeats = batches, True
+        # The script now runs what follows a step, as the new process does.
+        assert self._between is not None
+        self._between.repeat()
+        if (ended := self.memory.ended) and self._ended and not self.restarts:
+            self.window.rewind_further(ended.buffers)
+        self._session.loops.resume(self._session.step, restored=False)
+        self._rngs = self._rngs or [Rng.read(self._session.state.generators)]
+        self._rngs[0].put_back()
+        return True
+
+    def _start_over(self) -> None:
+        """The state is that of an earlier boundary."""
+        self._close()
+        self._session.loops.resume(self._session.step, restored=True)
+        self.between_steps()
+
+    def _block(self) -> None:
+        """A collective between two steps has failed."""
+        self.blocked_between = True
+        self._stand()
+        self.blocked_between = False
+        if self._abandoned:
+            self._start_over()
+            raise StepAborted("the job has gone back to an earlier step")
+
+    def _failure_of(self, exchange: Callable[[int], None]) -> str:
+        try:
+            exchange(self._session.step)
+        except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
+            self.memory.sending()
+            return f"the end of step {self._session.step}: {error}"
+        return ""
+
+    def _failed_vote(self) -> str:
+        """Sends the memory on and votes. Returns what failed.
+
+        The vote is a barrier: whoever comes out knows that all have gone in, with their ward's letter.
+        """
+        tolerance = CONTEXT.registry.tolerate()
+        try:
+            if self.on:
+                self.memory.exchange(self._session.step)
+            world: Any = dist.group.WORLD
+            tolerance.patience_s = _VOTE_PATIENCE_S
+            works = [world.inner.barrier(), *self.memory.sending()]
+            tolerance.wait(lambda: [work.wait() for work in works])
+            tolerance.patience_s = _TAIL_PATIENCE_S
+        except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
+            self.memory.sending()
+            return f"the vote on step {self._session.step}: {error}"
+        return ""
+
+    # ------------------------------------------------------------------------------ standing
+
+    def _stand(self, *, midway: bool = False) -> None:
+        """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
+        session, tolerance = self._session, self._tolerance
+        assert tolerance is not None
+        until_s = time.monotonic() + hold_s()
+        why = tolerance.failure
+        if not self.on:
+            requeue(session, f"a job that has shrunk cannot lose another rank ({why})")
+        if tolerance.buckets_spoilt:
+            requeue(session, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
+        if trouble := self.spoilt():
+            requeue(session, f"step {session.step} is void ({why}) and cannot be repeated: {trouble}")
+        if not tolerance.terminal(hold_s()):
+            requeue(session, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
+        _log.warning("step %d is void, rank %d stands: %s", session.step, session.rank, why)
+        self.void = True
+        session.stand(True)  # what is posted from now on waits for what follows
+        if self._open and self._window is not None:
+            self._contents = self._window.contents()
+        if not self.blocked_between:  # else a forward pass may be under way, which goes on
+            forget_step(session.state)
+        tolerance.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
+        for replica in filter(can_disarm, session.state.replicas if midway or tolerance.left_early else []):
+            disarm(replica)
+        self._obey(tolerance, until_s)
+        self.void = False
+        session.stand(False)
+
+    def _obey(self, tolerance: Tolerance, until_s: float) -> None:
+        session, why = self._session, tolerance.failure
+        while True:
+            try:
+                job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
+            except queue.Empty:
+                if session.handovers.frozen:  # its rank is given away, and whoever releases it is late
+                    until_s = time.monotonic() + hold_s()
+                    continue
+                requeue(session, f"nobody made the groups anew within {hold_s():g} s ({why})")
+            if job is not None:
+                job()
+            elif self._apply or not tolerance.failure:
+                break
+            else:  # meant for a hand-over that was under way: nobody can go on without groups
+                session.stand(True)
+
+
+def _passes(error: BaseException | None) -> bool:
+    """One that a script's end, or a person, has caused, and no failed collective."""
+    return error is not None and not isinstance(error, Exception | StepAborted)

@@ -1,0 +1,198 @@
+"""Collectives between two steps (logging, evaluation, saving), recorded so that they can be repeated.
+
+A new process takes a dead rank over at the end of the last step, and so makes these collectives again. The
+survivors do not run their script's code again for that: they send what they sent before. One that loses a
+peer in the middle of such a collective blocks inside it, and returns from it once the rank is replaced.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gridagent.train.collectives.failures import OUTPUT_FIRST, Tolerance, finished_work, tensors_in
+
+#: What is sent between two steps is kept until the next one ends.
+_BYTES_MAX = 256 << 20
+#: Waiting for each of these at once could deadlock, or is not possible.
+_NOT_REPEATED = ("send", "recv", "monitored_barrier", "_start_coalescing", "_end_coalescing")
+
+
+@dataclass(frozen=True, slots=True)
+class _Output:
+    """A tensor that a collective only writes to."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    device: torch.device
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    group: Any
+    method: str
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+class _Interrupted(BaseException):
+    """A rank was replaced in the middle of `run_once`."""
+
+
+class CollectiveLog:
+    """The collectives since the last step ended.
+
+    Args:
+        tolerance: records failures.
+        block: blocks the training thread until the process groups have been rebuilt.
+        give_up: ends the process with a reason.
+    """
+
+    def __init__(
+        self, tolerance: Tolerance, block: Callable[[], None], give_up: Callable[[str], None]
+    ) -> None:
+        self.recording = False
+        self.incomplete = ""  #: why a new process could not repeat them
+        self._tolerance, self._block, self._give_up = tolerance, block, give_up
+        self._sent: list[_Call] = []  #: over the present groups
+        self._owed: deque[_Call] = deque()  #: sent over groups that have failed since
+        self._bytes = 0
+        self._interrupts = False  #: a failed collective ends the code that made it
+
+    def begin(self) -> None:
+        """Start recording: a step has ended."""
+        self.recording, self.incomplete, self._bytes = True, "", 0
+        self._sent, self._owed = [], deque()
+
+    def repeat(self) -> None:
+        """Note that the groups are new. The script may make the first of the collectives again itself."""
+        self.recording = True
+        self._owed, self._sent = deque([*self._sent, *self._owed]), []
+
+    def end(self) -> None:
+        """Send what is still owed, and stop recording: the next step begins."""
+        self._send_until(len(self._sent) + len(self._owed))
+        self.recording = False
+
+    def run_once(self, work: Callable[[], object]) -> None:
+        """Run `work` on all ranks until one has completed it; its collectives are never sent again.
+
+        For a distributed checkpoint: a new process would not send the same sizes, and must not rewrite a
+        complete one. Only the all-reduce that asks whether it is complete stays in the log.
+        """
+        count, done = len(self._sent), False
+        while True:
+            dist.all_reduce(flag := torch.tensor([int(done)], device="cpu"), dist.ReduceOp.MAX)
+            if flag.item():
+                return
+            self._interrupts = True
+            try:
+                work()
+                done = True
+            except _Interrupted:
+                pass
+            finally:
+                self._interrupts = False
+            del self._sent[count:]
+            if not done:
+                self._owed.clear()
+                self.repeat()
+                self._send_until(count)
+
+    def forward(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Run a collective to its end and return finished work; None if it is to be run as usual."""
+        ours = threading.get_ident() == self._tolerance.trainer
+        if self._owed and ours and not method.startswith(_NOT_REPEATED):
+            if (self._owed[0].group, self._owed[0].method) != (group, method):
+                self._give_up("the script makes other collectives between two steps than the first time")
+        elif not self._record(group, method, args, kwargs):
+            return None
+        results = list(tensors_in(self._send_until(len(self._sent) + 1)[:1]))
+        places = list(tensors_in(args[:1]))
+        if [result.shape for result in results] != [place.shape for place in places]:
+            self._give_up("the script sends other shapes between two steps than the first time")
+        with torch.no_grad():
+            for place, result in zip(places, results, strict=True):
+                place.data.copy_(result)
+        return finished_work(args)
+
+    def _record(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        written = int(method.startswith(OUTPUT_FIRST))
+        self._bytes += sum(tensor.nbytes for tensor in tensors_in(args[written:]))
+        if threading.get_ident() != self._tolerance.trainer:
+            self.incomplete = "in another thread"
+        elif method.startswith(_NOT_REPEATED):
+            self.incomplete = f"such as {method}"
+        elif self._bytes > _BYTES_MAX:
+            self.incomplete = f"of more than {_BYTES_MAX >> 20} MiB"
+        else:
+            outputs = _each(args[:written], lambda tensor: _Output(tensor.shape, tensor.dtype, tensor.device))
+            self._owed.append(_Call(group, method, outputs + _each(args[written:], _fresh), kwargs))
+            return True
+        return False
+
+    def _send_until(self, count: int) -> tuple[Any, ...]:
+        """Send until `count` have gone over the present groups. Returns the last one's arguments."""
+        args: tuple[Any, ...] = ()
+        while len(self._sent) < count:
+            call = self._owed[0]
+            args = _each(call.args, _fresh)
+            if self._completes(call, args):
+                self._sent.append(self._owed.popleft())
+            else:
+                self._block()
+                if self._interrupts:
+                    raise _Interrupted
+                self.repeat()
+        return args
+
+    def _completes(self, call: _Call, args: tuple[Any, ...]) -> bool:
+        tolerance = self._tolerance
+        inner = call.group.inner
+        if tolerance.failure or inner is None:
+            return False
+        try:
+            work = getattr(inner, call.method)(*args, **call.kwargs)
+        except Exception as error:
+            if not tolerance.is_failure(call.method, error):
+                self._owed.popleft()  # the script's own mistake
+                raise
+            why = str(error)
+        else:
+            del inner  # whoever holds a group or a work keeps its sockets open
+            why = _failure(tolerance, work)
+            del work
+            if tolerance.is_wrong_call(wrong := RuntimeError(why)):
+                self._owed.popleft()
+                raise wrong
+        if why:
+            tolerance.fail(f"{call.method}: {why}")
+        return not why
+
+
+def _failure(tolerance: Tolerance, work: Any) -> str:
+    try:
+        if work is not None:
+            tolerance.wait(work.wait)
+    except RuntimeError as error:
+        return str(error)
+    return ""
+
+
+def _fresh(value: Tensor | _Output) -> Tensor:
+    if isinstance(value, _Output):
+        return torch.empty(value.shape, dtype=value.dtype, device=value.device)
+    return value.detach().clone()
+
+
+def _each(value: Any, change: Callable[[Any], Any]) -> Any:
+    if isinstance(value, Tensor | _Output):
+        return change(value)
+    if isinstance(value, list | tuple):
+        return type(value)(_each(item, change) for item in value)
+    return value

@@ -1,0 +1,93 @@
+"""Whether the steps of a session can be attempts: on this rank, and on all."""
+
+import logging
+import os
+import time
+from typing import TYPE_CHECKING, Any, cast
+
+import torch.distributed as dist
+from torch.distributed import distributed_c10d as c10d
+
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import SessionError
+from gridagent.train.state.inventory import RankState, StateError
+from gridagent.train.step.undo import Buffers
+from gridagent.train.unsupported import unsupported
+
+if TYPE_CHECKING:
+    from gridagent.train.session import Session
+
+_log = logging.getLogger("gridagent.train")
+#: So long the ranks may come one after the other to the first attempt before that is told.
+_MEET_S = 20.0
+#: Buffers are compared in every step; more than this in large ones would be felt.
+_LARGE_BUFFERS_BYTES_MAX = 16 << 20
+
+
+def all_fit(session: "Session", fit: bool) -> bool:
+    """Are all ranks fit? One that votes alone would wait for ever.
+
+    Asked over the store and not by a collective: a rank whose script does not call `attempt` would meet that
+    with a collective of its own. Raises `SessionError` if a rank does not come within the group's time-out.
+    """
+    store, world = c10d._get_default_store(), cast(Any, dist.group.WORLD)
+    keys = {rank: f"gridagent/attempt/{rank}" for rank in range(session.world_size)}
+    store.set(keys[session.rank], str(int(fit)))
+    begun_s, told = time.monotonic(), False
+    while missing := [rank for rank, key in keys.items() if not store.check([key])]:
+        waited_s = time.monotonic() - begun_s
+        late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} did not come to session.attempt()"
+        if waited_s > getattr(world, "timeout", dist.default_pg_timeout).total_seconds():
+            raise SessionError(f"{late}: it must enclose the step on every rank")
+        if waited_s > _MEET_S and not told:
+            told = True
+            _log.warning("%s: is it slow, or does the script not call it on every rank?", late)
+        time.sleep(0.005)
+    return all(store.get(key) == b"1" for key in keys.values())
+
+
+def unfit(session: "Session") -> str:
+    """Why a step of this session cannot be repeated; "" if it can."""
+    if CONTEXT.link is None:
+        return "there is no agent here"
+    if os.environ.get("GRIDAGENT_RECOVERY") == "0":
+        return "GRIDAGENT_RECOVERY is 0"
+    if session.world_size < 2:
+        return "there is only one rank"
+    if library := unsupported_library(session.state):
+        return library
+    if sharded := _cannot_reset(session.state):
+        return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
+    if hidden := wrapped(session.state):
+        return f"{hidden} is a wrapper around another optimizer: register that one"
+    try:
+        session.state.inventory(loaders=False)
+    except StateError as error:
+        return str(error)
+    large_bytes = Buffers(session.state).large_bytes
+    if large_bytes > _LARGE_BUFFERS_BYTES_MAX:
+        return f"{large_bytes >> 20} MiB of large buffers are too much to compare in each step"
+    return ""
+
+
+def wrapped(state: RankState) -> str:
+    """An optimizer that was never made as one, and so has no hook before its step."""
+    return next(
+        (n for n, its in state.optimizers.items() if not hasattr(its, "_optimizer_step_pre_hooks")), ""
+    )
+
+
+def unsupported_library(state: RankState) -> str:
+    """Return why a library in use rules a handover out; "" if none does."""
+    parts = (part for module in state.modules.values() for part in module.modules())
+    return unsupported([*parts, *state.optimizers.values(), *state.trees.values()])
+
+
+def _cannot_reset(state: RankState) -> str:
+    """Return the name of a sharded module that cannot forget an aborted step."""
+    for name, module in state.modules.items():
+        for child in module.modules():
+            old = hasattr(child, "_get_fsdp_state") and not hasattr(child, "reset_iter_state")
+            if old or type(child).__name__ == "FullyShardedDataParallel":
+                return name
+    return ""

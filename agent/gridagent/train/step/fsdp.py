@@ -1,0 +1,92 @@
+"""Find a rank's replica, and clear what an aborted step leaves behind in FSDP2 and in pipelines."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from gridagent.train.state.instances import instances
+from gridagent.train.state.inventory import RankState, is_sharded
+from gridagent.train.state.optimizers import indexed, partitioned
+
+#: What torch's pipeline schedules and stages collect during a step and expect to be empty before the next.
+_PIPELINE_SCRATCH = (
+    "_internal_losses",
+    "backward_state",
+    "bwd_cache",
+    "bwd_recv_ops",
+    "dw_runner",
+    "fwd_cache",
+    "fwd_recv_ops",
+    "unshard_ops",
+    "unsharded_stages",
+)
+
+
+def replica_shift(state: RankState, world_size: int) -> int | None:
+    """Return how many ranks further each rank has a replica (HSDP); None if all are replicas (DDP).
+
+    0 means that no other rank is known to have the same parameters and optimizer state.
+    """
+    if not _all_kept_equal(state, world_size):
+        return 0
+    parameters: list[Any] = [its for module in state.modules.values() for its in module.parameters()]
+    layouts = {(its.device_mesh, its.placements[0].is_replicate()) for its in parameters if is_sharded(its)}
+    shifts = set()
+    for mesh, replicated in layouts:
+        in_order = mesh.mesh.flatten().tolist() == list(range(world_size))
+        shifts.add(world_size // mesh.size(0) % world_size if replicated and in_order else 0)
+    return None if not shifts else shifts.pop() if len(shifts) == 1 else 0
+
+
+def _all_kept_equal(state: RankState, world_size: int) -> bool:
+    """Return whether each trained parameter is a DTensor, or is kept equal by a DDP over all ranks."""
+    reduced = {
+        id(parameter)
+        for ddp in state.replicas
+        if ddp.process_group.size() == world_size
+        for name, parameter in ddp.module.named_parameters()
+        if name not in ddp.parameters_to_ignore
+    }
+    optimizers = state.optimizers.values()
+    trained = [its for optimizer in optimizers for its in indexed(optimizer) if its.requires_grad]
+    known = bool(trained or reduced) and all(is_sharded(its) or id(its) in reduced for its in trained)
+    return known and not any(map(partitioned, optimizers))
+
+
+def fully_sharded(state: RankState) -> Iterator[Any]:
+    """All modules that went through `fully_shard`."""
+    for module in state.modules.values():
+        yield from (child for child in module.modules() if hasattr(child, "_get_fsdp_state"))
+
+
+def evaluation_ender(state: RankState) -> Callable[[], None]:
+    """Return what drops the traces of a forward pass that had no backward pass.
+
+    FSDP2 then keeps some parameters gathered and prefetches more in the next backward pass. A rank that
+    repeats the next step has forgotten both, so all must, or their collectives differ.
+    """
+    modules = list(fully_sharded(state))
+
+    def end() -> None:
+        for module in modules:
+            fsdp = module._get_fsdp_state()
+            if fsdp._is_root and fsdp._comm_ctx.post_forward_order:
+                module.reset_iter_state()
+
+    return end
+
+
+def forget_step(state: RankState) -> None:
+    """Drop gathered parameters, which may be zeros that no peer sent, gradients and micro-batches."""
+    schedules = instances("torch.distributed.pipelining.schedules", "_PipelineSchedule")
+    stages = [stage for its in schedules for stage in getattr(its, "_stages", None) or [its._stage]]
+    for part in (*schedules, *stages):
+        for name in _PIPELINE_SCRATCH:
+            getattr(part, name, []).clear()
+    for module in fully_sharded(state):
+        fsdp = module._get_fsdp_state()
+        if fsdp._is_root:
+            module.reset_iter_state()
+        for parameter in (its for group in fsdp._fsdp_param_groups for its in group.fsdp_params):
+            parameter.unsharded_accumulated_grad = None
+            if hasattr(parameter, "_unsharded_param"):
+                parameter._unsharded_param.grad = None

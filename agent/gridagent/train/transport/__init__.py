@@ -1,0 +1,1 @@
+"""Send state between processes, encrypted and verified."""

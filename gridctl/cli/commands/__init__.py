@@ -1,0 +1,1 @@
+"""The commands, a file for each group; `gridctl.cli.app` lists them."""

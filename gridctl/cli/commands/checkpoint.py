@@ -1,0 +1,239 @@
+"""`gridctl checkpoint`: what there is, whether it is of use, and going on from it."""
+
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from gridctl.cli.commands import checkpoint_schedule
+from gridctl.cli.commands.recover import Job
+from gridctl.cli.confirm import consent, refuse_unaskable, who
+from gridctl.cli.context import Console, Reason, Yes, gate
+from gridctl.cli.exits import Exit
+from gridctl.cli.output import Column, Format, say
+from gridctl.cli.page import Output, Page, age, full, listing, local, present, size, tell, where_over
+from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Trial, Wish
+from gridctl.model.fleet import several
+from gridctl.model.plans import Gate
+
+app = typer.Typer(no_args_is_help=True, help="Sealed checkpoints: for the day when no rank of a job lives.")
+for _command in (checkpoint_schedule.start, checkpoint_schedule.stop, checkpoint_schedule.advise):
+    app.command()(_command)
+
+Name = Annotated[str, typer.Argument(metavar="CHECKPOINT", help="JOB (its newest), JOB@STEP, or an id.")]
+Tenant = Annotated[str, typer.Argument(help="As in `gridagent exec --tenant`; else it is `default`.")]
+LookOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; do nothing.")]
+
+
+def _remarks(its: Checkpoint) -> str:
+    needs = f"lost with any of {several(its.needs)}" if its.needs else ""
+    return "; ".join(filter(None, (its.why, "abandoned" * its.abandoned, its.kept, needs)))
+
+
+CHECKPOINTS = (
+    Column("id", lambda c: c.id),
+    Column("state", lambda c: c.state),
+    Column("taken_unix_s", lambda c: c.t_unix_s, age),
+    Column("ranks", lambda c: c.world_size),
+    Column("bytes", lambda c: sum(c.bytes.values()), size),
+    Column("tiers", lambda c: c.tiers),
+    Column("remarks", _remarks, wraps=True),
+)
+COPIES = (
+    Column("rank", lambda c: c.shard.rank),
+    Column("signed_by", lambda c: c.shard.node + " (revoked)" * c.revoked),
+    Column("key", lambda c: c.shard.key_id),
+    Column("tier", lambda c: c.tier),
+    Column("holder", lambda c: "" if c.tier == "object" else c.holder),
+    Column("flaw", lambda c: c.flaw, wraps=True),
+)
+TRIALS = (
+    Column("checkpoint", lambda t: t.checkpoint),
+    Column("outcome", lambda t: t.outcome),
+    Column("probe_loss", lambda t: t.probe_loss),
+    Column("why", lambda t: "; ".join(filter(None, (t.why, *t.notes))), wraps=True),
+)
+REMOVALS = (
+    Column("checkpoint", lambda r: r.checkpoint),
+    Column("tier", lambda r: r.tier),
+    Column("holders", lambda r: r.holders, several),
+)
+DIFFERENCES = (
+    Column("name", lambda d: d.name),
+    Column("category", lambda d: d.category),
+    Column("bytes", lambda d: d.bytes, size),
+    Column("change", lambda d: d.change),
+)
+
+
+@app.command()
+def ls(
+    context: typer.Context,
+    job: Annotated[str, typer.Argument(help="Only this job's.")] = "",
+    where: Annotated[str, where_over(CHECKPOINTS)] = "",
+    output: Output = Format.table,
+) -> None:
+    """What the nodes and their object stores have. Manifests are read, chunks only listed."""
+    found = Console.of(context).controller.checkpoint("ls", Wish(name=job), Catalog)
+    present(listing(found.checkpoints, CHECKPOINTS, "none: gridctl checkpoint start JOB", where), output)
+    for text in (*found.flaws, *(f"there may be more: {why}" for why in found.blind)):
+        say(text)
+
+
+@app.command()
+def show(context: typer.Context, name: Name, output: Output = Format.table) -> None:
+    """Where one has come from, its parts, and every copy."""
+    its = Console.of(context).controller.checkpoint("show", Wish(name=name), Checkpoint)
+    first = its.shards[0]
+    facts: list[tuple[str, object]] = [
+        *(
+            ("checkpoint", its.id),
+            ("state", its.state),
+            ("remarks", _remarks(its)),
+            ("taken", local(its.t_unix_s)),
+        ),
+        *(("parent", its.parent), ("last loss", first.loss), ("sha256", its.sha256)),
+        ("tenant", f"{its.tenant}, escrow key {first.order.escrow[:16]}"),
+        *(
+            (part, f"{size(n)}, of which {size(its.written_bytes[part])} new")
+            for part, n in its.bytes.items()
+        ),
+        *((fact, first.facts.get(fact)) for fact in ("script", "torch", "gpu")),
+    ]
+    present(Page(data=full(its), columns=COPIES, items=its.copies, facts=facts), output)
+
+
+@app.command()
+def diff(
+    context: typer.Context,
+    old: Name,
+    new: Name,
+    where: Annotated[str, where_over(DIFFERENCES)] = "",
+    output: Output = Format.table,
+) -> None:
+    """Which tensors, values and facts differ between two. By digests: no key is released."""
+    found = Console.of(context).controller.checkpoint("diff", Wish(name=old, other=new), list[Difference])
+    present(listing(found, DIFFERENCES, "", where), output)
+
+
+@app.command()
+def verify(
+    context: typer.Context,
+    name: Name,
+    on: Annotated[
+        str, typer.Option(metavar="NODE", help="Where the sandbox runs; else on an idle node.")
+    ] = "",
+    output: Output = Format.table,
+) -> None:
+    """Read every copy of one, and let the job's script do a step from it in a scratch process."""
+    console = Console.of(context)
+    console.may_act("release keys")
+    wish = Wish(name=name, other=on, gate=Gate(who=who()))
+    _end(console.controller.checkpoint("verify", wish, list[Trial]), "verified", output)
+
+
+@app.command()
+def restore(
+    context: typer.Context,
+    name: Name,
+    into: Annotated[
+        str, typer.Option(metavar="JOB", help="The job that waits, if it has another name.")
+    ] = "",
+    force: Annotated[
+        bool, typer.Option("--force", help="In spite of its statistics, or a revoked signer.")
+    ] = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: LookOnly = False,
+    output: Output = Format.table,
+) -> None:
+    """Let a job that was started with `gridagent exec --resume` go on from a checkpoint.
+
+    Its ranks load it, compare digests and try a step before they train. For JOB alone, an older one is taken
+    where the newest is of no use.
+    """
+    console, wish = Console.of(context), Wish(name=name, other=into, force=force)
+    planned = listing(console.controller.checkpoint("restore", wish, list[Trial]), TRIALS, "")
+    if dry_run:
+        return present(planned, output)
+    agreed = _agreed(console, planned, into or name.partition("@")[0], reason, yes=yes)
+    return _end(
+        console.controller.checkpoint("restore", replace(wish, gate=agreed), list[Trial]), "restored", output
+    )
+
+
+@app.command()
+def pin(
+    context: typer.Context,
+    name: Name,
+    yes: Yes = False,
+    reason: Reason = "",
+    remove: Annotated[bool, typer.Option("--remove", help="Take the pin out again.")] = False,
+    output: Output = Format.table,
+) -> None:
+    """Keep one from being removed, in every tier but memory."""
+    console = Console.of(context)
+    its = console.controller.checkpoint("show", Wish(name=name), Checkpoint)
+    wish = Wish(name=its.id, gate=_agreed(console, listing([its], CHECKPOINTS, ""), its.job, reason, yes=yes))
+    found = console.controller.checkpoint("unpin" if remove else "pin", wish, Checkpoint)
+    present(listing([found], CHECKPOINTS, ""), output)
+
+
+@app.command()
+def gc(
+    context: typer.Context,
+    job: Job,
+    keep: Annotated[
+        int | None, typer.Option(min=1, help="So many in each tier; else as was ordered.")
+    ] = None,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: LookOnly = False,
+    output: Output = Format.table,
+) -> None:
+    """Remove old ones. Never a pinned one, the newest verified one, or the last before a suspect step."""
+    console, wish = Console.of(context), Wish(name=job, keep=keep or 0)
+    found = console.controller.checkpoint("gc", wish, list[Removal])
+    if found and not dry_run:
+        agreed = _agreed(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
+        found = console.controller.checkpoint("gc", replace(wish, gate=agreed), list[Removal])
+    present(listing(found, REMOVALS, "nothing is to be removed"), output)
+
+
+@app.command()
+def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "") -> None:
+    """Give a tenant a new escrow key. Those before go on to open their checkpoints until `retire`."""
+    console = Console.of(context)
+    console.may_act("rotate a key")
+    wish = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
+    for job in console.controller.checkpoint("rotate", wish, list[str]):
+        say(f"{job} takes the new key with `gridctl checkpoint start {job}`")
+    say(f"back up {console.home.trust / 'escrow' / tenant}.json anew")
+
+
+@app.command()
+def retire(
+    context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "", dry_run: LookOnly = False
+) -> None:
+    """Destroy all but the newest escrow key of a tenant. Checkpoints under them never open again."""
+    console, wish = Console.of(context), Wish(name=tenant)
+    closed = console.controller.checkpoint("retire", wish, list[str])
+    page = listing(closed, [Column("never opens again", str)], "no checkpoint is under an older key")
+    if not dry_run:
+        agreed = _agreed(console, page, tenant, reason, yes=yes)
+        console.controller.checkpoint("retire", replace(wish, gate=agreed), list[str])
+    present(page, Format.table)
+
+
+def _agreed(console: Console, page: Page, name: str, reason: str, *, yes: bool) -> Gate:
+    console.may_act(f"change anything of {name}")
+    refuse_unaskable(yes=yes, reason=reason)
+    if not yes:
+        tell(page)
+    return gate(consent(name, yes=yes, reason=reason))
+
+
+def _end(trials: list[Trial], wanted: str, form: Format) -> None:
+    present(listing(trials, TRIALS, ""), form)
+    if trials[-1].outcome != wanted:
+        raise typer.Exit(Exit.NOT_VERIFIED)

@@ -1,0 +1,166 @@
+"""`gridctl checkpoint start|stop|advise`: how often a job takes checkpoints, and where they go."""
+
+import math
+import random
+import re
+from typing import Annotated, Any
+
+import typer
+from msgspec.structs import replace
+
+from gridagent.wire import Schedule
+from gridctl.assess import cadence
+from gridctl.assess.costs import priors
+from gridctl.assess.outlook import NodeRisk
+from gridctl.cli.commands.recover import Job
+from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
+from gridctl.cli.context import Console, Reason, Yes, seconds, time_option
+from gridctl.cli.output import Column, Format
+from gridctl.cli.page import Output, Page, duration, full, present, tell
+from gridctl.errors import Refused
+from gridctl.model import fleet
+from gridctl.model.plans import Request
+
+ADVICE = (
+    Column("by", lambda a: a.by),
+    Column("interval_s", lambda a: a.interval_s, duration),
+    Column("lost_share", lambda a: a.lost_share, "{:.3%}".format),
+    Column("gpu_h_per_day", lambda a: a.gpu_h_per_day, "{:.2f}".format),
+    Column("usd_per_day", lambda a: a.usd_per_day, lambda usd: f"{usd:.2f}" if usd else ""),
+)
+
+
+def _each(where: str) -> Any:
+    return typer.Option(min=0, max=10**9, metavar="N", help=f"Each N-th also goes {where}; 0: none.")
+
+
+def start(
+    context: typer.Context,
+    job: Job,
+    every: Annotated[str, typer.Option(metavar="STEPS|TIME", help="500 (steps), 90s, 5m, 1h.")] = "",
+    memory_each: Annotated[int | None, _each("into a buddy's memory (at first 1)")] = None,
+    erasure_each: Annotated[int | None, _each("as fragments onto the disks of the job's nodes")] = None,
+    object_each: Annotated[int | None, _each("into the object store")] = None,
+    code: Annotated[
+        str, typer.Option(metavar="K+M", help="Of K+M fragments M may be lost (at first 2+1).")
+    ] = "",
+    keep: Annotated[
+        int | None, typer.Option(min=1, max=10**9, help="So many in each tier (at first 3).")
+    ] = None,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: PlanOnly = False,
+    output: Output = Format.table,
+) -> None:
+    """Let a job that trains take checkpoints, or change how. What is not given stays as it is."""
+    given: dict[str, Any] = {
+        "memory_each": memory_each,
+        "erasure_each": erasure_each,
+        "object_each": object_each,
+    }
+    given = {name: value for name, value in {**given, "keep": keep}.items() if value is not None}
+    if re.fullmatch("[0-9]{1,12}", every):
+        given |= {"every_steps": int(every), "every_s": 0.0}
+    elif every:
+        given |= {"every_steps": 0, "every_s": seconds(every)}
+    if found := re.fullmatch(r"([1-9][0-9]?)\+([1-9][0-9]?)", code):
+        given |= {"data": int(found[1]), "parity": int(found[2])}
+    elif code:
+        raise typer.BadParameter(f"--code {code!a} is not K+M, as 4+2 is")
+    schedule = replace(_schedule(_job(Console.of(context), job)), **given)
+    if not (schedule.every_steps or schedule.every_s):
+        raise typer.BadParameter("--every is needed, above 0; `gridctl checkpoint stop` ends them")
+    if code and not schedule.erasure_each:
+        raise typer.BadParameter("--code makes no fragments without --erasure-each")
+    request = Request(runbook="checkpoint", job=job, schedule=schedule)
+    plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
+
+
+def stop(
+    context: typer.Context,
+    job: Job,
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: PlanOnly = False,
+    output: Output = Format.table,
+) -> None:
+    """Let a job take no more checkpoints. Those that it has taken stay."""
+    plan_and_apply(context, Request(runbook="checkpoint", job=job), reason, output, yes=yes, dry_run=dry_run)
+
+
+def advise(
+    context: typer.Context,
+    job: Annotated[
+        str, typer.Argument(help="Without one, --mtti and --stall are needed, and no fleet.")
+    ] = "",
+    mtti: Annotated[
+        float | None, time_option("Between interrupts; else by the forecasts of its nodes.")
+    ] = None,
+    stall: Annotated[float | None, time_option("Training stands still for one; else as measured.")] = None,
+    restart: Annotated[
+        float | None, time_option("From an interrupt to the next step; else recovery_h.")
+    ] = None,
+    apply: Annotated[bool, typer.Option("--apply", help="Give the job the simulation's interval.")] = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    output: Output = Format.table,
+) -> None:
+    """How often checkpoints pay: by Young, by Daly, and by a simulation of faults."""
+    if not job and (apply or mtti is None or stall is None):
+        raise typer.BadParameter("name a job" if apply else "name a job, or give --mtti and --stall")
+    console = Console.of(context)
+    live = _job(console, job) if job else None
+    known = _measured(console, live) if live else {}
+    given = {
+        name: its
+        for name, its in (("mtti_s", mtti), ("stall_s", stall), ("restart_s", restart))
+        if its is not None
+    }
+    if "stall_s" not in known | given:
+        raise Refused("not-now", f"no process of {job} has timed a checkpoint yet: give --stall")
+    try:
+        its = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    schedule = _schedule(live) if live else Schedule()
+    now_s = schedule.every_s or schedule.every_steps * (live.ranks[0].step_s_median if live else 0)
+    found = cadence.advise(its, now_s, random.Random(0).random)
+    basis = "given" if mtti else "every fault of its nodes, also one that a spare would take"
+    facts = [
+        ("interrupts", f"one in {duration(its.mtti_s)} ({basis}), then {duration(its.restart_s)} to restart"),
+        ("a checkpoint", f"stalls {its.stall_s:.3g} s, and is on the disk {its.write_s:.3g} s later"),
+    ]
+    page = Page({"conditions": full(its), "advice": full(found)}, ADVICE, found, facts)
+    if not apply:
+        return present(page, output)
+    tell(page)
+    best_s = next(math.ceil(one.interval_s) for one in found if one.by == "monte-carlo")
+    request = Request(runbook="checkpoint", job=job, schedule=replace(schedule, every_s=best_s))
+    return plan_and_apply(context, request, reason, output, yes=yes, dry_run=False)
+
+
+def _job(console: Console, name: str) -> fleet.Job:
+    return console.controller.one("job", name, fleet.Job)
+
+
+def _schedule(job: fleet.Job) -> Schedule:
+    return job.checkpointing.schedule if job.checkpointing else Schedule()
+
+
+def _measured(console: Console, job: fleet.Job) -> dict[str, Any]:
+    """`Conditions` by the fleet's own record, the job's last checkpoint and the site's policy."""
+    from gridctl.config import load_policy
+
+    policy, names = load_policy(console.home), {rank.node for rank in job.ranks}
+    forecasts = [its.forecast for its in console.controller.view("risk", NodeRisk) if its.node in names]
+    low, high = (sum(its.p_24h_range[end] for its in forecasts) for end in (0, 1))
+    known = {
+        "mtti_s": 86400 / sum(its.hazard.cumulative(24) for its in forecasts),
+        "spread": high / low,
+        "restart_s": 3600 * (policy.recovery_h or priors().recovery.hours),
+        "gpus": sum(len(rank.gpus) or 1 for rank in job.ranks),
+        "usd_per_gpu_h": policy.price_usd_per_gpu_h,
+    }
+    if saved := [its for rank in job.ranks if (its := rank.protection.saving) and its.step >= 0]:
+        known |= {"stall_s": max(its.stall_s for its in saved), "write_s": max(its.write_s for its in saved)}
+    return known

@@ -1,0 +1,182 @@
+"""`gridctl demo`: a fleet on this machine, a node that fails, and the proof that the job did not notice."""
+
+import enum
+import subprocess
+import sys
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from gridctl.cli.commands.swap import plan_page
+from gridctl.cli.commands.tui import refuse_no_terminal
+from gridctl.cli.confirm import consent, refuse_unaskable
+from gridctl.cli.context import Reason, Yes, gate
+from gridctl.cli.exits import Exit
+from gridctl.cli.output import Column, Format
+from gridctl.cli.page import Output, Page, present, size, tell
+from gridctl.errors import GridctlError
+from gridctl.model.plans import Plan
+from gridctl.model.runs import Run
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+
+class Sabotage(enum.StrEnum):
+    """How the transfer is spoilt on purpose."""
+
+    bit = "bit"
+    moment = "moment"
+    rng = "rng"
+    buffer = "buffer"
+    nan = "nan"
+
+
+class Framework(enum.StrEnum):
+    """What the job trains with."""
+
+    trainer = "trainer"
+    lightning = "lightning"
+    accelerate = "accelerate"
+
+
+_PACKAGES = {
+    Framework.trainer: ("transformers", "accelerate"),
+    Framework.lightning: ("lightning",),
+    Framework.accelerate: ("accelerate",),
+}
+RANKS = (
+    Column("rank", lambda r: r["rank"]),
+    Column("steps", lambda r: len(r["losses_hex"])),
+    Column("identical", lambda r: r["identical"]),
+    Column("first_difference", lambda r: r["first_difference"]),
+    Column("last_loss", lambda r: r["losses_hex"][-1] if r["losses_hex"] else ""),
+)
+DIGESTS = (
+    Column("state", lambda pair: pair[0]),
+    Column("identical", lambda pair: pair[1]["identical"]),
+    Column("swap", lambda pair: pair[1]["swap"]),
+    Column("control", lambda pair: pair[1]["control"]),
+)
+
+
+def demo(
+    fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 in place of DDP.")] = False,
+    framework: Annotated[
+        Framework | None,
+        typer.Option(help="Train with a framework. The Trainer and Lightning scripts are unchanged ones."),
+    ] = None,
+    ranks_per_node: Annotated[
+        int, typer.Option(min=1, max=4, help="A node with several ranks moves at one boundary, all or none.")
+    ] = 1,
+    evacuate: Annotated[
+        str, typer.Option(help="Only this device of the node is left, e.g. gpu:1.", metavar="DEVICE")
+    ] = "",
+    sabotage: Annotated[
+        Sabotage | None, typer.Option(help="Spoil the transfer: it must be found, and training must go on.")
+    ] = None,
+    console: Annotated[
+        bool, typer.Option("--console", help="Do it yourself: opens the console while the job trains.")
+    ] = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    output: Output = Format.table,
+) -> None:
+    """A node of a live job fails, and the job does not notice.
+
+    Four agents, a job of three ranks and a warm spare, all on this machine; the second node's memory
+    fails. The same job then runs undisturbed, and every loss of both runs is compared. Ends with 7 where they
+    differ.
+    """
+    from gridctl.demo import Options, run
+
+    if console:
+        refuse_no_terminal()
+    else:
+        refuse_unaskable(yes=yes, reason=reason)
+    _check_options(fsdp=fsdp, framework=framework, ranks_per_node=ranks_per_node, evacuate=evacuate)
+
+    def carry_out(client: "Client", plan: Plan) -> str:
+        if console:
+            return _at_the_console(client)
+        if not yes:
+            tell(plan_page(plan))
+        return client.apply(plan.id, gate(consent(plan.node, yes=yes, reason=reason), plan.digest)).id
+
+    options = Options(
+        fsdp=fsdp,
+        ranks_per_node=ranks_per_node,
+        evacuate=evacuate,
+        sabotage=sabotage.value if sabotage else "",
+        framework=framework.value if framework else "",
+    )
+    report = run(options, carry_out)
+    present(_page(report), output)
+    if not _identical(report):
+        raise typer.Exit(Exit.NOT_VERIFIED)
+
+
+def _check_options(*, fsdp: bool, framework: Framework | None, ranks_per_node: int, evacuate: str) -> None:
+    """Raise before anything is started if the options do not fit, or a package is missing."""
+    devices = [f"gpu:{number}" for number in range(ranks_per_node)]
+    if evacuate and (evacuate not in devices or ranks_per_node == 1):
+        raise typer.BadParameter(
+            f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
+            " others"
+        )
+    if fsdp and framework:
+        raise typer.BadParameter("--fsdp is for the plain loop: leave out --framework")
+    _require_packages("demo", "torch", "numpy")
+    if framework:
+        _require_packages(framework.value, *_PACKAGES[framework])
+
+
+def _require_packages(extra: str, *modules: str) -> None:
+    """Raise `GridctlError` naming each of `modules` that is not installed; `extra` installs them."""
+    if missing := [module for module in modules if find_spec(module) is None]:
+        # By path, not by name: an index may offer somebody else's package under ours.
+        raise GridctlError(
+            f"the demo trains a real model, and {sys.executable} has no {' and no '.join(missing)}:"
+            f" in a clone of gridctl, run `pip install -c constraints.txt '.[{extra}]'`"
+        )
+
+
+def _at_the_console(client: "Client") -> str:
+    """Opens the console on the demo's fleet; the newest run that somebody began there."""
+    subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
+    runs = client.view("runs", Run)
+    if not runs:
+        raise GridctlError("no node was moved before the console was closed: there is nothing to compare")
+    return runs[-1].id
+
+
+def _identical(report: dict[str, Any]) -> bool:
+    ranks = all(rank["identical"] for rank in report["ranks"])
+    digests = all(digest["identical"] for digest in report["digests"].values())
+    return ranks and digests and report["steps"] == {"lost": 0, "repeated": 0}
+
+
+def _page(report: dict[str, Any]) -> Page:
+    pause, steps = report["pause"], report["steps"]
+    parts = ", ".join(f"{name} {ms:.0f} ms" for name, ms in pause["parts_ms"].items())
+    facts = [
+        ("hand-over", report["outcome"]),
+        *(("found", line) for line in report["found"]),
+        ("losses and state", "bit-identical" if _identical(report) else "NOT identical"),
+        ("steps", f"{steps['lost']} lost, {steps['repeated']} repeated"),
+        ("longest pause", f"{pause['worst_excess_ms']:.0f} ms more than the median step takes"),
+        ("the cut", f"{pause['cut_ms']:.0f} ms ({parts}; the rest: rounds of messages, two durable records)"),
+        ("preparation's worst step", f"{pause['prepare_excess_ms']:.0f} ms more than the median"),
+        ("moved", size(report["bytes"])),
+        ("incident", report["incident"].get("id", "")),
+    ]
+    below = [Page(data=None, columns=DIGESTS, items=list(report["digests"].items()), title="Final state")]
+    return Page(
+        data=report,
+        columns=RANKS,
+        items=report["ranks"],
+        facts=facts,
+        below=below,
+        title="Losses, every step",
+    )

@@ -1,0 +1,9 @@
+"""`gridctl incident`: its verbs, put together."""
+
+import typer
+
+from gridctl.cli.commands import incident_actions, incidents, postmortem
+
+app = typer.Typer(no_args_is_help=True, help="One incident.")
+for verb in (incidents.show, *incident_actions.VERBS, *postmortem.VERBS):
+    app.command()(verb)

@@ -1,0 +1,226 @@
+"""`gridctl maintain`: nodes are renewed one after the other within a window, while their jobs train on."""
+
+import time
+from collections import Counter
+from enum import StrEnum
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from gridctl.cli.confirm import consent, refuse_unaskable, who
+from gridctl.cli.context import Console, Reason, Yes, gate, time_option
+from gridctl.cli.exits import Exit
+from gridctl.cli.output import Column, Format, say
+from gridctl.cli.page import Output, Page, Watch, duration, full, listing, local, present, read, tell
+from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms, UpkeepWish
+from gridctl.model.plans import Gate
+
+app = typer.Typer(
+    no_args_is_help=True, help="Renew nodes within a window while jobs train on: plan, then apply."
+)
+
+_POLL_S = 0.5
+
+VISITS = (
+    Column("node", lambda v: v.node),
+    Column("rack", lambda v: v.rack),
+    Column("jobs", lambda v: v.jobs),
+    Column("work", lambda v: v.work),
+    Column("state", lambda v: v.phase),
+    Column("at_unix_s", lambda v: v.at_unix_s, local),
+    Column("why", lambda v: v.why, wraps=True),
+)
+MAINTENANCES = (
+    Column("id", lambda m: m.id),
+    Column("state", lambda m: m.state),
+    Column("start_unix_s", lambda m: m.start_unix_s, local),
+    Column("nodes", lambda m: _counted(m)),
+    Column("why", lambda m: m.why, wraps=True),
+)
+
+
+class Work(StrEnum):
+    """See `gridctl.model.maintenance.Work`."""
+
+    command = "command"
+    reboot = "reboot"
+    repair = "repair"
+    replace_ = "replace"
+    none = "none"
+
+
+Id = Annotated[str, typer.Argument(metavar="ID", help="As in `gridctl maintain list`.")]
+Window = Annotated[str, typer.Option(help="'Sat 02:00-06:00 Europe/Berlin', a date for the day, or now+4h.")]
+Parallel = Annotated[int | None, typer.Option(min=1, help="Nodes that are out at a time. [default: 1]")]
+PerRack = Annotated[int | None, typer.Option(min=1, help="Of them in one rack. [default: 1]")]
+Takes = Annotated[float | None, time_option("Expected for a node, without its soak. [default: 15m]")]
+Soak = Annotated[float | None, time_option("Under load before it returns. [default: 10m]")]
+Age = Annotated[float | None, time_option("A job without so new a one waits; 0s: none does. [default: 1h]")]
+Detach = Annotated[bool, typer.Option(help="Do not wait for the end.")]
+
+
+def page(its: Maintenance) -> Page:
+    """Its terms and its nodes."""
+    terms, lasts = its.terms, duration(its.end_unix_s - its.start_unix_s)
+    facts = [
+        ("maintenance", its.id),
+        ("state", its.state),
+        ("why", its.why),
+        ("replaces", its.replaces),
+        ("window", f"{terms.window}: {local(its.start_unix_s)} to {local(its.end_unix_s)}, {lasts}"),
+        ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} in a rack"),
+        ("a node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
+        ("nodes", _counted(its)),
+        *(("note", note) for note in its.notes if its.state in ("planned", "scheduled")),
+    ]
+    return Page(data=full(its), columns=VISITS, items=its.visits, facts=facts)
+
+
+def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) -> None:
+    """Until it has ended or is paused; not one whose window is yet to open. Raises `typer.Exit`."""
+    if detach or its.start_unix_s > time.time():
+        present(page(its), form)
+        say(
+            f"The controller walks it, if one runs then (`gridctl watch`): gridctl maintain show {its.id}"
+            " --watch"
+        )
+        return
+    say(f"Ctrl-C leaves it going: gridctl maintain show|pause|cancel {its.id}")
+    told = {(visit.node, visit.phase, visit.why) for visit in its.visits}
+    while its.state in ("scheduled", "running", "ending"):
+        time.sleep(_POLL_S)
+        its = _ask(console, "show", UpkeepWish(id=its.id))
+        for news in sorted({(visit.node, visit.phase, visit.why) for visit in its.visits} - told):
+            told.add(news)
+            say(": ".join(news))
+    present(page(its), form)
+    if its.state != "done":
+        if any(visit.phase in ("waiting", "left", *OUT) for visit in its.visits):
+            say(f"For the rest: gridctl maintain {'resume' if its.state == 'paused' else 'replan'} {its.id}")
+        raise typer.Exit(Exit.RUN_ABORTED)
+
+
+@app.command()
+def plan(
+    context: typer.Context,
+    window: Window,
+    nodes: Annotated[str, typer.Option(help="As Slurm writes them: gpu[001-032].")] = "",
+    work: Annotated[
+        Work,
+        typer.Option(help="command: `renew` of agent.toml. repair, replace: by hand. none: only the test."),
+    ] = Work.command,
+    max_parallel: Parallel = None,
+    per_rack: PerRack = None,
+    takes: Takes = None,
+    soak: Soak = None,
+    checkpoint_age: Age = None,
+    deferred: Annotated[bool, typer.Option(help="Take along what the watchdog has put off.")] = True,
+    output: Output = Format.table,
+) -> None:
+    """Make the schedule: which node when, and what stands in the way. Nothing is changed."""
+    terms = Terms(nodes=nodes, window=window, work=work.value, deferred=deferred)
+    _propose(context, "", _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+
+
+@app.command()
+def replan(
+    context: typer.Context,
+    name: Id,
+    window: Window = "",
+    max_parallel: Parallel = None,
+    per_rack: PerRack = None,
+    takes: Takes = None,
+    soak: Soak = None,
+    checkpoint_age: Age = None,
+    output: Output = Format.table,
+) -> None:
+    """Plan the nodes that are left, on the same terms or others. Applied, it ends the old one."""
+    terms = _ask(Console.of(context), "show", UpkeepWish(id=name)).terms
+    terms = replace(terms, window=window or terms.window)
+    _propose(context, name, _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+
+
+@app.command()
+def apply(
+    context: typer.Context,
+    name: Id,
+    yes: Yes = False,
+    reason: Reason = "",
+    detach: Detach = False,
+    output: Output = Format.table,
+) -> None:
+    """Confirm it, once for all its nodes. It pauses at the first that fails, and stops with its window."""
+    console = Console.of(context)
+    console.may_act("apply a maintenance")
+    refuse_unaskable(yes=yes, reason=reason)
+    its = _ask(console, "show", UpkeepWish(id=name))
+    if not yes:
+        tell(page(its))
+    agreed = gate(consent(name, yes=yes, reason=reason), its.digest)
+    follow(console, _ask(console, "apply", UpkeepWish(id=name, gate=agreed)), output, detach=detach)
+
+
+@app.command("list")
+def list_(context: typer.Context, output: Output = Format.table) -> None:
+    """All that were planned, the oldest first."""
+    found = Console.of(context).controller.upkeep("maintain/list", UpkeepWish(), list[Maintenance])
+    present(listing(found, MAINTENANCES, "none: `gridctl maintain plan` makes one"), output)
+
+
+@app.command()
+def show(context: typer.Context, name: Id, output: Output = Format.table, watch: Watch = False) -> None:
+    """How far each node has come, and what it waits for."""
+    read(lambda: _ask(Console.of(context), "show", UpkeepWish(id=name)), page, output, watch)
+
+
+@app.command()
+def done(
+    context: typer.Context,
+    name: Id,
+    node: Annotated[str, typer.Argument(help="The node that you have worked on.")],
+    yes: Yes = False,
+    reason: Reason = "",
+) -> None:
+    """Say that the work by hand is done: the test begins. Of a replacement, the serials must show it."""
+    _steer(context, "done", UpkeepWish(id=name, node=node), reason, yes=yes)
+
+
+def _steers(verb: str, text: str) -> None:
+    @app.command(verb, help=text)
+    def command(context: typer.Context, name: Id, yes: Yes = False, reason: Reason = "") -> None:
+        _steer(context, verb, UpkeepWish(id=name), reason, yes=yes)
+
+
+_steers("pause", "Begin no further swap and no further work. What has begun comes to its end.")
+_steers("resume", "Go on after a pause.")
+_steers("cancel", "End it: nodes whose work has not begun are opened again.")
+
+
+def _steer(context: typer.Context, verb: str, wish: UpkeepWish, reason: str, *, yes: bool) -> None:
+    console = Console.of(context)
+    console.may_act("steer a maintenance")
+    its = _ask(console, verb, replace(wish, gate=gate(consent(wish.node or wish.id, yes=yes, reason=reason))))
+    say(f"{its.id} is {its.state}: {_counted(its)}")
+
+
+def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> None:
+    wish = UpkeepWish(id=old, terms=terms, gate=Gate(who=who()))
+    made = _ask(Console.of(context), "replan" if old else "plan", wish)
+    present(page(made), form)
+    say(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
+
+
+def _with(terms: Terms, *given: float | None) -> Terms:
+    names = ("max_parallel", "per_rack", "work_s", "soak_s", "checkpoint_age_s")
+    if max(its or 0 for its in given[2:]) > SECONDS_MAX:
+        raise typer.BadParameter("--takes, --soak and --checkpoint-age are a year at most")
+    return replace(terms, **{name: its for name, its in zip(names, given, strict=True) if its is not None})
+
+
+def _ask(console: Console, verb: str, wish: UpkeepWish) -> Maintenance:
+    return console.controller.upkeep(f"maintain/{verb}", wish, Maintenance)
+
+
+def _counted(its: Maintenance) -> str:
+    return ", ".join(f"{count} {phase}" for phase, count in Counter(v.phase for v in its.visits).items())

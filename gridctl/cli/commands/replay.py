@@ -1,0 +1,68 @@
+"""`gridctl replay`: what the watchdog would have said of a recording. Needs no fleet and no controller."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from gridctl.cli.context import Console
+from gridctl.cli.output import Column, Format, say
+from gridctl.cli.page import Output, Page, present
+from gridctl.home import Home
+
+COLUMNS = (
+    Column("t", lambda o: f"{o['t']:.3f}"),
+    Column("what", lambda o: o["type"]),
+    Column("node", lambda o: o["node"] or ""),
+    Column("device", lambda o: o["device"]),
+    Column("kind", lambda o: o["kind"]),
+    Column("severity", lambda o: o["severity"]),
+    Column("action", lambda o: o["action"]),
+    Column("moves the job", lambda o: o["preempt_job"]),
+    Column("why", lambda o: f"{'; '.join(o['why'])} [{o['rule']}]"),
+)
+
+
+def replay(
+    context: typer.Context,
+    file: Annotated[Path, typer.Argument(help="A recording: .jsonl, .jsonl.gz or .jsonl.zst.")],
+    output: Output = Format.table,
+) -> None:
+    """Say what the watchdog would have decided, in the recording's time; JSON is one object a line."""
+    from gridctl.ports.recording.reader import Recording
+
+    recording = Recording(file)
+    try:
+        lines = _lines(recording, Console.of(context).home)
+        if output is Format.json:
+            _stream(lines)
+        else:
+            items = list(lines)
+            present(Page(data=items, columns=COLUMNS, items=items, empty="Nothing to say."), output)
+    finally:
+        recording.close()
+    for flaw in recording.flaws:
+        say(f"{file}: {flaw}")
+
+
+def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:
+    from gridctl.config import detect_policy, load_policy
+    from gridctl.ports.recording.reader import job_members
+    from gridctl.replay.playback import Playback
+
+    header = recording.header
+    playback = Playback(detect_policy(load_policy(home)), header.nodes, job_members(header.jobs))
+    for record in recording.records():
+        yield from playback.feed(record)
+
+
+def _stream(lines: Iterator[dict[str, Any]]) -> None:
+    """Prints each line as it comes: a recording may be longer than memory."""
+    import sys
+
+    encode = msgspec.json.Encoder().encode
+    for line in lines:
+        sys.stdout.buffer.write(encode(line) + b"\n")
+    sys.stdout.buffer.flush()

@@ -1,0 +1,171 @@
+"""`gridctl slurm`: what the scheduler has, and changes that respect what people have told it."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Annotated, Any
+
+import typer
+from msgspec.structs import replace
+
+from gridctl.cli.confirm import consent, refuse_unaskable
+from gridctl.cli.context import Console, Reason, Yes, gate
+from gridctl.cli.output import Column, Format, clean, emit, say
+from gridctl.cli.page import Output, listing, local, present, where_over
+from gridctl.model.hostlist import compress
+from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmWish
+from gridctl.runbook.slurm.drains import is_ours
+
+app = typer.Typer(
+    no_args_is_help=True, help="The scheduler: what it has; drains, reboots, reservations, signals."
+)
+
+Nodes = Annotated[str, typer.Argument(help="As Slurm writes them: gpu[001-032],login1.")]
+Incident = Annotated[str, typer.Option(metavar="ID", help="The incident that this is for.")]
+CheckOnly = Annotated[bool, typer.Option("--dry-run", help="Say what would happen; do nothing.")]
+
+NODES = (
+    Column("node", lambda n: n.name),
+    Column("state", lambda n: "+".join((n.state.base, *n.state.flags)).lower()),
+    Column("switches", lambda n: n.switches),
+    Column("gres", lambda n: n.gres),
+    Column("features", lambda n: n.features),
+    Column("owner", lambda n: "gridctl" if is_ours(n) else n.reason and n.reason_by),
+    Column("reason", lambda n: "; ".join(filter(None, (n.reason, n.comment))), wraps=True),
+)
+JOBS = (
+    Column("id", lambda j: j.id),
+    Column("name", lambda j: j.name),
+    Column("user", lambda j: j.user),
+    Column("state", lambda j: j.state.lower()),
+    Column("nodes", lambda j: compress(j.nodes)),
+    Column("steps", lambda j: [f"{step}:{compress(nodes)}" for step, nodes in j.steps.items()], wraps=True),
+)
+RESERVATIONS = (
+    Column("name", lambda r: r.name),
+    Column("nodes", lambda r: compress(r.nodes)),
+    Column("start_unix_s", lambda r: r.start_unix_s, local),
+    Column("end_unix_s", lambda r: r.end_unix_s, local),
+    Column("flags", lambda r: r.flags),
+)
+
+
+def _lists(what: str, kind: Any, columns: Sequence[Column], text: str) -> None:
+    @app.command(what, help=text)
+    def command(
+        context: typer.Context, where: Annotated[str, where_over(columns)] = "", output: Output = Format.table
+    ) -> None:
+        found, detour = Console.of(context).controller.slurm(what, SlurmWish(), kind)
+        present(listing(found, columns, f"Slurm has no {what}", where), output)
+        if detour:
+            say(detour)
+
+
+def _changes(verb: str, text: str) -> None:
+    @app.command(verb, help=text)
+    def command(
+        context: typer.Context,
+        nodes: Nodes,
+        incident: Incident = "",
+        yes: Yes = False,
+        reason: Reason = "",
+        dry_run: CheckOnly = False,
+    ) -> None:
+        change(context, verb, SlurmWish(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
+
+
+_lists("nodes", list[SlurmNode], NODES, "Slurm's nodes, and whose each drain is.")
+_lists("jobs", list[SlurmJob], JOBS, "Slurm's jobs and their steps.")
+_lists("reservations", list[Reservation], RESERVATIONS, "Slurm's reservations.")
+_changes("drain", "Let no new job begin on nodes. Somebody else's reason is never written over.")
+_changes("resume", "Open nodes that gridctl has taken out, unless somebody has left a note on them.")
+_changes("reboot", "Let Slurm reboot nodes once their jobs have ended. They stay down until `resume`.")
+_changes("shrink", "Take a node out of the live job whose ranks have left it. It cannot be put back.")
+
+
+@app.command()
+def down(
+    context: typer.Context,
+    node: Annotated[str, typer.Argument(help="One node.")],
+    end_job: Annotated[list[int] | None, typer.Option(metavar="ID", help="This job may end by it.")] = None,
+    incident: Incident = "",
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: CheckOnly = False,
+) -> None:
+    """Set a node DOWN at once, if that ends no job but those named. Else it says which, and drains."""
+    wish = SlurmWish(target=node, ends=end_job or [], incident=incident)
+    change(context, "down", wish, reason, yes=yes, dry_run=dry_run)
+
+
+@app.command()
+def reserve(
+    context: typer.Context,
+    nodes: Nodes,
+    minutes: Annotated[int, typer.Option(min=1, max=525_600, help="For how long.")],
+    start: Annotated[
+        datetime | None,
+        typer.Option(
+            formats=["%Y-%m-%dT%H:%M%z"], metavar="TIME", help="As 2027-01-09T02:00+01:00; else now."
+        ),
+    ] = None,
+    incident: Incident = "",
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: CheckOnly = False,
+) -> None:
+    """Set nodes aside for maintenance: no job begins there that would not have ended by then."""
+    wish = SlurmWish(
+        target=nodes, incident=incident, minutes=minutes, start_unix_s=int(start.timestamp()) if start else 0
+    )
+    change(context, "reserve", wish, reason, yes=yes, dry_run=dry_run)
+
+
+@app.command()
+def unreserve(
+    context: typer.Context,
+    name: Annotated[str, typer.Argument(help="As in `gridctl slurm reservations`.")],
+    incident: Incident = "",
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: CheckOnly = False,
+) -> None:
+    """End a reservation that gridctl has made."""
+    change(context, "unreserve", SlurmWish(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
+
+
+@app.command()
+def signal(
+    context: typer.Context,
+    job: Annotated[str, typer.Argument(help="Slurm's id of it.")],
+    name: Annotated[str, typer.Argument(help="USR1, USR2, HUP, INT, TERM or CONT.")],
+    incident: Incident = "",
+    yes: Yes = False,
+    reason: Reason = "",
+    dry_run: CheckOnly = False,
+) -> None:
+    """Send a signal to all tasks of a job."""
+    change(
+        context,
+        "signal",
+        SlurmWish(target=job, signal=name, incident=incident),
+        reason,
+        yes=yes,
+        dry_run=dry_run,
+    )
+
+
+def change(
+    context: typer.Context, verb: str, wish: SlurmWish, reason: str, *, yes: bool, dry_run: bool
+) -> None:
+    """Says what would happen, asks, and has it done."""
+    console = Console.of(context)
+    if not dry_run:
+        console.may_act("change anything in Slurm")
+        refuse_unaskable(yes=yes, reason=reason)
+        if not yes:
+            say(console.controller.slurm(verb, wish, str)[0])
+        wish = replace(wish, gate=gate(consent(wish.name, yes=yes, reason=reason)))
+    text, detour = console.controller.slurm(verb, wish, str)
+    emit(f"{clean(text)}{' (not done: a dry run)' * dry_run}\n")
+    if detour:
+        say(detour)

@@ -1,0 +1,181 @@
+"""`gridctl tui`: the console."""
+
+import gc
+import os
+import select
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from gridctl.cli.commands.recordings import player_of
+from gridctl.cli.confirm import who
+from gridctl.cli.context import READ_ONLY, Console
+from gridctl.cli.output import on_terminal, say
+from gridctl.control import ensure
+from gridctl.errors import UsageError
+from gridctl.home import Home
+
+if TYPE_CHECKING:
+    from gridctl.model.live import Live
+    from gridctl.model.policy import Policy
+
+_PR_SET_PDEATHSIG = 1
+#: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting;
+#: with 50,000 it takes longer than a key may.
+_GC_OBJECTS = 10_000
+#: Threads read keys and write to the terminal. With Python's 5 ms each waits so long, several times a key.
+_SWITCH_S = 0.0005
+
+
+def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii: bool) -> None:  # noqa: A002
+    try:
+        from gridctl.tui.serve import serve
+    except ImportError:
+        raise UsageError("the console in a browser needs `pip install '.[serve]'` in a clone") from None
+
+    arguments = [*(["--theme", theme] if theme else []), *(["--replay", replay] if replay else [])]
+    arguments += ["--ascii"] * ascii
+    if Console.of(context).read_only:
+        os.environ[READ_ONLY] = "1"
+    serve(port, arguments, lambda url: say(f"the console, for whoever has this address: {url}"))
+
+
+def _die_with_parent() -> None:
+    """A console whose server is gone would spin for ever."""
+    import ctypes
+
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _die_with_terminal() -> None:
+    """Once it is gone there is nothing to put in order, and Textual would spin for ever, trying to."""
+    watched = select.poll()
+    watched.register(sys.stdin, select.POLLHUP)
+    if any(events & select.POLLHUP for _, events in watched.poll()):
+        os._exit(128 + signal.SIGHUP)
+
+
+def refuse_no_terminal() -> None:
+    """Raises `UsageError` where no console can be shown."""
+    if not on_terminal():
+        raise UsageError("the console needs a terminal: in a pipe or a dumb one use `gridctl tui --plain`")
+
+
+def tui(
+    context: typer.Context,
+    theme: Annotated[
+        str, typer.Option(help="dark, light, high-contrast, colour-blind, mono, sixteen, or your own.")
+    ] = "",
+    mouse: Annotated[bool, typer.Option("--mouse", help="Take the mouse, too.")] = False,
+    replay: Annotated[
+        str, typer.Option(help="Begin with a recording, or with an incident.", metavar="FILE|INCIDENT")
+    ] = "",
+    serve: Annotated[
+        bool, typer.Option("--serve", help="In a browser on this machine, behind a token that is printed.")
+    ] = False,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="For --serve; 0: any that is free.")] = 0,
+    plain: Annotated[
+        bool, typer.Option("--plain", help="Line by line, for screen readers, dumb terminals and pipes.")
+    ] = False,
+    ascii: Annotated[  # noqa: A002 (as the option is called)
+        bool, typer.Option("--ascii", help="Letters alone, no blocks or dots; so without UTF-8, too.")
+    ] = False,
+) -> None:
+    """The console: the fleet, its nodes, jobs, incidents, spares and runs, as they are now.
+
+    It begins read-only; A arms it, and every act asks before it is done. ? lists its keys.
+    Themes of your own are TOML files in the folder
+    `themes` beside fleet.toml, keys of your own stand in `keys.toml` there.
+    """
+    if serve and plain:
+        raise UsageError("--serve shows screens, --plain lines: one of them")
+    if plain:
+        from gridctl.cli.app import run
+        from gridctl.cli.plain import plain as line_by_line
+
+        raise typer.Exit(line_by_line(run))
+    if serve:
+        _serve(context, port, theme, replay, ascii=ascii)
+        return
+    if os.environ.get("TEXTUAL_DRIVER", "").endswith(":WebDriver"):
+        _die_with_parent()
+    else:
+        refuse_no_terminal()
+        threading.Thread(target=_die_with_terminal, name="hang-up", daemon=True).start()
+        for name in ("COLUMNS", "LINES"):  # where a shell exports them, Textual would never see another size
+            os.environ.pop(name, None)
+    raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))
+
+
+class _Listener:
+    """What the controller tells. `ahead`: it makes its first picture while Textual is imported here."""
+
+    def __init__(self, home: Home, *, ahead: bool) -> None:
+        self._home = home
+        self._first: Future[Iterator[Live]] | None = Future() if ahead else None
+        if self._first:
+            threading.Thread(target=self._begin, args=(self._first,), name="ahead", daemon=True).start()
+
+    def __call__(self) -> "Iterator[Live]":
+        first, self._first = self._first, None
+        return first.result() if first else self._lines()
+
+    def _lines(self) -> "Iterator[Live]":
+        with ensure(self._home) as controller:
+            yield from controller.live()
+
+    def _begin(self, begun: "Future[Iterator[Live]]") -> None:
+        lines = self._lines()
+        try:
+            begun.set_result(chain(iter(list(islice(lines, 1))), lines))  # a list would be kept
+        except Exception as error:
+            begun.set_exception(error)
+
+
+def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
+    os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
+    os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
+    gc.disable()  # imports make no garbage
+    sys.setswitchinterval(_SWITCH_S)
+    listen = _Listener(console.home, ahead=not replay)
+    from gridctl.tui.app import ConsoleApp
+    from gridctl.tui.settings.keys import keymap
+    from gridctl.tui.settings.keys import known as known_keys
+    from gridctl.tui.settings.list_layouts import Kept
+    from gridctl.tui.settings.preferences import Seat
+    from gridctl.tui.settings.themes import themes
+
+    gc.freeze()  # what was imported stays: no collection need look at it while a key waits
+    gc.set_threshold(_GC_OBJECTS)
+    gc.enable()
+    known = themes(console.home.config / "themes")
+    if theme and theme not in known:
+        raise UsageError(f"there is no theme {theme!a}: {', '.join(known)}")
+
+    def policy() -> "Policy":
+        from gridctl.config import load_policy
+
+        return load_policy(console.home)
+
+    seat = Seat(
+        who=who(),
+        why_not=console.why_read_only,
+        theme=theme,
+        kept=Kept(console.home.state / "console.json"),
+        keys=keymap(console.home.config / "keys.toml", known_keys()),
+        policy=policy,
+        play=lambda what: player_of(console.home, what),
+        ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
+    )
+    app = ConsoleApp(
+        listen, partial(ensure, console.home), known, seat, seat.play(replay) if replay else None
+    )
+    app.run(mouse=mouse)
+    return app.return_code or 0

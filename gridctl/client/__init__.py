@@ -1,0 +1,1 @@
+"""Reach or start the controller. The CLI and the console use this."""

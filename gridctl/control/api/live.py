@@ -1,0 +1,147 @@
+"""What consoles are told, from the controller's parts: one picture a second, shared by all who look."""
+
+import math
+import os
+import time
+from collections.abc import Sequence, Set
+from typing import TYPE_CHECKING, NamedTuple
+
+from gridctl import __version__
+from gridctl.model.findings import Finding
+from gridctl.model.fleet import WAITING, Node, Spare, jobs, spares, state_of
+from gridctl.model.live import Health, JobRow, NodeRow
+from gridctl.model.live_state import Picture
+from gridctl.model.rows import incident_row, job_row, node_row
+
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+LIVE_S = 1.0
+#: A picture has so many new rows at most: beyond that, figures of a node that is as well as it was wait for
+#: their turn. It keeps the controller from the nodes for 20 us a row.
+ROWS_MAX = 2500
+#: Risk rests on hours. What was found of a node changes it at once.
+RISK_S = 60.0
+RISKS_MAX = 250
+#: Making rows of jobs takes at most this share of the time: a look at all ranks of 10,000 nodes takes 0.2 s.
+JOBS_SHARE = 0.1
+#: Ended runs that a console still shows.
+RUNS_ENDED_MAX = 20
+
+
+class _Grounds(NamedTuple):
+    """What the row of a node must not be late with."""
+
+    state: str
+    verdict: str
+    findings: list[Finding]
+    incident: str
+    spare: str
+
+
+class Pictures:
+    """Nothing is worked out while nobody looks."""
+
+    def __init__(self, controller: "Controller") -> None:
+        self._controller = controller
+        self._made = Picture()
+        self._made_s = float("-inf")
+        self._grounds: dict[str, _Grounds] = {}
+        self._risk: dict[str, tuple[int, float | None, str]] = {}
+        self._turns = 0
+        self._jobs_due_s = float("-inf")
+
+    def now(self) -> Picture:
+        """The fleet as it is, or was less than a second ago."""
+        if time.monotonic() - self._made_s >= LIVE_S / 2:
+            self._made = self._make()
+            self._made_s = time.monotonic()
+        return self._made
+
+    def _make(self) -> Picture:
+        controller, ledger = self._controller, self._controller.ledger
+        controller.refresh()
+        now_unix_s = time.time()
+        nodes = [controller.nodes[name] for name in sorted(controller.nodes)]
+        parked = spares(nodes)
+        shown = ledger.incidents.recent(now_unix_s)
+        unended = set(ledger.unended())
+        hidden = set([run for run in ledger.runs if run not in unended][:-RUNS_ENDED_MAX])
+        return Picture(
+            t_unix_s=now_unix_s,
+            health=self._health(),
+            nodes=self._rows(nodes, parked, now_unix_s),
+            jobs=self._jobs(nodes),
+            spares=parked,
+            incidents=[incident_row(incident) for incident in shown],
+            runs=[ledger.run(run) for run in ledger.runs if run not in hidden],
+        )
+
+    def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
+        """New ones of nodes whose state, verdict or findings have changed, and of those whose turn it is."""
+        sentinel, devices = self._controller.sentinel, self._controller.devices
+        waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING}
+        unclosed = {incident.node: incident.id for incident in self._controller.ledger.incidents.open()}
+        before, self._grounds = self._grounds, {}
+        for node in nodes:
+            name = node.name
+            verdict, findings = sentinel.verdict(name), sentinel.findings(name)
+            incident, spare = unclosed.get(name, ""), waiting.get(name, "")
+            self._grounds[name] = _Grounds(state_of(node), verdict, findings, incident, spare)
+        changed = {name for name, its in self._grounds.items() if before.get(name) != its}
+        self._assess(changed)
+        due = changed | _share(list(self._grounds), ROWS_MAX, self._turns)
+        self._turns += 1
+        return {
+            node.name: node_row(
+                node,
+                verdict=its.verdict,
+                findings=its.findings,
+                samples=devices.of(node.name),
+                incident=its.incident,
+                spare=its.spare,
+                risk=self._risk.get(node.name),
+                now_unix_s=now_unix_s,
+            )
+            if node.name in due
+            else self._made.nodes[node.name]
+            for node in nodes
+            for its in (self._grounds[node.name],)
+        }
+
+    def _assess(self, changed: Set[str]) -> None:
+        """Nodes of which nothing, or something else than before, is known; and others as their turn comes."""
+        names = list(self._grounds)
+        if time.monotonic() - self._made_s > RISK_S:
+            self._risk = {}
+        self._risk = {name: self._risk[name] for name in names if name in self._risk and name not in changed}
+        unknown = [name for name in names if name not in self._risk][:RISKS_MAX]
+        turns = _share(names, math.ceil(len(names) * LIVE_S / RISK_S), self._turns)
+        self._risk |= self._controller.assessor.glance({*unknown, *turns})
+
+    def _jobs(self, nodes: Sequence[Node]) -> list[JobRow]:
+        begun_s = time.monotonic()
+        if begun_s < self._jobs_due_s:
+            return self._made.jobs
+        rows = [job_row(job, self._controller.ledger.saved.get(job.name)) for job in jobs(nodes)]
+        self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
+        return rows
+
+    def _health(self) -> Health:
+        controller = self._controller
+        return Health(
+            fleet=controller.fleet.fleet.name,
+            pid=os.getpid(),
+            version=__version__,
+            mode="read-only" if controller.read_only else "acting",
+            why_read_only=controller.read_only,
+            holder=controller.lease.holder,
+            lease=controller.lease.held,
+            journal_seq=controller.ledger.seq,
+        )
+
+
+def _share(names: Sequence[str], most: int, turn: int) -> set[str]:
+    """So many of the names, others with each turn, until all had theirs."""
+    first = turn * most % len(names) if len(names) > most else 0
+    return {*names[first : first + most], *names[: max(0, first + most - len(names))]}

@@ -1,0 +1,1 @@
+"""Store telemetry, compact the history, and sign the journal."""

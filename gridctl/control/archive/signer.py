@@ -1,0 +1,101 @@
+"""Signs the journal's chain soon after the start and every hour, where the audit key is in the keyring."""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Protocol
+
+import msgspec
+
+from gridctl.home import Home
+from gridctl.journal.state import Ledger
+from gridctl.trust import TrustError
+from gridctl.trust.checkpoints import AuditKey, account, append
+
+EVERY_S = 3600.0
+#: Soon after the start, since a controller on a laptop may never be an hour old.
+FIRST_S = 120.0
+#: A keyring that asks somebody for a password may take as long as it likes; from then on that is said.
+PATIENCE_S = 10.0
+
+log = logging.getLogger("gridctl.control")
+
+
+class World(Protocol):
+    """What this needs of the controller."""
+
+    home: Home
+    ledger: Ledger
+
+
+class Notary:
+    """One for each controller. Without the key nothing is signed; `gridctl audit checkpoint` makes it."""
+
+    def __init__(self, world: World, clock: Callable[[], float] = time.monotonic) -> None:
+        self._world = world
+        self._clock = clock
+        self._due_s = clock() + FIRST_S
+        self._seq = 0  #: of the last checkpoint
+        self._asked_s = 0.0
+        self._asked: Future[AuditKey | None] | None = None
+        self.problem = ""
+
+    async def turn(self) -> None:
+        """Signs if it is time, and if anything was written since. Raises `Refused` for the journal."""
+        if self._asked is None:
+            if self._clock() < self._due_s or self._world.ledger.seq <= self._seq:
+                return
+            self._asked_s = self._clock()
+            self._due_s = self._asked_s + EVERY_S
+            if self._world.ledger.damage:
+                self._complain("a chain that is broken is not signed: see `gridctl audit verify`")
+                return
+            home = self._world.home
+            self._asked = _look_up(account(home.trust, home.journal))
+        if not self._asked.done():
+            if self._clock() > self._asked_s + PATIENCE_S:
+                self._complain("the keyring does not answer")
+            return
+        answer, self._asked = self._asked, None
+        try:
+            key = answer.result()
+            if key is None:
+                self._complain("there is no audit key yet: `gridctl audit checkpoint` makes one")
+                return
+            self._sign(key)
+        except TrustError as error:
+            self._complain(str(error))
+        except OSError as error:
+            self._complain(f"{self._world.home.checkpoints} cannot be written: {error.strerror}")
+
+    def _sign(self, key: AuditKey) -> None:
+        ledger = self._world.ledger
+        checkpoint = key.sign(ledger.seq, ledger.head, time.time())
+        append(self._world.home.checkpoints, checkpoint)
+        text = f"checkpoint of record {checkpoint.seq}, signed with {key.id}"
+        record = ledger.append(
+            "audit", {"what": "checkpoint", "text": text, **msgspec.to_builtins(checkpoint)}
+        )
+        self._seq, self.problem = record.seq, ""
+
+    def _complain(self, problem: str) -> None:
+        if problem != self.problem:
+            log.warning("the journal is not signed: %s", problem)
+        self.problem = problem
+
+
+def _look_up(name: str) -> "Future[AuditKey | None]":
+    """Asks the keyring in a thread of its own: one that never answers keeps neither a worker of the loop
+    nor the end of the process."""
+    answer: Future[AuditKey | None] = Future()
+
+    def ask() -> None:
+        try:
+            answer.set_result(AuditKey.of(name, make=False))
+        except BaseException as error:
+            answer.set_exception(error)
+
+    threading.Thread(target=ask, name="keyring", daemon=True).start()
+    return answer

@@ -1,0 +1,1 @@
+"""Poll the agents, follow their streams, and hold their lease."""

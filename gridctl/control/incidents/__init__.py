@@ -1,0 +1,1 @@
+"""Open incidents from findings, assess risk, and send notifications."""

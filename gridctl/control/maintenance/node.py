@@ -1,0 +1,417 @@
+"""One node's way through a maintenance.
+
+waiting -> leaving -> draining -> working -> testing -> returning -> renewed
+   |          '----------'           '----------'
+   '-> left <- reopening              quarantined, and the maintenance pauses
+
+Each phase looks at what is, and can be begun anew at any point: runs are found again by whose they are,
+operations by their ids. A refusal means "not yet"; the window's end bounds every wait.
+"""
+
+import asyncio
+import logging
+import secrets
+import time
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire import LoadReport, NodeStatus, ResetReport
+from gridctl.assess import acceptance
+from gridctl.control.incidents import actions
+from gridctl.control.incidents.monitor import close_incident
+from gridctl.control.runs.operations import order
+from gridctl.errors import GridctlError, Refused
+from gridctl.model.fleet import at_work, jobs
+from gridctl.model.maintenance import Maintenance, Visit
+from gridctl.model.plans import Gate, Request
+from gridctl.model.runs import ENDS, Act, Run
+from gridctl.model.slurm import SlurmWish
+from gridctl.ports.agents import AgentRefused
+from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.maintenance import POWERS_OFF, Scene, delays, forbids, holds_again, staying
+from gridctl.runbook.slurm import drains
+from gridctl.runbook.slurm.allocations import POOL
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
+
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+_LOOK_S, _AGAIN_S_MAX = 0.2, 30.0
+_RENEW_S, _BESIDE_A_LOAD_S = 3600.0, 450.0
+#: For so long a node may be silent or refuse once its work has begun, and so long its return may take.
+_STUCK_S = 1800.0
+#: Refusals of a swap that no waiting mends.
+_FINAL = (
+    "not-possible",
+    "no-survivor",
+    "shrunk",
+    "command-line",
+    "state-cannot-move",
+    "foreign-group",
+    "launcher",
+)
+
+log = logging.getLogger("gridctl.control")
+
+#: The next phase, and why.
+Next = tuple[str, str]
+
+
+class Visitor:
+    """`why`: what it waits for; `tries`: how often it has, in this phase."""
+
+    def __init__(self, world: "Controller", maintenance: str, node: str) -> None:
+        self._world, self._id, self._name = world, maintenance, node
+        self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
+
+    async def walk(self) -> None:
+        """As far as it gets now. Raises nothing."""
+        phases = {
+            "waiting": self._wait,
+            "leaving": self._leave,
+            "draining": self._drain,
+            "working": self._work,
+            "testing": self._test,
+            "returning": self._return,
+            "reopening": self._reopen,
+        }
+        try:
+            while (phase := self._visit.phase) in phases:
+                try:
+                    there = self._name in self._world.nodes
+                    following = (
+                        await phases[phase]() if there else ("left", "it is not in the fleet any more")
+                    )
+                except GridctlError as error:
+                    if not (instead := self._given_up(phase, error)):
+                        raise
+                    following = instead
+                if self._visit.phase == phase:  # else a person has said that the work is done
+                    self.go(*following)
+        except Exception as error:
+            if not isinstance(error, GridctlError) and str(error) != self.why:
+                log.exception("the visit of %s has failed and is tried again", self._name)
+            self.why, self.tries = str(error), self.tries + 1
+            frozen = isinstance(error, Refused) and error.code == "frozen"  # that says nothing of the node
+            self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
+            self.again_s = time.monotonic() + min(self.tries / 2, _AGAIN_S_MAX)
+
+    def go(self, phase: str, why: str) -> None:
+        """Journals the next phase. Raises `Refused`."""
+        visit = self._found() if phase == "leaving" and self._visit.phase == "waiting" else self._visit
+        if phase == "quarantined":
+            if visit.work != "evict":
+                self._pause(why)
+            self._world.warden.enter(self._name, why, self._gate.who)
+        visit = replace(visit, phase=phase, why=why, at_unix_s=time.time())
+        about = {
+            "what": "visit",
+            "id": self._id,
+            "node": self._name,
+            "incident": visit.incident,
+            "state": phase,
+        }
+        said = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
+        self._world.ledger.append("audit", about | said)
+        self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
+
+    # ------------------------------------------------------------------------------------------ phases
+
+    async def _wait(self) -> Next:
+        scene = await self._scene()
+        if why := forbids(scene, self._visit):
+            return "left", why
+        self._check_may_go_on(scene, self._its.terms.visit_s)
+        world, status = self._world, status_of(scene.nodes[self._name])
+        gates.check_alone(self._name, "", map(world.ledger.run, world.ledger.unended()))
+        if stands := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
+            raise _not_yet(f"{stands[0]} stands: spares are for that first")
+        if any(spare.state not in ("parked", "spent") for spare in status.spares):
+            raise _not_yet("a standby, or a spare that is being taken, is on it")
+        for job in self._jobs():
+            select(
+                Request(node=self._name, job=job), scene.nodes, world.policy, world.ledger.claims(time.time())
+            )
+        return "leaving", "its turn has come"
+
+    async def _leave(self) -> Next:
+        while not (failure := await self._follow(self._runs(reset=False))):
+            scene = await self._scene()
+            if why := forbids(scene, self._visit):
+                return "reopening", why
+            self._check_may_go_on(scene, self._its.terms.soak_s)
+            if not self._jobs():
+                if not (await self._status()).cordoned:
+                    await self._order("node.cordon", {"reason": f"maintenance {self._id}"})
+                return "draining", "no rank is on it"
+            await self._run(Request(node=self._name, job=self._jobs()[0]))
+        return "reopening", failure
+
+    async def _drain(self) -> Next:
+        world, scene, visit = self._world, await self._scene(), self._visit
+        if why := forbids(scene, visit):
+            return "reopening", why
+        status, there = await self._status(), scene.slurm.nodes.get(self._name)
+        if not status.cordoned:
+            return "left", "somebody has lifted its cordon"
+        if self._jobs():
+            return "leaving", "a rank has come to it"
+        if visit.work == "evict":
+            return "quarantined", f"{world.ledger.incident(visit.incident).title} ({visit.incident})"
+        self._check_may_go_on(scene, self._its.terms.soak_s)
+        if there and not drains.is_out(there):
+            raise _not_yet("Slurm does not show it drained; where somebody has resumed it, that stands")
+        for job, why in staying(scene, visit):
+            raise _not_yet(f"it drains at job end: job {job.id}, {why}")
+        for spare in status.spares:
+            await self._order("spare.end", {"session": spare.session})
+        if any(job.name == POOL + self._name for job in scene.jobs_on[self._name]):
+            await self._slurm("release")
+        if visit.work in POWERS_OFF and any(
+            not job.name.startswith(POOL) for job in scene.jobs_on[self._name]
+        ):
+            await self._slurm("shrink")
+        await self._order("node.clear", {})
+        return ("testing" if visit.work == "none" else "working"), "nobody uses it"
+
+    async def _work(self) -> Next:
+        work = self._visit.work
+        if work in ("repair", "replace"):
+            if time.time() > self._its.end_unix_s:
+                return "quarantined", "the window is over, and nobody has said that the work on it is done"
+            raise Refused(
+                "not-confirmed", f"it is yours; afterwards `gridctl maintain done {self._id} {self._name}`"
+            )
+        if not self._runs(reset=True):
+            stale = self.tries or time.time() - self._visit.at_unix_s > _AGAIN_S_MAX
+            if (stale or self._its.state != "running") and not await self._was_ordered("renew"):
+                return "draining", "the work has not begun: all is looked at again"
+            if work == "command" or self._visit.renews:
+                ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
+                said = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
+                if ran.status or work == "command":
+                    return ("quarantined" if ran.status else "testing"), said
+            await self._run(Request(runbook="reset", node=self._name))
+        failure = await self._follow(self._runs(reset=True))
+        return ("quarantined", failure) if failure else ("testing", "it has booted")
+
+    async def _test(self) -> Next:
+        world, status, soak_s = self._world, await self._status(), self._its.terms.soak_s
+        if not status.cordoned:
+            return "left", "somebody has lifted its cordon before its test was over"
+        for tier, seconds in acceptance.tiers(soak_s):
+            self.why = f"tier {tier}, {seconds:.0f} s"
+            told = await self._order("node.load", {"seconds": seconds}, tier, seconds + _BESIDE_A_LOAD_S)
+            if faults := list(acceptance.faults(report := msgspec.convert(told, LoadReport), status.gpus)):
+                return "quarantined", f"it has failed its test ({tier}): {'; '.join(faults[:8])}"
+        seq, until_s = (await self._status()).stream_seq, time.monotonic() + _AGAIN_S_MAX
+        while world.followers.seqs.get(self._name, 0) < seq:
+            if time.monotonic() > until_s:
+                raise _not_yet("the watchdog has not heard all that it has told")
+            await asyncio.sleep(_LOOK_S)
+        if (verdict := world.sentinel.verdict(self._name)) in ("suspect", "faulty"):
+            found = [line for its in world.sentinel.findings(self._name) for line in its.why[:1]]
+            return "quarantined", f"the watchdog finds it {verdict} in its test: {'; '.join(found[:8])}"
+        return (
+            "returning",
+            f"passed: {soak_s:g} s of load, {acceptance.counters(report)} error counters compared",
+        )
+
+    async def _return(self) -> Next:
+        world, visit = self._world, self._visit
+        if (case := world.ledger.upkeep.cases.get(self._name)) and case.test != self._id:
+            return "left", f"{visit.why}, but it is in quarantine: {case.reason}"
+        world.warden.release(self._name, visit.why, self._gate.who)
+        close_incident(world.ledger, visit.incident, f"{self._name} is renewed ({self._id})")
+        return "renewed", visit.why + await self._open()
+
+    async def _reopen(self) -> Next:
+        world, visit = self._world, self._visit
+        out = visit.cordoned or self._name in world.ledger.upkeep.cases
+        if out or world.sentinel.verdict(self._name) == "faulty":
+            return "left", f"{visit.why}; its cordon stays as it is"
+        return "left", visit.why + await self._open()
+
+    def _given_up(self, phase: str, error: GridctlError) -> Next | None:
+        """What becomes of it if it cannot wait for this any longer."""
+        code, its = error.code if isinstance(error, Refused) else "", self._its
+        stuck_s = time.monotonic() - self._stuck_s if self._stuck_s else 0.0
+        if phase == "waiting":
+            return ("left", str(error)) if code in _FINAL else None
+        if phase in ("leaving", "draining"):
+            return (
+                ("reopening", str(error)) if its.state == "ending" or code in (*_FINAL, "not-owner") else None
+            )
+        stuck = stuck_s > _STUCK_S or (stuck_s > _AGAIN_S_MAX and its.state == "ending")
+        if phase in ("working", "testing"):
+            over = code == "step-failed" or (stuck and code != "not-confirmed")
+            return ("quarantined", f"how {phase} has ended is not known: {error}") if over else None
+        return ("left", f"{self._visit.why}; it is not open yet: {error}") if stuck else None
+
+    # ------------------------------------------------------------------------------------------- parts
+
+    async def _open(self) -> str:
+        """Lifts our cordon, and parks what it had. Returns what is to be said of that."""
+        world, visit = self._world, self._visit
+        if (await self._status()).cordon_owner == "gridctl":
+            await world.uncordon(self._name, self._gate, repaired=visit.cordoned or bool(visit.incident))
+        scene, status = await self._scene(), await self._status()
+        if self._name in world.ledger.drains and self._name in scene.slurm.nodes:
+            raise _not_yet("Slurm has not been told yet")
+        if why := scene.slurm.taken(self._name) or status.cordon_reason:
+            return "" if why == visit.why else f"; {why}"
+        had = [its.gpus for its in status.spares] + [its.gpus for its in at_work(scene.nodes[self._name])]
+        try:
+            for number, gpus in enumerate(visit.parks):
+                if gpus in had:
+                    had.remove(gpus)
+                else:
+                    await self._order("spare.park", {"gpus": gpus}, f"park-{number}", 300.0)
+            if holds_again(scene, visit):
+                await self._slurm("hold")
+        except Refused as error:
+            if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to call it idle
+                raise
+            return f"; no spare is parked on it: {error}"
+        return ""
+
+    def _check_may_go_on(self, scene: Scene, needs_s: float) -> None:
+        its = self._its
+        self._world.may_begin("fleet")
+        if its.state != "running" or time.time() + needs_s > its.end_unix_s:
+            raise _not_yet("the window has no time left" if its.state == "running" else its.why)
+        refuse_if_fatal(list(preflight.of_node(scene.nodes[self._name], "", scene.policy)))
+        for why in delays(scene, self._visit, its.terms, time.time(), its.end_unix_s):
+            raise Refused("not-owner", why)  # of a node that is out already: it is given back
+
+    async def _run(self, request: Request) -> None:
+        """Plans and applies. Its incident is in hand from the start, so nobody is woken for it."""
+        world, gate = self._world, self._gate
+        gates.check_alone(self._name, request.job, map(world.ledger.run, world.ledger.unended()))
+        plan = await world.plan(replace(request, who=gate.who))
+        if world.ledger.incident(plan.incident).kind == "manual":
+            actions.act(world.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
+        if plan.standing or (plan.cuts and self._its.state != "running"):
+            raise _not_yet(f"{plan.job} stands" if plan.standing else self._its.why)
+        if why := gates.for_a_person(plan):
+            if (opened := world.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
+                close_incident(world.ledger, opened.id, f"{self._id} leaves {self._name} to a person")
+            raise Refused("not-possible", f"its swap is for a person: {'; '.join(why)}")
+        await world.apply(plan.id, replace(gate, digest=plan.digest))
+
+    async def _follow(self, runs: list[Run]) -> str:
+        """Until these have ended. Returns how one has failed."""
+        for name in [its.id for its in runs]:
+            while (run := self._world.ledger.run(name)).state not in ENDS:
+                if run.state == "held":
+                    self._alarm(run)
+                    raise _not_yet(f"run {name} is held for a person: {run.text}")
+                if run.state == "interrupted":
+                    await self._world.resume(name, self._gate)
+                await asyncio.sleep(_LOOK_S)
+            if run.state != "done":
+                self._alarm(run)
+                return f"run {name} is {run.state}: {run.text}"
+        return ""
+
+    def _pause(self, why: str) -> None:
+        """What has gone wrong with one node may do so with all."""
+        if self._its.state in ("running", "scheduled"):
+            self._world.maintainer.note(self._its, "paused", f"{self._name}: {why}")
+
+    def _alarm(self, run: Run) -> None:
+        """A swap that has gone wrong concerns a job, which nobody has in hand: an incident of its own."""
+        ledger, why = self._world.ledger, f"run {run.id} is {run.state}: {run.text}"
+        if ("alarm", run.id) not in ledger.said:
+            self._pause(why)
+            about = {
+                "incident": f"i-{secrets.token_hex(4)}",
+                "state": "open",
+                "kind": "maintenance",
+                "job": run.job,
+            }
+            ledger.append(
+                "incident",
+                {**about, "node": run.node, "title": f"{self._id}: {why}", "key": ["alarm", run.id]},
+            )
+
+    def _found(self) -> Visit:
+        node = self._world.nodes[self._name]
+        seated = [(its.seat, its.gpus) for its in at_work(node)] + [
+            (s.seat, s.gpus) for s in status_of(node).spares
+        ]
+        return replace(
+            self._visit,
+            jobs=self._jobs(),
+            cordoned=status_of(node).cordoned,
+            hardware=self._world.warden.hardware(self._name),
+            parks=[gpus for seat, gpus in seated if not seat.managed],
+            allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
+            pooled=any(its.seat.allocation and not its.seat.slot_of for its in status_of(node).spares),
+        )
+
+    async def _order(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
+        """`once`: names one that is never done twice."""
+        await self._status()
+        self._world.may_begin("fleet")
+        call = to_node(self._world.nodes[self._name], kind, "", args, deadline_s)
+        return await order(self._world, call, self._gate.who, once and f"{self._id}.{once}")
+
+    async def _was_ordered(self, once: str) -> bool:
+        await self._status()
+        try:
+            await self._world.agents.op(self._world.nodes[self._name].url, f"{self._id}.{once}")
+        except AgentRefused as error:
+            if error.code != "not-found":
+                raise
+            return False
+        return True
+
+    async def _slurm(self, verb: str) -> None:
+        wish = SlurmWish(target=self._name, count=1, incident=self._visit.incident, gate=self._gate)
+        await self._world.scheduler.answer(verb, wish)
+
+    async def _scene(self) -> Scene:
+        await self._world.look({self._name})
+        return await self._world.maintainer.scene()
+
+    async def _status(self) -> NodeStatus:
+        node = (await self._world.look({self._name})).get(self._name)
+        if node is None or not node.reachable:
+            raise Refused("node-unreachable", f"{self._name} does not answer")
+        return status_of(node)
+
+    def _jobs(self) -> list[str]:
+        return sorted({rank.job for rank in at_work(self._world.nodes[self._name])})
+
+    def _runs(self, *, reset: bool) -> list[Run]:
+        ledger, ours = self._world.ledger, (self._gate.who, self._name, reset)
+        plans = {run: ledger.plans[plan] for run, (plan, _) in ledger.runs.items()}
+        return [
+            ledger.run(run)
+            for run, its in plans.items()
+            if (its.who, its.node, its.runbook == "reset") == ours
+        ]
+
+    @property
+    def _its(self) -> Maintenance:
+        return self._world.ledger.upkeep.maintenances[self._id]
+
+    @property
+    def _visit(self) -> Visit:
+        return next(visit for visit in self._its.visits if visit.node == self._name)
+
+    @property
+    def _gate(self) -> Gate:
+        """The consent to the whole, for each of its parts."""
+        gate = self._its.gate
+        assert gate is not None
+        return Gate(who=f"{gate.who}/{self._id}", reason=gate.reason, yes=True)
+
+
+def _not_yet(why: str) -> Refused:
+    return Refused("not-now", why)

@@ -1,0 +1,1 @@
+"""Make plans and execute their runs."""

@@ -1,0 +1,77 @@
+"""Nodes in their surroundings, out of what the controller has at hand: a recovery waits for nobody here."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from gridctl.assess.caps import DAY_S
+from gridctl.assess.spares import Candidate
+from gridctl.assess.topology import pairs, places
+from gridctl.model.fleet import Node
+from gridctl.model.hostlist import expand
+from gridctl.model.topology import Latency, Place
+from gridctl.ports.agents import AgentError
+from gridctl.runbook import quarantine
+from gridctl.runbook.swap.spares import candidate
+
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+_PROBES, _AT_ONCE = 5, 64
+
+
+def placed(world: "Controller") -> list[Place]:
+    """Of all nodes, by name."""
+    fleet, slurm, now_unix_s = world.fleet, world.scheduler.seen, time.time()
+    nodes = [world.nodes[name] for name in sorted(world.nodes)]
+    plugged = {name: its.switches[0] for name, its in slurm.nodes.items() if its.switches}
+    plugged |= {name: switch.name for switch in fleet.switch for name in expand(switch.nodes)}
+    samples = {node.name: world.devices.of(node.name) for node in nodes}
+    renamed = quarantine.renamed(world.ledger.upkeep.cases.values(), world.nodes)
+    return [
+        replace(its, barred=renamed.get(its.node) or slurm.bar(its.node, now_unix_s))
+        for its in places(nodes, samples, plugged, fleet.switch, fleet.zone)
+    ]
+
+
+def candidates(world: "Controller", names: Iterable[str]) -> dict[str, Candidate]:
+    """Those of these nodes that have ever answered."""
+    forecasts = world.assessor.forecasts(name for name in names if world.nodes[name].status)
+    record, now_unix_s, found = world.ledger.record, time.time(), {}
+    for place in placed(world):
+        if (name := place.node) in forecasts:
+            repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago
+            found[name] = replace(
+                candidate(world.nodes[name]),
+                place=place,
+                verdict=world.sentinel.verdict(name),
+                repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
+                faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
+                p_24h=forecasts[name].p_24h,
+            )
+    return found
+
+
+async def latencies(world: "Controller") -> list[Latency]:
+    """The agents that answer time their neighbours now; the best of a few tries counts."""
+    slo, room = world.policy.slo, asyncio.Semaphore(_AT_ONCE)
+
+    async def measure(node: Node, peer: Node) -> Latency:
+        found: list[float] = []
+        with contextlib.suppress(AgentError):
+            async with room:
+                while len(found) < _PROBES and (
+                    its := await world.agents.probe(node.url, peer.name, peer.url)
+                ):
+                    found.append(its)
+        slo_us = slo.rack_latency_us if node.rack == peer.rack != "" else slo.cross_latency_us
+        return Latency(
+            node.name, peer.name, min(found, default=None), slo_us, min(found) <= slo_us if found else None
+        )
+
+    heard = [node for node in world.nodes.values() if node.reachable]
+    return await asyncio.gather(*(measure(*pair) for pair in pairs(heard)))

@@ -1,0 +1,1 @@
+"""Query and change Slurm's nodes and jobs."""

@@ -1,0 +1,175 @@
+"""Changes of Slurm's jobs: one-node jobs that hold spares, and nodes that are taken out of live jobs."""
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from gridctl.control.runs.operations import order
+from gridctl.control.runs.placement import candidates
+from gridctl.errors import ConfigError, Refused
+from gridctl.model.fleet import at_work, jobs, several, state_of
+from gridctl.model.hostlist import compress
+from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmWish
+from gridctl.ports.slurm import Slurm
+from gridctl.runbook.engine.calls import to_node
+from gridctl.runbook.slurm import drains
+from gridctl.runbook.slurm.allocations import POOL, allocations_in, fears_down, in_use, keeps
+from gridctl.runbook.swap.selection import status_of
+
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+#: What will happen in words, and what makes it happen.
+Change = tuple[str, Callable[[], Awaitable[None]]]
+
+
+async def hold(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+    """Fills the pool up, the soundest idle nodes first. A job whose spare has become a rank is not of it."""
+    if not (script := slurm.access.spare_job):
+        raise ConfigError("[slurm] of fleet.toml names no spare_job, the file for sbatch (docs/slurm.md)")
+    nodes, pool = await world.survey(set()), await pool_of(slurm)
+    group = {its.name: nodes[its.name].rack * wish.per_rack for its in among if its.name in nodes}
+    free = {name for name in group if state_of(nodes[name]) == "ready" and not at_work(nodes[name])}
+    held = Counter(group[name] for name in free & pool.keys())
+    idle = {its.name for its in among if its.state.available and not (its.state.running or its.comment)}
+    known, chosen = candidates(world, (free & idle) - pool.keys()), []
+    for name in sorted(known, key=lambda name: (known[name].faults_30d, known[name].p_24h, name)):
+        sound = known[name].verdict in ("healthy", "blind") and not known[name].place.barred
+        if sound and held[group[name]] < wish.count:
+            chosen.append(name)
+            held[group[name]] += 1
+    short = several(
+        f"{its or 'the pool'} has {held[its]}" for its in {*group.values()} if held[its] < wish.count
+    )
+    lacks = f"no further node is idle and sound: {short} of {wish.count}" if short else ""
+    if lacks and not chosen:
+        raise Refused("no-spare", lacks)
+
+    async def make() -> None:
+        for name in chosen:
+            await slurm.submit(POOL + name, name, script)
+
+    text = f"{compress(chosen)}: a job each that parks spares" if chosen else "the pool has that many"
+    return "; ".join(filter(None, (text, lacks))), make
+
+
+async def release(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+    """The spares are ended by their agents first, which know whether one has just been taken."""
+    names = {its.name for its in among}
+    pool = {name: job for name, job in (await pool_of(slurm)).items() if name in names}
+    nodes = await world.look(set(pool))
+    used = {name: why for name, job in pool.items() if job.nodes and (why := in_use(nodes.get(name), job))}
+    stay = several(f"{name} stays: {why}" for name, why in used.items())
+    if used and used.keys() == pool.keys():
+        raise Refused("not-idle", stay)
+
+    async def make() -> None:
+        for name in sorted(pool.keys() - used):
+            if pool[name].nodes:
+                await _vacate(world, name, pool[name], wish)
+            await slurm.cancel(pool[name].id)
+
+    text = f"{compress(pool.keys() - used)}: given back to Slurm" if pool else "no job holds spares there"
+    return "; ".join(filter(None, (text, stay))), make
+
+
+async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+    """Out of the allocations whose ranks have left it. It cannot be put back."""
+    name = (node := _one(among)).name
+    nodes, there = await world.survey({name}), await jobs_on(slurm, name)
+    if not there:
+        raise Refused("not-now", f"no job of Slurm has {name}")
+    for job in there:
+        if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(world, job, name):
+            raise Refused("not-idle", f"{name} drains at job end: {_called(job)} keeps it, {why}")
+
+    async def make() -> None:
+        for job in there:
+            await _vacate(world, name, job, wish)
+            try:
+                await slurm.shrink(job.id, [its for its in job.nodes if its != name])
+            except Refused as refused:  # without slurmdbd 22.05 resizes a job once
+                fears = [why for its in there if (why := await _fears_down(slurm, its))]
+                if why := "".join(fears[:1]) or "its drain is not ours" * (not drains.is_ours(node)):
+                    text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
+                    raise Refused("not-possible", text) from None
+                await slurm.down(name, node.reason)
+                return
+
+    text = f"{name} leaves {', '.join(map(_called, there))} for good; what else that runs there ends"
+    return f"{text}. Where Slurm will not resize, it is set DOWN if that ends no job", make
+
+
+async def down(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+    """Only if every job that it would end was named; else it drains."""
+    name = _one(among).name
+    if why := drains.objection("down", among[0]):
+        raise Refused("not-now", f"{why}; nothing was changed")
+    node, ended = (await world.survey({name})).get(name), {}
+    for job in await jobs_on(slurm, name):
+        works = in_use(node, job) if node and node.reachable else ""
+        if why := keeps(job, name) or works or await _fears_down(slurm, job) or _needs(world, job, name):
+            ended[job.id] = f"{_called(job)}: {why}"
+    reason = drains.reason_of(wish.gate.who, wish.gate.reason, wish.incident) if wish.gate else ""
+    which = "; ".join(ended.values())
+    if ended.keys() <= set(wish.ends):
+        return f"{name}: DOWN, which ends {which or 'no job'}", partial(slurm.down, name, reason)
+    anyway = " ".join(f"--end-job {number}" for number in ended)
+    text = f"{name} drains at job end, and is not set DOWN without {anyway}. That would end {which}"
+    return text, partial(slurm.drain, [name], reason)
+
+
+async def pool_of(slurm: Slurm) -> dict[str, SlurmJob]:
+    """Our jobs that hold spares, or wait to, by node."""
+    ours = (job for job in await slurm.jobs() if job.live and job.user_id == slurm.user_id)
+    return {job.name.removeprefix(POOL): job for job in ours if job.name.startswith(POOL)}
+
+
+async def jobs_on(slurm: Slurm, name: str) -> list[SlurmJob]:
+    """Those that have the node now."""
+    return [job for job in await slurm.jobs() if job.live and name in job.nodes]
+
+
+async def _fears_down(slurm: Slurm, job: SlurmJob) -> str:
+    try:
+        return fears_down(await slurm.script(job.id))
+    except Refused:
+        return "it has no script, as salloc's"
+
+
+async def _vacate(world: "Controller", name: str, job: SlurmJob, wish: SlurmWish) -> None:
+    node = (await world.look({name}))[name]
+    if why := in_use(node, job):
+        raise Refused("not-idle", f"{name}: {why}")
+    for spare in status_of(node).spares:
+        if wish.gate and spare.connected and spare.seat.allocation == str(job.id):
+            await order(world, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
+    for task in status_of(node).supervisors:  # Slurm would kill them, and srun take that for a failure
+        launcher = task.seat.launcher
+        if wish.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
+            await order(world, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
+
+
+def _needs(world: "Controller", job: SlurmJob, name: str) -> str:
+    """Why the job may miss what it has on that node, also a silent one; "": its ranks are elsewhere."""
+    moved = {move.allocation for plan in world.ledger.plans.values() for move in plan.moves}
+    if str(job.id) not in moved | allocations_in(world.nodes.values()):
+        return "what its tasks there do is not known"
+    for its in jobs(world.nodes.values()):
+        if not any(rank.seat.allocation == str(job.id) for rank in its.ranks):
+            continue
+        unknown = any((rank.node, rank.state) == (name, "unknown") for rank in its.ranks)
+        if unknown or len(its.ranks) + len(its.absent) < its.world_size:
+            return f"a rank of {its.name} may still train there"
+    return ""
+
+
+def _one(among: list[SlurmNode]) -> SlurmNode:
+    if len(among) != 1:
+        raise Refused("bad-request", "this is done to one node at a time")
+    return among[0]
+
+
+def _called(job: SlurmJob) -> str:
+    return f"job {job.id} ({job.name}, of {job.user})"

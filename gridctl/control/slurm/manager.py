@@ -1,0 +1,252 @@
+"""What is asked of Slurm, journaled before and after. And gridctl's cordons are drains there."""
+
+import asyncio
+import logging
+import secrets
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from gridctl.control.slurm.allocations import Change, down, hold, release, shrink
+from gridctl.errors import ConfigError, GridctlError, Refused
+from gridctl.journal.state import POLICY
+from gridctl.model.fleet import at_work
+from gridctl.model.hostlist import compress, expand
+from gridctl.model.plans import Gate
+from gridctl.model.slurm import Reservation, SlurmNode, SlurmWish
+from gridctl.ports.slurm import Slurm
+from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.runbook.engine import gates
+from gridctl.runbook.slurm import drains
+
+if TYPE_CHECKING:
+    from gridctl.control.controller import Controller
+
+_OF_JOBS = {"hold": hold, "release": release, "shrink": shrink, "down": down}
+LISTS = ("nodes", "jobs", "reservations")
+CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", *_OF_JOBS)
+_SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
+#: So often Slurm is asked about its nodes, and about a cordon that it does not show yet.
+_AGAIN_S = 15.0
+
+log = logging.getLogger("gridctl.control")
+
+
+class Scheduler:
+    """One for each controller. Slurm is read right before each change; it offers nothing more atomic."""
+
+    def __init__(self, world: "Controller") -> None:
+        self._world, self._one = world, asyncio.Lock()
+        self._mirroring: asyncio.Task[None] | None = None
+        self._due: dict[str, bool] = {}
+        self._again_s, self._trouble = 0.0, ""
+        self.seen = drains.Seen()  #: the last that Slurm has said
+
+    async def answer(self, verb: str, wish: SlurmWish) -> tuple[Any, str]:
+        """A list, or a change in words; and `Slurm.detour`. Raises `Refused`, `ConfigError`."""
+        slurm = self.slurm()
+        try:
+            if verb in LISTS:
+                return await getattr(slurm, verb)(), slurm.detour
+            async with self._one:
+                return await self._change(slurm, verb, wish), slurm.detour
+        except SlurmAway as error:
+            raise Refused("slurm-away", str(error)) from None
+
+    async def look(self) -> drains.Seen:
+        """As it is now; nothing without Slurm. Raises `SlurmAway`, `Refused`, `ConfigError`."""
+        if self._world.fleet.slurm is not None:
+            slurm = self.slurm()
+            self.seen = drains.Seen(await slurm.nodes(), await slurm.reservations())
+        return self.seen
+
+    async def turn(self) -> None:
+        """Each cordon is drained once: where a person resumes the node in Slurm, that stands."""
+        world = self._world
+        if world.fleet.slurm is None or (self._mirroring and not self._mirroring.done()):
+            return
+        due = {
+            name: cordoned
+            for name, node in world.nodes.items()
+            if node.reachable and node.status and not world.read_only
+            if (cordoned := node.status.cordon_owner == "gridctl") != (name in world.ledger.drains)
+        }
+        if due != self._due or time.monotonic() > self._again_s:
+            self._again_s, self._mirroring = (
+                time.monotonic() + _AGAIN_S,
+                asyncio.create_task(self._mirror(due)),
+            )
+        self._due = due
+
+    async def close(self) -> None:
+        if self._mirroring:
+            self._mirroring.cancel()
+            await asyncio.gather(self._mirroring, return_exceptions=True)
+
+    def slurm(self) -> Slurm:
+        """Raises `ConfigError` where there is none."""
+        if self._world.fleet.slurm is None:
+            raise ConfigError(
+                "fleet.toml has no table [slurm]: an empty one uses Slurm's commands (docs/slurm.md)"
+            )
+        return Slurm(self._world.fleet.slurm)
+
+    async def _change(self, slurm: Slurm, verb: str, wish: SlurmWish) -> str:
+        if wish.incident:
+            self._world.ledger.incident(wish.incident)
+        if verb in _OF_JOBS:
+            among = await (_named(slurm, wish.target) if wish.target else slurm.nodes())
+            text, make = await _OF_JOBS[verb](self._world, slurm, wish, among)
+        elif verb == "signal":
+            text, make = await _signal(slurm, wish)
+        elif verb == "unreserve":
+            text, make = await _unreserve(slurm, wish)
+        elif verb == "reserve":
+            text, make = _reserve(slurm, wish, await _named(slurm, wish.target))
+        else:
+            text, make = self._of_nodes(slurm, verb, wish, await _named(slurm, wish.target))
+        if wish.gate is not None:
+            gates.check_meant(wish.name, wish.gate)
+            nodes = [] if verb in ("signal", "unreserve") else expand(wish.target)
+            about = {
+                "id": wish.target,
+                "incident": wish.incident,
+                "node": nodes[0] if len(nodes) == 1 else None,
+            }
+            await self._make(verb, (text, make), wish.gate, about)
+        return text
+
+    def _of_nodes(self, slurm: Slurm, verb: str, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
+        for node in nodes:
+            if why := drains.objection(verb, node) or self._own_objection(verb, node.name):
+                raise Refused("not-now", f"{why}; nothing was changed")
+        names, gate = [node.name for node in nodes], wish.gate or Gate(who="")
+        if verb == "resume":
+            return f"{compress(names)}: open for new jobs", partial(slurm.resume, names)
+        text = "no new jobs" if verb == "drain" else "rebooted, and down until `gridctl slurm resume`"
+        if busy := [node.name for node in nodes if node.state.running]:
+            text += f"; {compress(busy)} {verb}s at job end"
+        reason = drains.reason_of(gate.who, gate.reason, wish.incident)
+        return f"{compress(names)}: {text}", partial(
+            slurm.drain if verb == "drain" else slurm.reboot, names, reason
+        )
+
+    def _own_objection(self, verb: str, name: str) -> str:
+        node, incident = self._world.nodes.get(name), self._world.ledger.incidents.open_on(name)
+        if verb == "resume" and node and node.status and node.status.cordoned:
+            return f"{name} is cordoned: `gridctl uncordon {name}` comes first"
+        if verb == "reboot" and node and at_work(node):
+            return f"ranks train on {name}: `gridctl swap plan {name}` moves them"
+        if verb == "reboot" and incident and incident.kind != "manual" and not incident.evidence:
+            return (
+                f"a reboot of {name} destroys the evidence of {incident.id}: `gridctl collect {incident.id}`"
+            )
+        return ""
+
+    async def _make(self, verb: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
+        (text, make), ledger = change, self._world.ledger
+        self._world.may_begin("fleet")
+        if any(
+            node.status and "fleet" in node.status.frozen
+            for node in self._world.nodes.values()
+            if node.reachable
+        ):
+            raise Refused("frozen", "the fleet is frozen: `gridctl thaw` when the reason is gone")
+        said = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
+        ledger.append("audit", {**said, "state": "begun", "text": f"{text} ({gate.reason})"})
+        try:
+            await make()
+        except GridctlError as error:
+            state = "unknown" if isinstance(error, SlurmAway) else "failed"
+            ledger.append("audit", {**said, "state": state, "text": str(error)})
+            raise
+        ledger.append("audit", {**said, "state": "done", "text": text})
+
+    async def _mirror(self, due: dict[str, bool]) -> None:
+        before, self._trouble = self._trouble, ""
+        try:
+            for name in sorted(due.keys() & (await self.look()).nodes.keys()):
+                async with self._one:
+                    (node,) = await _named(slurm := self.slurm(), name)
+                    await (self._cordoned if due[name] else self._uncordoned)(slurm, node)
+        except Exception as error:
+            self._trouble = str(error)
+            if self._trouble != before:
+                log.warning("Slurm is not in step (cordons: %s): %s", compress(due) or "none", error)
+
+    async def _cordoned(self, slurm: Slurm, node: SlurmNode) -> None:
+        ledger, status = self._world.ledger, self._world.nodes[node.name].status
+        assert status is not None
+        runs = [run for run in ledger.all_runs() if run.node == node.name]
+        who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
+        gate = Gate(who=who, reason=f"cordoned: {status.cordon_reason}")
+        reason = drains.reason_of(who, gate.reason, incident)
+        if node.reason == reason or not (drains.objection("drain", node) or drains.is_ours(node)):
+            change = f"{node.name}: no new jobs", partial(slurm.drain, [node.name], reason)
+            await self._make(
+                "drain", change, gate, {"node": node.name, "incident": incident, "drain": reason}
+            )
+
+    async def _uncordoned(self, slurm: Slurm, node: SlurmNode) -> None:
+        ledger = self._world.ledger
+        drain = ledger.drains[node.name]
+        about = {"node": node.name, "incident": drain["incident"], "drain": ""}
+        other = "" if node.reason == drain["drain"] else f"{node.name} has another reason by now"
+        if why := drains.objection("resume", node) or other:
+            ledger.append(
+                "audit", {"what": "slurm-resume", "who": POLICY, "state": "left", "text": why, **about}
+            )
+        else:
+            change = f"{node.name}: open for new jobs", partial(slurm.resume, [node.name])
+            await self._make("resume", change, Gate(who=POLICY, reason="its cordon was lifted"), about)
+
+
+async def _named(slurm: Slurm, hostlist: str) -> list[SlurmNode]:
+    try:
+        names = expand(hostlist or " ")
+    except ValueError as error:
+        raise Refused("bad-request", str(error)) from None
+    known = {node.name: node for node in await slurm.nodes()}
+    if strange := set(names) - set(known):
+        raise Refused(
+            "unknown-node", f"Slurm has no node {compress(strange)[:200]}: see `gridctl slurm nodes`"
+        )
+    return [known[name] for name in names]
+
+
+def _reserve(slurm: Slurm, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
+    start_unix_s = wish.start_unix_s or int(time.time())
+    its = Reservation(
+        name=drains.RESERVED + "-".join(filter(None, (wish.incident, secrets.token_hex(3)))),
+        nodes=[node.name for node in nodes],
+        start_unix_s=start_unix_s,
+        end_unix_s=start_unix_s + 60 * wish.minutes,
+        flags=["MAINT", "IGNORE_JOBS"],
+    )
+    when = f"for {wish.minutes} minutes from {time.strftime('%F %R UTC', time.gmtime(start_unix_s))}"
+    named = f" as {its.name}" if wish.gate else ""
+    return f"{compress(its.nodes)}: reserved {when}{named}; jobs that run go on", partial(slurm.reserve, its)
+
+
+async def _unreserve(slurm: Slurm, wish: SlurmWish) -> Change:
+    if wish.target not in [its.name for its in await slurm.reservations()]:
+        raise Refused(
+            "unknown-name", f"Slurm has no reservation {wish.target}: see `gridctl slurm reservations`"
+        )
+    if not wish.target.startswith(drains.RESERVED):
+        raise Refused("not-owner", f"{wish.target} is somebody else's reservation, who alone ends it")
+    return f"{wish.target}: ended", partial(slurm.unreserve, wish.target)
+
+
+async def _signal(slurm: Slurm, wish: SlurmWish) -> Change:
+    if (name := wish.signal.upper().removeprefix("SIG")) not in _SIGNALS:
+        raise Refused("bad-request", f"{wish.signal!a} is none of {', '.join(_SIGNALS)}")
+    job = next(
+        (its for its in await slurm.jobs() if str(its.id) == wish.target and its.state == "RUNNING"), None
+    )
+    if job is None:
+        raise Refused("unknown-job", f"no job {wish.target} runs: see `gridctl slurm jobs`")
+    text = (
+        f"job {job.id} ({job.name}, of {job.user}): SIG{name} to all tasks, which end unless they handle it"
+    )
+    return text, partial(slurm.signal, job.id, name)

@@ -1,0 +1,1 @@
+"""Findings that several nodes share, and the circuit breaker."""

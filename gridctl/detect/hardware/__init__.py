@@ -1,0 +1,1 @@
+"""Findings about GPUs and hosts, from samples and logs."""

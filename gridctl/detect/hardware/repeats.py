@@ -1,0 +1,48 @@
+"""Faults that a reboot only hides: the same GPU leaves the bus again, or its memory fails again.
+
+The rules and their limits are those of `gridctl diagnose`. They change what is to be done with the GPU, never
+whether a job moves.
+"""
+
+from msgspec.structs import replace
+
+from gridctl.model.findings import Finding
+from gridctl.rules.hardware import hardware
+
+#: Kind -> the rule, and the limit of [repeat] from which it holds.
+_RULES = {
+    "gpu_lost": ("gpu_lost.repeat", "losses"),
+    "ecc_uncorrectable_dram": ("memory.repeat", "memory_boots"),
+}
+_KEPT_MAX = 256
+_DAY_S = 86400.0
+
+
+class Relapses:
+    """One node's, over its boots. Whoever has repaired it begins a new one."""
+
+    def __init__(self) -> None:
+        self._seen_unix_s: dict[tuple[str, str, str], float] = {}  #: by address, kind and boot
+
+    def weighed(self, found: Finding, boot: str) -> Finding:
+        """The finding in the light of earlier boots. A site's own word on an Xid stands."""
+        if found.kind not in _RULES or not found.pci or found.rule.endswith("+site"):
+            return found
+        self._seen_unix_s[found.pci, found.kind, boot] = found.t_unix_s
+        if len(self._seen_unix_s) > _KEPT_MAX:
+            del self._seen_unix_s[next(iter(self._seen_unix_s))]
+        since_unix_s = found.t_unix_s - hardware().limit("repeat", "window_days") * _DAY_S
+        boots = sum(
+            key[:2] == (found.pci, found.kind) and t_unix_s >= since_unix_s
+            for key, t_unix_s in self._seen_unix_s.items()
+        )
+        name, limit = _RULES[found.kind]
+        if boots < hardware().limit("repeat", limit):
+            return found
+        row = hardware().rules[name]
+        leaves = found.preempt_job and not row.preempt
+        return replace(
+            found,
+            action=f"evacuate_and_{row.action}" if leaves else row.action,
+            why=[*found.why, f"in {boots} boots: {row.meaning} ({name})"],
+        )

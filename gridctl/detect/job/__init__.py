@@ -1,0 +1,1 @@
+"""Findings about jobs: hangs, stragglers and dead ranks."""

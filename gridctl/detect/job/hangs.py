@@ -1,0 +1,184 @@
+"""Training progress, by job: a hang of all, and a loss that is no number any more. Both are the job's.
+
+Utilisation is no progress: 512 GPUs that hung showed 100 % (github.com/marin-community/marin issue 7344).
+A job whose GPUs are idle has ended, and one of whose nodes is known to be faulty or silent has its reason.
+"""
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import Any
+
+from gridagent.signals.values import number
+from gridctl.detect.hardware.gpu_log import suppressed
+from gridctl.detect.liveness.heartbeat import Rhythm
+from gridctl.model.findings import Finding, Suppressed
+from gridctl.rules.tables import Heartbeat, Progress
+
+_JOBS_MAX = 1024
+_RANKS_MAX = 1 << 18
+#: A rank with so many finite losses in a row tells one in every report.
+_TELLS = 2
+#: A step is told so long after it has ended at most: agents send several together.
+_TOLD_WITHIN_S = 5.0
+
+#: Is the job, which was on these nodes, still on one of them?
+Runs = Callable[[str, set[str]], bool]
+#: Why the job may have stopped, since a time: (its nodes, since) -> reason, or "" if nothing is known.
+Reason = Callable[[set[str], float], str]
+#: Are GPUs of these nodes in use since then?
+Busy = Callable[[set[str], float], bool]
+
+
+class _Job:
+    __slots__ = (
+        "hangs",
+        "lost",
+        "nodes",
+        "pause_s",
+        "pauses",
+        "rhythm",
+        "runs",
+        "step",
+        "t_s",
+        "unexplained",
+    )
+
+    def __init__(self) -> None:
+        self.rhythm = Rhythm()
+        self.t_s = 0.0
+        self.step = float("-inf")
+        self.nodes: set[str] = set()
+        self.hangs = False
+        self.unexplained = False  #: it hangs, and nothing that is known of its nodes explains it
+        self.pauses = 0  #: such hangs that were over by themselves
+        self.pause_s = 0.0  #: the longest of them
+        self.runs: dict[Hashable, int] = {}  #: rank -> finite losses in a row; below 0: others since then
+        self.lost: set[Hashable] = set()  #: ranks whose loss is no number any more
+
+
+class Jobs:
+    """All jobs that report steps."""
+
+    def __init__(self, limits: Progress) -> None:
+        self._limits = limits
+        self._rhythm = Heartbeat(
+            silent_s=limits.hang_min_s,
+            phi=limits.phi,
+            intervals_min=limits.steps_min,
+            spread_min_share=limits.spread_min_share,
+            observers=1,
+            misses=1,
+            gone_s=limits.gone_min_s,
+        )
+        self._jobs: dict[str, _Job] = {}
+
+    def feed(self, t_s: float, node: str, v: Mapping[str, Any]) -> Iterator[Finding]:
+        """Takes one report of a rank."""
+        name, step = v.get("job"), number(v.get("step"))
+        if not isinstance(name, str) or step is None:
+            return
+        if (job := self._jobs.get(name)) is None:
+            if len(self._jobs) >= _JOBS_MAX:
+                return
+            job = self._jobs[name] = _Job()
+        job.nodes.add(node)
+        rank = v.get("rank")
+        if self._loses(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
+            steps = self._limits.nan_steps
+            why = f"the loss of {name} was no finite number for {steps} steps, up to {step:.0f}"
+            yield _finding(t_s, "numerical_corruption", "run_ab_test", "unknown", why, "progress.no-number")
+        if step == job.step:
+            return
+        if step < job.step:
+            job.nodes = {node}  # it has gone back to a checkpoint, perhaps with other nodes
+        elif job.unexplained:
+            job.pauses += 1
+            job.pause_s = max(job.pause_s, t_s - job.t_s)
+        job.rhythm.beat(t_s, self._rhythm)
+        job.t_s, job.step, job.hangs, job.unexplained = t_s, step, False, False
+
+    def _loses(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
+        """Is this the first rank whose loss has stopped being a number?
+
+        A loss that was not reported looks the same, so it counts only of a rank that told one step by step.
+        """
+        run = job.runs.get(rank, 0)
+        if loss is not None:
+            if run < _TELLS and (rank in job.runs or len(job.runs) < _RANKS_MAX):
+                job.runs[rank] = _TELLS if run < 0 and rank not in job.lost else max(run, 0) + 1
+                job.lost.discard(rank)
+            return False
+        if not run:
+            return False
+        job.runs[rank] = 0 if 0 < run < _TELLS else min(run, 0) - 1
+        if -job.runs[rank] != self._limits.nan_steps:
+            return False
+        job.lost.add(rank)
+        return len(job.lost) == 1
+
+    def resume(self, from_s: float, now_s: float) -> None:
+        """See `Watch.resume`."""
+        for job in self._jobs.values():
+            if job.t_s >= from_s:
+                job.t_s = now_s
+
+    def going_on(self, names: Iterable[str], node: str, missed_s: float, now_s: float) -> str:
+        """Which of these jobs has made steps since others first missed its node, and still does; or ""."""
+        for name in names:
+            job = self._jobs.get(name)
+            if job and node in job.nodes and job.t_s > missed_s + _TOLD_WITHIN_S:
+                still_s = now_s - job.t_s
+                if still_s < _TOLD_WITHIN_S or not job.rhythm.overdue(still_s, self._rhythm):
+                    return name
+        return ""
+
+    def hanging(
+        self, names: Iterable[str], node: str, heard_s: float, now_s: float, busy: Busy
+    ) -> tuple[str, float]:
+        """Which of these jobs hangs since its node was last heard, and when it made its last step; or ""."""
+        for name in names:
+            if (job := self._jobs.get(name)) is None or node not in job.nodes:
+                continue
+            still_s = now_s - job.t_s
+            if still_s < self._limits.gone_min_s or not self._too_long(job, still_s):
+                continue
+            stood = job.rhythm.silent(heard_s - job.t_s, self._rhythm)
+            if not stood and busy(job.nodes - {node}, job.t_s + still_s / 2):
+                return name, job.t_s
+        return "", 0.0
+
+    def tick(self, now_s: float, runs: Runs, reason: Reason, busy: Busy) -> Iterator[Finding | Suppressed]:
+        """Lets time pass."""
+        for name, job in sorted(self._jobs.items()):
+            silent_s = now_s - job.t_s
+            if job.hangs or not self._too_long(job, silent_s) or not runs(name, job.nodes):
+                continue
+            if not busy(job.nodes, job.t_s + silent_s / 2):
+                continue
+            job.hangs = True
+            why = f"no rank of {name} made a step for {silent_s:.0f} s, while its GPUs are in use"
+            found = _finding(now_s, "silent_hang", "collect_stacks_then_restart", "app", why, "progress.hang")
+            because = reason(job.nodes, job.t_s - silent_s)
+            job.unexplained = not because
+            yield suppressed(found, because, rule="progress.explained") if because else found
+
+    def _too_long(self, job: _Job, still_s: float) -> bool:
+        """Does neither the job's rhythm nor its habit of making pauses explain that it stands for so long?"""
+        if not job.rhythm.known(self._rhythm) or not job.rhythm.silent(still_s, self._rhythm):
+            return False
+        limits = self._limits
+        return job.pauses < limits.pauses_min or still_s > job.pause_s * limits.pause_longer
+
+
+def _finding(t_s: float, kind: str, action: str, fault: str, why: str, rule: str) -> Finding:
+    return Finding(
+        t_unix_s=t_s,
+        node="",
+        device="node",
+        kind=kind,
+        severity="critical",
+        action=action,
+        why=[why],
+        rule=rule,
+        layer="progress",
+        fault=fault,
+    )

@@ -1,0 +1,73 @@
+"""GPUs that are not told of any more, or never were, though their node speaks: unknown, never healthy."""
+
+from collections.abc import Iterator
+
+from gridctl.detect.hardware.gpu import Cleared
+from gridctl.model.findings import Finding
+from gridctl.rules.tables import Blindness
+
+_LAYER = "presence"
+#: A pause of the samples is one that is this many times as long as any before.
+_LONGER = 3.0
+
+
+class Absent:
+    """The GPUs of one node, by when they were sampled last (the reader's clock)."""
+
+    __slots__ = ("_first_unix_s", "_limits", "_longest_s", "_node", "_pauses", "_said", "seen_unix_s")
+
+    def __init__(self, node: str, limits: Blindness) -> None:
+        self._node = node
+        self._limits = limits
+        self.seen_unix_s: dict[str, float] = {}  #: GPU -> its last sample, whatever it said
+        self._first_unix_s: float | None = None  #: when GPUs were looked at first
+        self._pauses: dict[str, float] = {}  #: as they were at the last look
+        self._longest_s = 0.0  #: pause that has ended
+        self._said: dict[str, str] = {}  #: device -> kind
+
+    def silence(self, now_unix_s: float) -> None:
+        """The node itself says nothing: that its GPUs do not, either, is no news."""
+        self.seen_unix_s = dict.fromkeys(self.seen_unix_s, now_unix_s)
+
+    def look(self, now_unix_s: float, gpus: int) -> Iterator[Finding | Cleared]:
+        """The node speaks. `gpus`: so many it should have; 0: not known."""
+        if not self.seen_unix_s:
+            return
+        self._first_unix_s = now_unix_s if self._first_unix_s is None else self._first_unix_s
+        pauses = {name: now_unix_s - at_unix_s for name, at_unix_s in self.seen_unix_s.items()}
+        ended = [was_s for name, was_s in self._pauses.items() if pauses[name] < was_s]
+        self._longest_s = max([self._longest_s, *(was_s for was_s in ended if was_s <= self._limit_s())])
+        self._pauses = pauses
+        limit_s = self._limit_s()
+        gone = sorted(name for name, pause_s in pauses.items() if pause_s > limit_s)
+        now = dict.fromkeys(["node"] if len(gone) == len(pauses) > 1 else gone, "missing_data")
+        if len(pauses) < gpus and now_unix_s - self._first_unix_s >= self._limits.absent_s:
+            now.setdefault("node", "gpu_count_mismatch")
+        for device in [device for device, kind in self._said.items() if now.get(device) != kind]:
+            yield Cleared(self._said.pop(device), device, _LAYER)
+        for device in [device for device in now if device not in self._said]:
+            self._said[device] = now[device]
+            few = f"samples tell of {len(pauses)} GPUs, and the node has {gpus}"
+            why = (
+                f"no sample tells of {' or '.join(gone)} for {limit_s:.0f} s, though the node speaks: unknown"
+            )
+            mismatch = now[device] == "gpu_count_mismatch"
+            yield self._finding(now_unix_s, device, now[device], few if mismatch else why)
+
+    def _limit_s(self) -> float:
+        return max(self._limits.absent_s, _LONGER * self._longest_s)
+
+    def _finding(self, t_unix_s: float, device: str, kind: str, why: str) -> Finding:
+        return Finding(
+            t_unix_s=t_unix_s,
+            node=self._node,
+            device=device,
+            kind=kind,
+            severity="warning",
+            action="manual_review" if kind == "missing_data" else "drain_and_diagnose",
+            when="none" if kind == "missing_data" else "after_job",
+            why=[why],
+            rule="blind.absent" if kind == "missing_data" else "blind.count",
+            layer=_LAYER,
+            fault="monitor" if kind == "missing_data" else "node",
+        )

@@ -1,0 +1,91 @@
+"""What a log, a tool's output or telemetry means: one layer a module, the most severe diagnosis first.
+
+A layer is a function of all materials: it takes up what it understands and leaves the rest. No layer ever
+raises for what a material says. What no layer understands is a diagnosis of its own, `missing_data`.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from gridctl.diagnose.adhoc.progress import progress
+from gridctl.diagnose.adhoc.replicas import replicas
+from gridctl.diagnose.adhoc.resume import resume
+from gridctl.diagnose.adhoc.serials import spares
+from gridctl.diagnose.fleet import fleet
+from gridctl.diagnose.hardware import devices
+from gridctl.diagnose.host.nic import nic
+from gridctl.diagnose.host.rdma import rdma, slurmstepd
+from gridctl.diagnose.input.json_docs import refusals
+from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
+from gridctl.diagnose.job.checkpoint_files import checkpoint_files
+from gridctl.diagnose.job.cuda_log import cuda_log
+from gridctl.diagnose.job.flight_recorder import flight_recorder
+from gridctl.diagnose.job.nccl import nccl
+from gridctl.diagnose.job.torch_log import torch_log
+from gridctl.diagnose.slurm.events import slurm_events
+from gridctl.diagnose.slurm.states import slurm
+from gridctl.model.diagnosis import Diagnosis, Material, Why
+from gridctl.model.findings import SEVERITIES
+from gridctl.rules.tables import DetectPolicy
+
+#: Diagnoses by one rule that are kept, the first ones.
+_SAME_RULE_MAX = 16_384
+
+Layer = Callable[[Sequence[Material]], Iterable[Diagnosis]]
+
+#: What comes after the devices.
+LAYERS: tuple[Layer, ...] = (
+    fleet,
+    progress,
+    spares,
+    nccl,
+    nic,
+    rdma,
+    torch_log,
+    cuda_log,
+    flight_recorder,
+    slurm,
+    slurm_events,
+    slurmstepd,
+    checkpoint_files,
+    checkpoint_facts,
+    resume,
+    replicas,
+    refusals,
+)
+#: Those that can say something of a single line that a program has printed.
+OF_PROGRAMS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, slurmstepd)
+
+
+def diagnose(materials: Sequence[Material], policy: DetectPolicy | None = None) -> list[Diagnosis]:
+    """All diagnoses, the most severe first; equally severe ones in the order of the layers.
+
+    `policy` has the site's own word on Xids; default: as delivered.
+    """
+    sifted: list[Material] = []
+    found = list(devices(materials, policy, sifted))
+    found += [diagnosis for layer in LAYERS for diagnosis in _first_of_each_rule(layer(sifted))]
+    if not found:
+        found = [_nothing(materials)]
+    return sorted(found, key=lambda diagnosis: -SEVERITIES.index(diagnosis.severity))
+
+
+def _first_of_each_rule(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
+    """Some layers have one for each document, and there may be millions of these."""
+    counts: dict[str, int] = {}
+    for diagnosis in diagnoses:
+        count = counts[diagnosis.why.rule] = counts.get(diagnosis.why.rule, 0) + 1
+        if count <= _SAME_RULE_MAX:
+            yield diagnosis
+
+
+def _nothing(materials: Sequence[Material]) -> Diagnosis:
+    names = ", ".join(material.name for material in materials) or "no input"
+    return Diagnosis(
+        kind="missing_data",
+        severity="info",
+        action="manual_review",
+        fault="unknown",
+        preempt_job=False,
+        when="none",
+        why=Why(rule="nothing-understood", evidence=[f"nothing in {names} is understood"], source="-"),
+    )

@@ -1,0 +1,1 @@
+"""Diagnose JSON documents that have no fixed schema."""

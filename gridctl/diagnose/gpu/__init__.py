@@ -1,0 +1,1 @@
+"""Diagnose GPUs and NVLink from kernel lines and vendor tools."""

@@ -1,0 +1,1 @@
+"""Diagnose the kernel, PCIe and network adapters."""

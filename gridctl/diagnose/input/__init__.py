@@ -1,0 +1,1 @@
+"""Parse the text and JSON that `gridctl diagnose` is given."""

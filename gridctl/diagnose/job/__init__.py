@@ -1,0 +1,1 @@
+"""Diagnose the logs and checkpoints of a training job."""

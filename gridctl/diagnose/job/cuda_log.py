@@ -1,0 +1,49 @@
+"""Errors of CUDA and HIP in a program's own output: the driver's word for what befell it.
+
+Nothing here moves a job: the program has ended already, and the kernel's log says more of the GPU. The words
+are those of cudaGetErrorString(), which PyTorch, JAX and NCCL print as they are.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from gridctl.diagnose.input.fields import log_lines
+from gridctl.diagnose.input.text import sought
+from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.rules.rulings import clean, rule_says
+
+_ERROR = re.compile(
+    r"(?:(?:CUDA|Cuda|HIP)(?: runtime| driver| kernel)? (?:error|failure)|Error [0-9]{3}|CUDA_ERROR_\w{1,60})"
+    r"[^\n]{0,40}?[: (']{1,3}(?P<what>[A-Za-z][^\n]{0,200})"
+)
+#: Words of the error -> the rule; the first that fits.
+_MEANS = (
+    ("uncorrectable ECC error", "cuda.memory"),
+    ("uncorrectable NVLink error", "cuda.nvlink"),
+    ("Invalid access of peer GPU memory over nvlink", "cuda.nvlink"),
+    ("system not yet initialized", "cuda.fabric"),
+    ("no CUDA-capable device is detected", "cuda.no-device"),
+    ("unsupported display driver", "cuda.versions"),
+    ("driver version is insufficient", "cuda.versions"),
+    ("illegal memory access", "cuda.address"),
+    ("device-side assert", "cuda.program"),
+    ("misaligned address", "cuda.program"),
+    ("illegal instruction", "cuda.program"),
+    ("unspecified launch failure", "cuda.program"),
+)
+_WORDS = sought("CUDA", "Cuda", "HIP error", "Error 802")
+
+
+def cuda_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+    """Layer: one diagnosis for each kind of error, however many ranks print it."""
+    lines: dict[str, int] = {}
+    first: dict[str, str] = {}
+    for material in materials:
+        for line in log_lines(material, *_WORDS):
+            match = _ERROR.search(line[:2000])
+            rule = next((rule for words, rule in _MEANS if match and words in match["what"]), "")
+            if rule:
+                lines[rule] = lines.get(rule, 0) + 1
+                first.setdefault(rule, clean(line))
+    for rule, count in lines.items():
+        yield rule_says(rule, [first[rule]], raw_lines=count)

@@ -1,0 +1,1 @@
+"""Diagnose Slurm's node states and logs."""

@@ -1,0 +1,1 @@
+"""Verify the journal, and list who did what."""

@@ -1,0 +1,53 @@
+"""Questions are answered from sealed copies, which nobody signs. Do these say what the journal says?"""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from gridagent.journal import read
+from gridctl.history.query.reader import History, HistoryError
+from gridctl.history.storage.archive import RECORDS, line_of
+from gridctl.history.storage.tables import RECORD, over, rows
+
+if TYPE_CHECKING:
+    import duckdb
+
+_MEND = "if the journal is as it was signed, `gridctl history compact --rebuild` makes the copies anew"
+
+
+def first_unlike(journal: Path, records: int, history: History) -> tuple[int, str] | None:
+    """The first record of which the history tells something else, and what; it must have so many `records`.
+
+    Raises `HistoryError` where a file of the history cannot be read.
+    """
+    import duckdb
+
+    try:
+        with history.unlocked() as database:
+            # Read after it: whatever a writer has added for the history to know of, the journal has by now.
+            hashes = {record.seq: record.hash for record in read(journal, damaged=True)}
+            if (seq := _record(database, hashes, records)) is not None:
+                return seq, f"record {seq} was replaced in the journal or in the history beside it: {_MEND}"
+            return min(filter(None, (_row(database, name) for name in rows())), default=None)
+    except duckdb.Error as error:
+        raise HistoryError(f"the sealed copies were not compared with the journal: {error}") from None
+
+
+def _record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
+    """Changed, put in or left out."""
+    found = database.execute(f"SELECT {', '.join(RECORD)} FROM {RECORDS}")
+    unlike = []
+    while part := found.fetchmany(1000):
+        for its in part:
+            if None in its or not hashes.pop(its[0], None) == its[6] == line_of(*its[:6])[1]:
+                unlike.append(its[0] or 0)
+    return min((*unlike, *(seq for seq in hashes if seq <= records)), default=None)
+
+
+def _row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | None:
+    """Rows are compared by digests: a year's do not fit into memory twice."""
+    each = "SELECT coalesce(seq, 0) AS seq, sha256(to_json(its)) AS digest, {} AS n FROM ({}) its"
+    both = f"{each.format(1, f'FROM row_{name}')} UNION ALL {each.format(-1, over(RECORDS, rows()[name]))}"
+    ((seq,),) = database.execute(
+        f"SELECT min(seq) FROM (SELECT seq FROM ({both}) GROUP BY seq, digest HAVING sum(n) <> 0)"
+    ).fetchall()
+    return None if seq is None else (seq, f"the sealed {name} tell something else than record {seq}: {_MEND}")

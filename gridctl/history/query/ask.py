@@ -1,0 +1,228 @@
+"""Saved questions: SQL with a header that says what it means, asked about a time and some nodes.
+
+`questions/NAME.sql` begins with comments: `-- title:`, `subject:`, `meaning:`, `computed:`, `unknown:` and
+`columns:` (then one line a column). Its one SELECT may use every view, and two tables that are made here:
+
+    subject   the rows of the view that the header's `subject` names, those of the time and nodes asked about,
+              each with `scope` (what --by asks for) and what its node was then; those of `node_spans` are cut
+              to the time
+    asked     one row: since_unix_s, until_unix_s, usd_per_gpu_h (null without a price), slo_NAME
+"""
+
+import re
+import time
+from collections.abc import Mapping, Set
+from datetime import UTC, datetime
+from importlib.resources import files
+from importlib.resources.abc import Traversable
+from pathlib import Path
+
+import msgspec
+
+from gridctl.errors import ConfigError, UsageError
+from gridctl.history import VIEWS, History
+from gridctl.history.query.condition import condition
+from gridctl.model.filter import parser as where
+from gridctl.model.policy import Policy
+
+#: What answers can be asked by, besides the fleet as a whole.
+BY = ("node_class", "rack", "driver", "node")
+#: Of the subject's node as it was then: name in `subject` -> column of `node_spans`.
+_OF_NODE = {name: name for name in ("rack", "node_class", "nvlink_domain", "driver", "gpu_model")}
+_OF_NODE["node_gpus"] = "gpus"
+#: What is counted of an incident takes longer than all the rest of it.
+_COUNTED = frozenset(("findings", "decisions", "plans", "runs", "acked_unix_s"))
+_WORD = re.compile(r"\w+")
+#: The names of tables, where they are no columns.
+_TABLE = re.compile(r"(?<!\bdistinct )\b(?:from|join) \w+")
+#: All columns of something: a star that multiplies or counts none, FROM without SELECT.
+_STAR = re.compile(r"(?:\bselect(?:\s+distinct)?|,|\.)\s*\*|(?:^|\()\s*from\b|\bcolumns\s*\(", re.IGNORECASE)
+_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
+_HEADER = ("title", "subject", "meaning", "computed", "unknown", "columns")
+_SPAN = re.compile(r"([0-9]{1,6})([smhdw])")
+_UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
+
+
+class Question(msgspec.Struct, frozen=True, kw_only=True):
+    """One saved question. Texts are one line each."""
+
+    name: str
+    title: str
+    meaning: str
+    computed: str
+    unknown: str
+    columns: dict[str, str]  #: name -> meaning and unit
+    view: str  #: the subject
+    at: str  #: column of the view that says when; "" for `node_spans`
+    sql: str
+    source: str = "delivered"  #: or the path of the site's file
+
+
+class Asked(msgspec.Struct, frozen=True, kw_only=True):
+    """What a question is asked about."""
+
+    until_unix_s: float
+    since_unix_s: float = 0.0
+    where: str = (
+        ""  #: a filter (gridctl.model.filter.parser) over the subject's columns and those of its node
+    )
+    by: str = ""  #: one of `BY`; "": the fleet as a whole
+
+
+def questions(site: Path) -> dict[str, Question]:
+    """All saved questions by name, the site's own ones too. Raises `ConfigError` for a file that is none."""
+    found = {q.name: q for q in map(_delivered, (files(__package__) / "questions").iterdir())}
+    for file in sorted(site.glob("*.sql")) if site.is_dir() else []:
+        name = file.name.removesuffix(".sql")
+        if name in found:
+            raise ConfigError(f"{file}: {name} is the name of a delivered question: give it another one")
+        try:
+            found[name] = parse(name, file.read_text(encoding="utf-8"), str(file))
+        except (OSError, UnicodeDecodeError, ValueError) as error:
+            raise ConfigError(f"{file}: {error}") from None
+    return dict(sorted(found.items()))
+
+
+def _delivered(file: Traversable) -> Question:
+    return parse(file.name.removesuffix(".sql"), file.read_text(encoding="utf-8"))
+
+
+def parse(name: str, text: str, source: str = "delivered") -> Question:
+    """A question out of its file. Raises `ValueError` that says what its header lacks."""
+    if not _NAME.fullmatch(name):
+        raise ValueError(f"{name!r} is no name of a question: lower case letters, digits and -")
+    lines = text.splitlines()
+    head = next((n for n, line in enumerate(lines) if not line.startswith("--")), len(lines))
+    parts: dict[str, list[str]] = {}
+    inside = ""
+    for line in lines[:head]:
+        word, _, rest = line[2:].strip().partition(":")
+        if word in _HEADER and line.startswith(f"-- {word}:"):
+            inside = word
+            parts[inside] = [rest.strip()] if rest.strip() else []
+        elif inside:
+            parts[inside].append(line[2:].strip())
+    if missing := [word for word in _HEADER if not parts.get(word)]:
+        raise ValueError(f"its header lacks {', '.join(missing)}")
+    view, _, at = " ".join(parts["subject"]).partition(" at ")
+    if (
+        view not in VIEWS
+        or bool(at) == (view == "node_spans")
+        or not at.replace("_", "a").isalnum() | (at == "")
+    ):
+        raise ValueError(f"subject {view!r} at {at!r}: a view, and which column says when (node_spans: none)")
+    columns = dict(line.partition(" ")[::2] for line in parts["columns"])
+    texts = {word: " ".join(parts[word]) for word in ("title", "meaning", "computed", "unknown")}
+    sql = "\n".join(lines[head:]).strip().rstrip(";")
+    return Question(
+        name=name,
+        **texts,
+        columns={column: meaning.strip() for column, meaning in columns.items()},
+        view=view,
+        at=at,
+        sql=sql,
+        source=source,
+    )
+
+
+def compose(history: History, question: Question, asked: Asked, policy: Policy) -> str:
+    """The question as one SELECT for `History.query`. Raises `UsageError` for a --where that is none."""
+    by = f"nullif({asked.by}, '')" if asked.by else "'fleet'"
+    if asked.by not in ("", *BY):
+        raise UsageError(f"--by {asked.by}: it is one of {', '.join(BY)}")
+    chosen = f"\n    WHERE {expression(history, question, asked)}" if asked.where.strip() else ""
+    known = ", ".join(f"{value} AS {name}" for name, value in _asked(asked, policy).items())
+    if question.view == "node_spans":
+        source = _spans()
+    else:
+        used = f"{question.sql}\n{chosen}"
+        counted = question.view != "incidents" or _looks_at(_COUNTED, used)
+        view = question.view if counted else "incident_states"
+        source = _rows(view, question.at, of_node=bool(asked.by) or _looks_at(_OF_NODE.keys(), used))
+    return (
+        f"WITH asked AS (\n    SELECT {known}\n), subject AS (\n    SELECT *, {by} AS scope\n"
+        f"    FROM ({source}){chosen}\n)\nSELECT * FROM (\n{question.sql}\n)"
+    )
+
+
+def _asked(asked: Asked, policy: Policy) -> Mapping[str, str]:
+    price = policy.price_usd_per_gpu_h
+    values = {
+        "since_unix_s": asked.since_unix_s,
+        "until_unix_s": asked.until_unix_s,
+        "usd_per_gpu_h": price or None,
+        **{f"slo_{name}": value for name, value in msgspec.to_builtins(policy.slo).items()},
+    }
+    return {name: f"{'NULL' if v is None else repr(float(v))}::DOUBLE" for name, v in values.items()}
+
+
+def _spans() -> str:
+    return """
+        SELECT n.* REPLACE (greatest(n.from_unix_s, since_unix_s) AS from_unix_s,
+                            least(coalesce(n.until_unix_s, a.until_unix_s), a.until_unix_s) AS until_unix_s)
+        FROM node_spans n, asked a
+        WHERE n.from_unix_s < a.until_unix_s AND coalesce(n.until_unix_s, a.until_unix_s) > a.since_unix_s"""
+
+
+def _rows(view: str, at: str, *, of_node: bool) -> str:
+    """`of_node`: with what the node was then, which takes as long to find as most answers."""
+    rows = f"""
+        SELECT v.* FROM {view} v, asked a
+        WHERE v.{at} >= a.since_unix_s AND v.{at} < a.until_unix_s"""
+    if not of_node:
+        return rows
+    return f"""
+        SELECT v.*, {", ".join(f"n.{c} AS {name}" for name, c in _OF_NODE.items())}
+        FROM ({rows}) v
+        ASOF LEFT JOIN node_spans n ON v.node = n.node AND v.{at} >= n.from_unix_s"""
+
+
+def _looks_at(columns: Set[str], sql: str) -> bool:
+    """May it use one of these columns: by its name, or by a star?"""
+    words = _WORD.findall(_TABLE.sub("", " ".join(sql.lower().split())))
+    return not columns.isdisjoint(words) or _STAR.search(sql) is not None
+
+
+def expression(history: History, question: Question, asked: Asked) -> str:
+    """What is asked for by --where, as a condition of SQL. Raises `WhereError` and `UsageError`.
+
+    Its columns are those of the question's subject and of what the node was then; its ages are those at
+    `until_unix_s`.
+    """
+    types = _types(history, question.view)
+    if question.view != "node_spans":
+        spans = _types(history, "node_spans")
+        types = {name: spans[column] for name, column in _OF_NODE.items()} | types
+    tree = where.parse(asked.where, types).tree
+    assert tree is not None, "nothing is asked for"
+    return condition(tree, types, asked.until_unix_s)
+
+
+def _types(history: History, view: str) -> dict[str, str]:
+    return {name: kind for name, kind, *_ in history.query(f"DESCRIBE FROM {view}")[1]}
+
+
+def moment(text: str, now_unix_s: float) -> float:
+    """What --since and --until take: `7d`, `12h`, `30m`, `2w` ago, or a date, in UTC where it names no zone.
+
+    Raises `UsageError`.
+    """
+    if match := _SPAN.fullmatch(text.strip()):
+        return now_unix_s - int(match[1]) * _UNIT_S[match[2]]
+    try:
+        found = datetime.fromisoformat(text.strip())
+    except ValueError:
+        raise UsageError(
+            f"{text[:40]!a} is no time: write 7d, 12h, 2026-11-30 or 2026-11-30T12:00+01:00"
+        ) from None
+    return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
+
+
+def asked_about(since: str, until: str, where: str = "", by: str = "") -> Asked:
+    """What is meant as of now. Raises `UsageError` for times that are none or leave nothing between them."""
+    now_unix_s = time.time()
+    begin = moment(since, now_unix_s) if since else 0.0
+    end = moment(until, now_unix_s) if until else now_unix_s
+    if begin >= end:
+        raise UsageError("nothing lies between --since and --until")
+    return Asked(since_unix_s=begin, until_unix_s=end, where=where, by=by)

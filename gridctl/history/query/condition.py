@@ -1,0 +1,94 @@
+"""A filter as a condition of SQL, which the same rows match as `gridctl.model.filter.parser` says."""
+
+import re
+from collections.abc import Mapping
+
+from gridctl.errors import UsageError
+from gridctl.history.storage.tables import quoted
+from gridctl.model.filter.parser import BOOLEANS
+from gridctl.model.filter.terms import OPPOSITE, And, Compare, Fuzzy, Not, Operand, Or, Text, Tree, is_moment
+
+_NUMERIC = re.compile(r"U?(?:TINY|SMALL|BIG|HUGE)?INT(?:EGER)?|FLOAT|DOUBLE|DECIMAL.*")
+
+
+def condition(tree: Tree, types: Mapping[str, str], now_unix_s: float) -> str:
+    """The condition over columns of these types (DuckDB's), true or false and never null.
+
+    Ages are those of `now_unix_s`. Raises `UsageError` for a filter of text.
+    """
+    match tree:
+        case Not(part):
+            return f"(NOT {condition(part, types, now_unix_s)})"
+        case And(parts):
+            return f"({' AND '.join(condition(part, types, now_unix_s) for part in parts)})"
+        case Or(parts):
+            return f"({' OR '.join(condition(part, types, now_unix_s) for part in parts)})"
+        case Compare():
+            return _comparison(tree, types[tree.column], now_unix_s)
+        case Text() | Fuzzy():
+            raise UsageError(f"--where compares columns here, like rack=r1, and {str(tree)[:200]!a} does not")
+
+
+def literal(text: str) -> str:
+    """Text in SQL. Raises `UsageError` for what no column can hold."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        text = "\0"
+    if "\0" in text:
+        raise UsageError("the filter has signs that no text has")
+    return quoted(text)
+
+
+def _comparison(compare: Compare, kind: str, now_unix_s: float) -> str:
+    column = '"{}"'.format(compare.column.replace('"', '""'))
+    if kind.endswith("[]"):
+        one = _element(compare, "x", kind.removesuffix("[]"), now_unix_s)
+        each = f"unnest(CASE WHEN len({column}) > 0 THEN {column} ELSE [NULL] END) AS x"
+        found = f"EXISTS (SELECT 1 FROM (SELECT {each}) WHERE {one})"
+    else:
+        found = _element(compare, column, kind, now_unix_s)
+    return f"(NOT {found})" if compare.operator in OPPOSITE else found
+
+
+def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
+    """The comparison of one value that is no list."""
+    wanted = compare.operand()
+    numeric = _NUMERIC.fullmatch(kind) is not None
+    text = f"CASE WHEN {value} THEN 'yes' ELSE 'no' END" if kind == "BOOLEAN" else f"{value}::VARCHAR"
+    unknown = f"{value} IS NULL"
+    if kind == "VARCHAR":
+        unknown += f" OR {value} = ''"
+    elif numeric and is_moment(compare.column):
+        unknown += f" OR {value} = 0"
+    match wanted.kind:
+        case "none":
+            return f"({unknown})"
+        case "regex":
+            found = f"regexp_matches({text}, {literal(wanted.text)}, 'i')"
+        case "text":
+            word = wanted.text
+            if kind == "BOOLEAN" and not compare.value.quoted:
+                word = BOOLEANS.get(word.lower(), word)
+            found = f"{text} = {literal(word)}"
+            if numeric and wanted.number is not None:
+                found = f"({found} OR {value} = {_figure(wanted.number)})"
+        case "number" | "age":
+            if not numeric:
+                return "false"
+            found = _order(compare.operator, value, kind, wanted, now_unix_s)
+    return f"coalesce(NOT ({unknown}) AND {found}, false)"
+
+
+def _order(operator: str, value: str, kind: str, wanted: Operand, now_unix_s: float) -> str:
+    assert wanted.number is not None, "an order is one of numbers"
+    if wanted.kind == "age":
+        found = f"{_figure(now_unix_s - wanted.number)} {operator} {value}"
+    else:
+        found = f"{value} {operator} {_figure(wanted.number)}"
+    # DuckDB has nan above all numbers
+    return f"NOT isnan({value}) AND {found}" if kind in ("FLOAT", "DOUBLE") else found
+
+
+def _figure(number: float) -> str:
+    return f"({number})" if isinstance(number, int) else f"'{number!r}'::DOUBLE"

@@ -1,0 +1,1 @@
+"""Write the journal and telemetry to Parquet, and compact it."""

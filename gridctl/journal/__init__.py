@@ -1,0 +1,1 @@
+"""State that is folded from the journal's records."""

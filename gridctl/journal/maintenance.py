@@ -1,0 +1,46 @@
+"""Maintenances and quarantines, a fold over the journal's audit records.
+
+what = maintenance  {"id", "state", "text"}; planned: "maintenance"; confirmed: "gate"; running: "adopted"
+what = visit        {"id", "node", "state", "visit"}
+what = quarantine   {"node", "state": entered|attempt|overdue|released, "case": None once released}
+"""
+
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.model.maintenance import Case, Maintenance, Visit
+from gridctl.model.plans import Gate
+
+
+class Book:
+    """Everything that a controller needs to go on where another has ended."""
+
+    def __init__(self) -> None:
+        self.maintenances: dict[str, Maintenance] = {}
+        self.cases: dict[str, Case] = {}
+        self.released_unix_s: dict[str, float] = {}  #: by node: when it last came out of quarantine
+
+    def take(self, data: dict[str, Any], t_unix_s: float) -> None:
+        """Folds one audit record in."""
+        match data.get("what"):
+            case "maintenance" if "maintenance" in data:
+                self.maintenances[data["id"]] = msgspec.convert(data["maintenance"], Maintenance)
+            case "maintenance":
+                its = self.maintenances[data["id"]]
+                gate = its.gate or msgspec.convert(data.get("gate"), Gate | None)
+                visits = [*msgspec.convert(data.get("adopted", []), list[Visit]), *its.visits]
+                self.maintenances[its.id] = replace(
+                    its, state=data["state"], why=data["why"], gate=gate, visits=visits
+                )
+            case "visit":
+                visits = self.maintenances[data["id"]].visits
+                visits[[its.node for its in visits].index(data["node"])] = msgspec.convert(
+                    data["visit"], Visit
+                )
+            case "quarantine" if data["case"]:
+                self.cases[data["node"]] = msgspec.convert(data["case"], Case)
+            case "quarantine":
+                del self.cases[data["node"]]
+                self.released_unix_s[data["node"]] = t_unix_s

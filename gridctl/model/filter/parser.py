@@ -1,0 +1,383 @@
+"""The one grammar of filters: of `--where` on the command line and of `/` in the console.
+
+    risk>60 & rack~=r1            state=ready | !(verdict=faulty)            job~="llm.*" and step_s>=500ms
+
+An expression compares columns: `= != > >= < <=`, `~=` (a regex is found, whatever the case) and `!~`; `&`
+binds before `|`, `!` before both; `and`, `or`, `not` are the same. A column is named by its title, or without
+the unit at its end (`opened` is `opened_unix_s`). A value is a word, or stands in quotes, where a quote is
+doubled; in quotes it is text and nothing else. Text is compared as it is written; what is true or false is
+`yes` or `no`.
+
+* `>` and the like compare numbers: `k M G T` multiply, `%` is a share (of a column in `_pct` a percentage),
+  `ms s m h d w` are times and are turned into the column's unit. Text is neither above nor below anything.
+* A column in `_unix_s` is a moment. Against a time its age is compared: `opened>2h` is older than two hours.
+  Against a date (`2026-11-30`, `2026-11-30T12:00+01:00`; UTC unless it says) the moment itself is:
+  `opened>=2026-11-30` is since then.
+* A list matches if one of its elements does: `nodes=n1`.
+* What is not known (nothing there, empty text, an empty list, a moment of 0) is no number and no text: it
+  matches `= none` and no other comparison. `!=`, `!~` and `!` say that something does not match, so what is
+  not known matches those: `!(risk>60)` has nodes without a risk, `risk<=60` has not.
+
+What compares nothing filters the text of a row: `llm-.*` is a regex found in it whatever the case, `~lm7` are
+letters that one of its words has in that order, and `!` before either is the opposite. What begins like a
+comparison, or compares a known column anywhere, is an expression: write `risk\\>60` to find that text.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from gridctl.errors import UsageError
+from gridctl.model.filter.terms import (
+    OPERATORS,
+    OPPOSITE,
+    ORDERS,
+    UNITS,
+    WORDS,
+    And,
+    Compare,
+    Fuzzy,
+    Not,
+    Operand,
+    Or,
+    Text,
+    Tree,
+    Value,
+    is_moment,
+    name,
+    pattern,
+)
+
+TEXT_MAX = 2000
+DEPTH_MAX = 32
+
+Row = Mapping[str, object]
+Test = Callable[[Row, str, float], bool]
+
+_QUOTED = r""""(?:[^"]|"")*"|'(?:[^']|'')*'"""
+_OPERATOR = r"!=|!~|~=|>=|<=|=|>|<"
+_TOKEN = re.compile(
+    rf"""\s*(?:(?P<operator>{_OPERATOR})|(?P<mark>[&|()!])|(?P<quoted>{_QUOTED})|(?P<word>[^\s&|()!"'=<>~]+))"""
+)
+_COMPARISON = re.compile(
+    rf"""(?:(?P<first>^(?:[\s(!]|\bnot\b)*)|(?:[&|(!]|\b(?:and|or|not)\b)\s*)(?P<name>{_QUOTED}|(?![0-9])\w[\w-]*)\s*(?:{_OPERATOR})""",
+    re.IGNORECASE,
+)
+BOOLEANS = {"true": "yes", "false": "no"}
+
+
+class WhereError(UsageError):
+    """A filter that is none. `at` is the offset in its text, from 0; the message counts from 1."""
+
+    def __init__(self, at: int, what: str) -> None:
+        super().__init__(f"filter, character {at + 1}: {what}")
+        self.at = at
+
+
+@dataclass(frozen=True)
+class Where:
+    """A filter. `tree` is None for the empty one, which everything matches; `str` writes it anew."""
+
+    tree: Tree | None
+    _test: Test = field(compare=False, repr=False)
+
+    def matches(self, row: Row, text: str, now_unix_s: float) -> bool:
+        """Does the row match? `text` is what a person sees of it; ages are those of `now_unix_s`."""
+        return self._test(row, text, now_unix_s)
+
+    @property
+    def columns(self) -> frozenset[str]:
+        """Those that are compared: a row needs no others."""
+        return frozenset() if self.tree is None else _compared(self.tree)
+
+    @property
+    def reads_text(self) -> bool:
+        """Whether `matches` looks at its `text` at all."""
+        tree = self.tree.part if isinstance(self.tree, Not) else self.tree
+        return isinstance(tree, Text | Fuzzy)
+
+    def __str__(self) -> str:
+        return "" if self.tree is None else str(self.tree)
+
+
+def parse(text: str, columns: Iterable[str]) -> Where:
+    """The filter that the text is, over columns of these titles. Raises `WhereError`."""
+    known = tuple(columns)
+    if len(text) > TEXT_MAX:
+        raise WhereError(TEXT_MAX, f"it is longer than {TEXT_MAX} characters")
+    if not text.strip():
+        return Where(None, lambda row, seen, now: True)
+    tree = _Parser(text, known).whole() if _is_expression(text, known) else _text_filter(text)
+    return Where(tree, compiled(tree))
+
+
+def _compared(tree: Tree) -> frozenset[str]:
+    match tree:
+        case Compare():
+            return frozenset((tree.column,))
+        case Not(part):
+            return _compared(part)
+        case And(parts) | Or(parts):
+            return frozenset().union(*map(_compared, parts))
+        case _:
+            return frozenset()
+
+
+def compiled(tree: Tree) -> Test:
+    """The tree as a test of rows. Raises `ValueError` for a comparison that means nothing."""
+    match tree:
+        case Compare():
+            return _comparison(tree)
+        case Not(part):
+            inner = compiled(part)
+            return lambda row, text, now: not inner(row, text, now)
+        case And(parts):
+            tests = [compiled(part) for part in parts]
+            return lambda row, text, now: all(test(row, text, now) for test in tests)
+        case Or(parts):
+            tests = [compiled(part) for part in parts]
+            return lambda row, text, now: any(test(row, text, now) for test in tests)
+        case Text(regex):
+            return _found(regex)
+        case Fuzzy(letters):
+            wanted = letters.casefold().split()
+            return lambda row, text, now: _alike(wanted, text.casefold().split())
+
+
+def _found(regex: str) -> Test:
+    search, word = pattern(regex), regex.lower()
+    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # as most are; as a regex it takes ten times as long
+        return lambda row, text, now: word in text.lower() if text.isascii() else search(text)
+    return lambda row, text, now: search(text)
+
+
+def complete(text: str, columns: Iterable[str]) -> list[str]:
+    """The text with what may follow: a column's name, its operators, or what joins comparisons."""
+    known = tuple(columns)
+    if match := re.search(r"(?:^|[&|(!]|\b(?:and|or|not)\s)\s*([\w-]*)$", text, re.IGNORECASE):
+        begun = match[1].casefold()
+        head = text[: match.start(1)]
+        names = [f"{head}{name(c)}" for c in known if c != match[1] and c.casefold().startswith(begun)]
+        return [*(f"{text}{word}" for word in OPERATORS if match[1] in known), *names]
+    if text.endswith(" "):
+        try:
+            done = parse(text, known).tree
+        except WhereError:
+            return []
+        return [] if isinstance(done, Text | Fuzzy) else [f"{text}& ", f"{text}| "]
+    return []
+
+
+def _unquoted(token: str) -> str:
+    return token[1:-1].replace(token[0] * 2, token[0])
+
+
+def _comparison(compare: Compare) -> Test:
+    column, wanted = compare.column, compare.operand()
+    one = _element(wanted, compare, is_moment(column))
+    turned = compare.operator in OPPOSITE
+
+    def test(row: Row, text: str, now_unix_s: float) -> bool:
+        value = row.get(column)
+        if not isinstance(value, (list, tuple)):
+            return one(value, now_unix_s) is not turned
+        return any(one(each, now_unix_s) for each in value or (None,)) is not turned
+
+    return test
+
+
+def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[object, float], bool]:
+    """The comparison of one value that is no list."""
+
+    def unknown(value: object) -> bool:
+        return value is None or value == "" or value == {} or (moment and value == 0)
+
+    number = wanted.number
+    if wanted.kind == "none":
+        return lambda value, now: unknown(value)
+    if wanted.kind == "regex":
+        search = pattern(wanted.text)
+        return lambda value, now: not unknown(value) and search(as_text(value))
+    if wanted.kind == "text":
+        word = wanted.text
+        said = word if compare.value.quoted else BOOLEANS.get(word.lower(), word)
+
+        def equal(value: object, now: float) -> bool:
+            if unknown(value) or isinstance(value, bool):
+                return isinstance(value, bool) and as_text(value) == said
+            return as_text(value) == word or (isinstance(value, int | float) and value == number)
+
+        return equal
+    ordered = ORDERS[compare.operator]
+    assert number is not None, "an order is one of numbers"
+
+    def order(value: object, now: float) -> bool:
+        if isinstance(value, bool) or not isinstance(value, int | float) or unknown(value):
+            return False
+        return ordered(now - number, value) if wanted.kind == "age" else ordered(value, number)
+
+    return order
+
+
+def as_text(value: object) -> str:
+    """A value as a comparison of texts takes it."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value)
+
+
+def _alike(wanted: Sequence[str], words: Sequence[str]) -> bool:
+    return all(any(_in_order(letters, word) for word in words) for letters in wanted)
+
+
+def _in_order(letters: str, word: str) -> bool:
+    rest = iter(word)
+    return all(letter in rest for letter in letters)
+
+
+def _is_expression(text: str, columns: Sequence[str]) -> bool:
+    for match in _COMPARISON.finditer(text):
+        said = match["name"]
+        title = _unquoted(said) if said[0] in "\"'" else said
+        if match["first"] is not None or _candidates(title, columns):
+            return True
+    return False
+
+
+def _candidates(said: str, columns: Sequence[str]) -> list[str]:
+    """The columns that a name means: that of the title, else those with a unit more."""
+    if said in columns:
+        return [said]
+    plain = said.casefold().replace("-", "_")
+    titles = {column: column.casefold().replace(" ", "_").replace("-", "_") for column in columns}
+    same = [column for column, title in titles.items() if title == plain]
+    return same or [
+        column
+        for column, title in titles.items()
+        if title.startswith(f"{plain}_") and title[len(plain) + 1 :] in UNITS
+    ]
+
+
+def _text_filter(text: str) -> Tree:
+    rest = text.strip()
+    inverse = False
+    while rest.startswith("!"):
+        inverse, rest = not inverse, rest[1:].lstrip()
+    at = len(text.rstrip()) - len(rest)
+    found: Tree = Text(rest)
+    if rest.startswith("~"):
+        found = Fuzzy(rest[1:].strip())
+    if rest in ("", "~"):
+        raise WhereError(at, "nothing follows: write what to look for")
+    if isinstance(found, Text):
+        try:
+            pattern(rest)
+        except ValueError as error:
+            raise WhereError(at, str(error)) from None
+    return Not(found) if inverse else found
+
+
+class _Parser:
+    """Recursive descent over the tokens of an expression."""
+
+    def __init__(self, text: str, columns: Sequence[str]) -> None:
+        self.columns = columns
+        self.tokens: list[tuple[str, str, int]] = []
+        at, end = 0, len(text.rstrip())
+        while at < end:
+            match = _TOKEN.match(text, at)
+            if match is None:
+                start = at + len(text[at:]) - len(text[at:].lstrip())
+                raise WhereError(start, _stray(text[start]))
+            kind = match.lastgroup or ""
+            self.tokens.append((kind, match[kind], match.start(kind)))
+            at = match.end()
+        self.end = end
+        self.place = 0
+
+    def whole(self) -> Tree:
+        tree = self.either(0)
+        if self.place < len(self.tokens):
+            _, text, at = self.tokens[self.place]
+            raise WhereError(
+                at, f"{text!a} cannot follow here: join comparisons by & or |, put text in quotes"
+            )
+        return tree
+
+    def either(self, depth: int) -> Tree:
+        parts = [self.both(depth)]
+        while self.takes("|"):
+            parts.append(self.both(depth))
+        return parts[0] if len(parts) == 1 else Or(tuple(parts))
+
+    def both(self, depth: int) -> Tree:
+        parts = [self.one(depth)]
+        while self.takes("&"):
+            parts.append(self.one(depth))
+        return parts[0] if len(parts) == 1 else And(tuple(parts))
+
+    def one(self, depth: int) -> Tree:
+        if depth > DEPTH_MAX:
+            raise WhereError(self.at(), f"brackets and ! are nested more than {DEPTH_MAX} deep")
+        if self.takes("!"):
+            return Not(self.one(depth + 1))
+        if self.takes("("):
+            tree = self.either(depth + 1)
+            if not self.takes(")"):
+                raise WhereError(self.at(), "a bracket is not closed")
+            return tree
+        return self.comparison()
+
+    def comparison(self) -> Tree:
+        column = self.column()
+        kind, text, _ = self.peek()
+        if kind != "operator":
+            raise WhereError(self.at(), f"after {column} follows one of {' '.join(OPERATORS)}")
+        self.place += 1
+        kind, value, at = self.peek()
+        if kind not in ("word", "quoted"):
+            raise WhereError(at, f"after {text} follows a value: a word, a number, or text in quotes")
+        self.place += 1
+        quoted = kind == "quoted"
+        found = Compare(column, text, Value(_unquoted(value) if quoted else value, quoted))
+        try:
+            found.operand()
+        except ValueError as error:
+            raise WhereError(at, str(error)) from None
+        return found
+
+    def column(self) -> str:
+        kind, text, at = self.peek()
+        if kind not in ("word", "quoted"):
+            raise WhereError(at, "here stands a comparison, like state=ready; put a regex like a|b in quotes")
+        self.place += 1
+        title = _unquoted(text) if kind == "quoted" else text
+        found = _candidates(title, self.columns)
+        if len(found) == 1:
+            return found[0]
+        if found:
+            raise WhereError(at, f"{title!a} may be {' or '.join(found)}: write which")
+        if self.peek()[0] != "operator":
+            raise WhereError(
+                at, f"{title!a} compares nothing; a value with blanks or one of &|() needs quotes"
+            )
+        raise WhereError(at, f"there is no column {title!a}; there are: {', '.join(self.columns)}")
+
+    def takes(self, mark: str) -> bool:
+        kind, text, _ = self.peek()
+        word = WORDS.get(text.lower()) if kind == "word" else text
+        found = kind in ("mark", "word") and word == mark
+        self.place += found
+        return found
+
+    def peek(self) -> tuple[str, str, int]:
+        return self.tokens[self.place] if self.place < len(self.tokens) else ("", "", self.end)
+
+    def at(self) -> int:
+        return self.peek()[2]
+
+
+def _stray(sign: str) -> str:
+    if sign in "\"'":
+        return f"the quote {sign} is not closed"
+    return f"{sign!a} means nothing here: put text that has it in quotes"

@@ -1,0 +1,223 @@
+"""What a filter is made of: comparisons, what joins them, what their values mean."""
+
+import operator
+import re
+import warnings
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from fractions import Fraction
+from typing import Literal
+
+import msgspec
+
+REGEX_MAX = 200
+
+#: Comparisons, and those that say the opposite of another.
+ORDERS: Mapping[str, Callable[[float, float], bool]] = {
+    ">=": operator.ge,
+    "<=": operator.le,
+    ">": operator.gt,
+    "<": operator.lt,
+}
+OPPOSITE = {"!=": "=", "!~": "~="}
+OPERATORS = ("=", "!=", "~=", "!~", *ORDERS)
+
+WORDS = {"and": "&", "or": "|", "not": "!"}
+
+_TIMES_S = {
+    "ms": Fraction(1, 1000),
+    "s": Fraction(1),
+    "m": Fraction(60),
+    "h": Fraction(3600),
+    "d": Fraction(86400),
+    "w": Fraction(604800),
+}
+_COUNTS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
+_NUMBER = re.compile(
+    r"([+-]?(?:[0-9]{1,24}(?:\.[0-9]{1,24})?|\.[0-9]{1,24})(?:e[+-]?[0-9]{1,2})?)(ms|[smhdwkMGT%]?)"
+)
+_DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?:T[0-9:.+-]+Z?)?")
+#: The unit of time in a column's name.
+_UNIT = re.compile(r"_(unix_s|ms|s|m|h|d)(?:_|$)")
+#: Units at the end of a column's name, which an expression may leave out.
+UNITS = frozenset("unix_s ms s m h d bytes mib pct c w".split())
+_BARE_NAME = re.compile(r"(?![0-9])\w[\w-]*")
+
+
+class Operand(msgspec.Struct, frozen=True):
+    """What a column is compared with. `number` is in the column's unit, of an age in seconds."""
+
+    kind: Literal["none", "text", "regex", "number", "age"]
+    text: str = ""
+    number: int | float | None = None  #: of a text: the number that it also is
+
+
+class Value(msgspec.Struct, frozen=True):
+    """A value as it was written, without its quotes."""
+
+    text: str
+    quoted: bool = False
+
+    def __str__(self) -> str:
+        return _in_quotes(self.text) if self.quoted else self.text
+
+
+class Compare(msgspec.Struct, frozen=True):
+    """A column against a value."""
+
+    column: str
+    operator: str
+    value: Value
+
+    def __str__(self) -> str:
+        return f"{name(self.column)}{self.operator}{self.value}"
+
+    def operand(self) -> Operand:
+        """What the value means for this column. Raises `ValueError` that says why it means nothing."""
+        text = self.value.text
+        if self.operator in ("~=", "!~"):
+            pattern(text)
+            return Operand("regex", text)
+        number = None if self.value.quoted else _number(self.column, text)
+        if self.operator in ORDERS:
+            return number or _no_order(self, text)
+        if not self.value.quoted and text.lower() == "none":
+            return Operand("none")
+        if is_moment(self.column) and (_DATE.fullmatch(text) or (number and number.kind == "age")):
+            raise ValueError(
+                f"{self.column} is a moment: compare it by > or <, {self.operator} never hits it"
+            )
+        return Operand("text", text, number.number if number else None)
+
+
+class Not(msgspec.Struct, frozen=True):
+    """What its part does not match."""
+
+    part: "Tree"
+
+    def __str__(self) -> str:
+        return f"!{_part(self.part)}"
+
+
+class And(msgspec.Struct, frozen=True):
+    """What all parts match."""
+
+    parts: "tuple[Tree, ...]"
+
+    def __str__(self) -> str:
+        return " & ".join(map(_part, self.parts))
+
+
+class Or(msgspec.Struct, frozen=True):
+    """What one of the parts matches."""
+
+    parts: "tuple[Tree, ...]"
+
+    def __str__(self) -> str:
+        return " | ".join(map(_part, self.parts))
+
+
+class Text(msgspec.Struct, frozen=True):
+    """A regex that is found in the text of a row."""
+
+    regex: str
+
+    def __str__(self) -> str:
+        return self.regex
+
+
+class Fuzzy(msgspec.Struct, frozen=True):
+    """Letters that a word in the text of a row has in that order; of several words each."""
+
+    letters: str
+
+    def __str__(self) -> str:
+        return f"~{self.letters}"
+
+
+Tree = Compare | Not | And | Or | Text | Fuzzy
+
+
+def name(column: str) -> str:
+    """The column as it stands in an expression."""
+    plain = _BARE_NAME.fullmatch(column) and column.lower() not in WORDS
+    return column if plain else _in_quotes(column)
+
+
+def pattern(regex: str) -> Callable[[str], bool]:
+    """Whether the regex is found in a text. Raises `ValueError` that says what is wrong with it.
+
+    RE2 searches: `re` can take years over one row. But `re` says better where a regex is wrong.
+    """
+    import re2
+
+    options = re2.Options()
+    options.case_sensitive, options.log_errors, options.never_capture = False, False, True
+    if len(regex) > REGEX_MAX:
+        raise ValueError(f"the regex is longer than {REGEX_MAX} characters")
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # what a later Python may take for a set is one character here
+            re.compile(regex)
+        search = re2.compile(regex.encode(errors="replace"), options).search
+    except re2.error:
+        raise ValueError("no regex of RE2, which neither looks around nor refers back") from None
+    except re.error as error:
+        where = "" if error.pos is None else f" at its character {error.pos + 1}"
+        raise ValueError(f"no regex{where}: {error.msg}; write \\ before a sign that means itself") from None
+    except (OverflowError, RecursionError) as error:
+        raise ValueError(f"no regex: {error}") from None
+    return lambda text: search(text.encode(errors="replace")) is not None
+
+
+def is_moment(column: str) -> bool:
+    """Are the column's values seconds since 1970?"""
+    return column.endswith("_unix_s")
+
+
+def _in_quotes(text: str) -> str:
+    return '"{}"'.format(text.replace('"', '""'))
+
+
+def _part(tree: Tree) -> str:
+    return f"({tree})" if isinstance(tree, And | Or) else str(tree)
+
+
+def _number(column: str, text: str) -> Operand | None:
+    """The number that the text is for this column, if any."""
+    if is_moment(column) and _DATE.fullmatch(text):
+        try:
+            moment = datetime.fromisoformat(text)
+            return Operand(
+                "number", text, (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+            )
+        except (ValueError, OverflowError):
+            return None
+    match = _NUMBER.fullmatch(text)
+    if match is None:
+        return None
+    number, unit = Fraction(match[1]), match[2]
+    if unit == "%":
+        return Operand("number", text, _plain(number if column.endswith("_pct") else number / 100))
+    if unit in _COUNTS:
+        return Operand("number", text, _plain(number * _COUNTS[unit]))
+    own = _UNIT.search(column)
+    if own is None:
+        return None
+    if own[1] == "unix_s":
+        return Operand("age", text, _plain(number * _TIMES_S[unit]))
+    return Operand("number", text, _plain(number * _TIMES_S[unit] / _TIMES_S[own[1]]))
+
+
+def _plain(number: Fraction) -> int | float:
+    return number.numerator if number.denominator == 1 else float(number)
+
+
+def _no_order(compare: Compare, text: str) -> Operand:
+    unit = _NUMBER.fullmatch(text)
+    if unit and not compare.value.quoted:
+        raise ValueError(f"{text} is a time, and {compare.column} has no unit of time in its name")
+    raise ValueError(
+        f"{compare.operator} compares numbers, times and dates of moments, which {text!a} is not for"
+        f" {compare.column}; compare text by = or ~="
+    )

@@ -1,0 +1,1 @@
+"""Play recordings through the watchdog, and score the result."""

@@ -1,0 +1,239 @@
+"""A recording up to a moment, as a console shows a fleet: the watchdog's word on it, and what devices told.
+
+Time goes forwards only: to go back, the recording is read from its beginning again. So a story costs the
+time to read that far, and the memory of the watchdog; no more of the recording is kept.
+"""
+
+from collections import deque
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gridagent.wire import NodeStatus, RankStatus, SpareStatus, StreamRecord
+from gridctl import __version__
+from gridctl.model.device_cache import DeviceLog
+from gridctl.model.findings import SEVERITIES, WatchedNode
+from gridctl.model.fleet import Node, jobs, spares
+from gridctl.model.live import Health, IncidentRow
+from gridctl.model.live_state import Picture
+from gridctl.model.rows import job_row, node_row
+from gridctl.ports.recording.reader import Header, Recording, job_members
+from gridctl.replay.playback import Playback
+from gridctl.rules.tables import DetectPolicy
+
+#: A node that told nothing for so long does not answer.
+SILENT_S = 30.0
+EVENTS_MAX = 10_000
+_CORDONS = {"drain": True, "maintenance_begin": True, "undrain": False, "maintenance_end": False}
+
+
+class Event(msgspec.Struct, frozen=True):
+    """Something that was found or decided. `t_s` from the recording's beginning."""
+
+    t_s: float
+    text: str
+
+
+class Story:
+    """Raises `ConfigError` for what is no recording, `OSError` where it cannot be read."""
+
+    def __init__(self, path: Path, policy: DetectPolicy) -> None:
+        self._path, self._policy = path, policy
+        self.ended = False  #: there is no more
+        self._begin()
+
+    def close(self) -> None:
+        """Closes the file."""
+        self._recording.close()
+
+    def _begin(self) -> None:
+        self._recording = Recording(self._path)
+        self.header: Header = self._recording.header
+        self.start_unix_s = _unix_s(self.header.start)
+        self._records = self._recording.records()
+        self._playback = Playback(self._policy, self.header.nodes, job_members(self.header.jobs))
+        self._devices = DeviceLog()
+        self._known = {node.name: node for node in self.header.nodes}
+        self._heard_s: dict[str, float] = {}
+        self._boots: dict[str, str] = {}
+        self._cordoned: dict[str, str] = {}
+        self._ranks: dict[tuple[str, int], tuple[str, RankStatus]] = {}
+        self._worlds = {job.id: len(job.ranks) for job in self.header.jobs}
+        self._incidents: dict[str, IncidentRow] = {}
+        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self.t_s = 0.0  #: how far it is, from the recording's beginning
+        self.ended = False
+
+    def to(self, t_s: float) -> None:
+        """On to this moment, or back to it. Beyond the end there is the end."""
+        if t_s < self.t_s:
+            self.close()
+            self._begin()
+        while self._playback.now_s < t_s and self._one():
+            pass
+        self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
+
+    def to_next(self) -> None:
+        """On to when something is found or decided next, or to the end."""
+        count, last = len(self.events), self.events[-1] if self.events else None
+        while (len(self.events), self.events[-1] if self.events else None) == (count, last) and self._one():
+            pass
+        self.t_s = max(self.t_s, self._playback.now_s)
+
+    def before(self) -> float:
+        """When something was found or decided before now; 0: nothing was."""
+        return max((event.t_s for event in self.events if event.t_s < self.t_s - 1.0), default=0.0)
+
+    def _one(self) -> bool:
+        record = next(self._records, None)
+        if record is None:
+            self.ended = True
+            return False
+        for line in self._playback.feed(record):
+            self._said(line)
+        self._devices.feed(record)
+        self._take(record)
+        return True
+
+    def _take(self, record: StreamRecord) -> None:
+        name, v = record.node, record.v
+        self._known.setdefault(name, WatchedNode(name=name))
+        self._heard_s[name] = self._playback.now_s
+        self._boots[name] = record.boot
+        if record.kind == "note" and v.get("action") in _CORDONS:
+            if _CORDONS[v["action"]]:
+                self._cordoned[name] = str(v.get("text", ""))
+            else:
+                self._cordoned.pop(name, None)
+        if record.kind == "progress" and isinstance(v.get("rank"), int) and isinstance(v.get("step"), int):
+            self._step(record)
+
+    def _step(self, record: StreamRecord) -> None:
+        v, job = record.v, str(record.v.get("job"))
+        rank, loss, step_s = v["rank"], v.get("loss"), v.get("step_s")
+        self._worlds[job] = max(self._worlds.get(job, 0), rank + 1)
+        epoch = v.get("epoch", 0)
+        told = RankStatus(
+            job=job,
+            rank=rank,
+            world_size=self._worlds[job],
+            session=f"{job}/{rank}",
+            pid=0,
+            epoch=epoch if isinstance(epoch, int) else 0,
+            step=v["step"],
+            connected=True,
+            t_step_unix_s=record.t_unix_s,
+            step_s_median=float(step_s) if isinstance(step_s, int | float) else 0.0,
+            loss=float(loss) if isinstance(loss, int | float) else None,
+        )
+        self._ranks[job, rank] = (record.node, told)
+
+    def _said(self, line: dict[str, Any]) -> None:
+        kind, node = line["type"], line["node"] or ""
+        weighs = SEVERITIES.index(line["severity"]) >= SEVERITIES.index("warning")
+        where = (
+            f"{line['device']} of {node}" if node and line["device"] != "node" else node or "several nodes"
+        )
+        if kind in ("decision", "incident") or (kind == "finding" and weighs):
+            self.events.append(
+                Event(line["t"], f"{kind}: {line['kind']} on {where}: {'; '.join(line['why'])}")
+            )
+        if kind == "incident":
+            name = f"i-{len(self._incidents) + 1}"
+            self._incidents[name] = IncidentRow(
+                id=name,
+                state="open",
+                kind=line["kind"],
+                node=node,
+                title=f"{line['kind']} on {where}",
+                severity=line["severity"],
+                opened_unix_s=self.start_unix_s + line["t"],
+            )
+        elif kind == "decision":
+            self._change(node, decision=line["action"])
+        elif kind == "verdict" and line["kind"] == "healthy":
+            self._change(node, state="closed", closed_unix_s=self.start_unix_s + line["t"])
+
+    def _change(self, node: str, **fields: Any) -> None:
+        for name, row in self._incidents.items():
+            if row.node == node and row.state == "open":
+                self._incidents[name] = msgspec.structs.replace(row, **fields)
+
+    # What it looks like
+
+    def picture(self) -> Picture:
+        """The fleet as it was then."""
+        nodes = [self._node(name) for name in sorted(self._known)]
+        unclosed = {row.node: row.id for row in self._incidents.values() if row.state == "open"}
+        waiting = {node.name for node in self.header.nodes if node.spare}
+        rows = {}
+        for node in nodes:
+            row = node_row(
+                node,
+                verdict=self._playback.watch.verdict(node.name),
+                findings=self._playback.watch.findings(node.name),
+                samples=self._devices.of(node.name),
+                incident=unclosed.get(node.name, ""),
+                spare="parked" if node.name in waiting else "",
+                risk=None,
+                now_unix_s=self._playback.now_s,
+            )
+            since = {
+                name: self.start_unix_s + value
+                for name in ("silent_since_unix_s", "stale_since_unix_s")
+                if (value := getattr(row, name))
+            }
+            rows[node.name] = msgspec.structs.replace(row, **since) if since else row
+        return Picture(
+            t_unix_s=self.start_unix_s + self.t_s,
+            health=Health(
+                fleet=self.header.name or self._path.name, pid=0, version=__version__, mode="replay"
+            ),
+            nodes=rows,
+            jobs=[job_row(job) for job in jobs(nodes)],
+            spares=spares(nodes),
+            incidents=list(self._incidents.values()),
+        )
+
+    def _node(self, name: str) -> Node:
+        known, heard_s = self._known[name], self._heard_s.get(name)
+        silent_s = self._playback.now_s - (0.0 if heard_s is None else heard_s)
+        if heard_s is None:
+            return Node(name=name, url="", rack=known.rack, error="it has told nothing yet")
+        seen = sum(device.startswith("gpu:") for device in self._devices.of(name))
+        ranks = [told for node, told in self._ranks.values() if node == name]
+        parked = [SpareStatus(session=f"spare of {name}", pid=0, connected=True, state="parked")]
+        return Node(
+            name=name,
+            url="",
+            rack=known.rack,
+            reachable=silent_s <= SILENT_S,
+            error=f"it has told nothing for {silent_s:.0f} s" if silent_s > SILENT_S else "",
+            seen_unix_s=heard_s,
+            status=NodeStatus(
+                node=name,
+                url="",
+                serial="",
+                boot_id=self._boots.get(name, ""),
+                version="",
+                now_unix_s=self._playback.now_s,
+                rack=known.rack,
+                gpus=max(known.gpus, seen),
+                driver=known.driver,
+                cordoned=name in self._cordoned,
+                cordon_reason=self._cordoned.get(name, ""),
+                ranks=ranks,
+                spares=parked if known.spare and not ranks else [],
+            ),
+        )
+
+
+def _unix_s(start: str) -> float:
+    """The recording's beginning; one that is not known is 1970."""
+    try:
+        moment = datetime.fromisoformat(start)
+    except ValueError:
+        return 0.0
+    return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()

@@ -1,0 +1,1 @@
+"""Rule tables and classification, shared by `detect` and `diagnose`. Pure."""

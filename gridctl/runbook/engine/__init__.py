@@ -1,0 +1,1 @@
+"""Execute any runbook's plan: confirmation, checks, steps and rollback. Pure."""

@@ -1,0 +1,53 @@
+"""Plans of runbooks that tell a job's processes something and move no rank. Pure."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from gridagent.wire import Member
+from gridctl.model.fleet import Node
+from gridctl.model.plans import Plan, Request, Step
+from gridctl.model.policy import Policy
+from gridctl.runbook.engine import preconditions
+from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.selection import refuse_if_fatal
+
+
+class Errand(msgspec.Struct, frozen=True, kw_only=True):
+    """What such a runbook has to say."""
+
+    members: list[Member]
+    steps: list[Step]
+    notes: list[str]
+
+    def plan(
+        self,
+        request: Request,
+        nodes: Mapping[str, Node],
+        policy: Policy,
+        ids: tuple[str, str],
+        now_unix_s: float,
+    ) -> Plan:
+        """Sealed. `ids`: of plan and incident. Raises `Refused` where a node allows no action."""
+        for name in sorted({member.node for member in self.members}):
+            refuse_if_fatal(list(preflight.of_node(nodes[name], request.job, policy)))
+        return seal(
+            Plan(
+                id=ids[0],
+                runbook=request.runbook,
+                request=request,
+                incident=ids[1],
+                who=request.who,
+                node=request.node,
+                job=request.job,
+                devices=[],
+                created_unix_s=now_unix_s,
+                expires_unix_s=now_unix_s + policy.plan_expiry_s,
+                members=self.members,
+                steps=self.steps,
+                relied_on=preconditions.of_nodes(self.members, nodes)
+                or preconditions.of_node(request.node, nodes),
+                notes=self.notes,
+            )
+        )

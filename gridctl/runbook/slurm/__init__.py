@@ -1,0 +1,1 @@
+"""Rules for draining nodes and changing allocations in Slurm. Pure."""

@@ -1,0 +1,1 @@
+"""Plan hot swaps and recoveries. Pure."""

@@ -1,0 +1,86 @@
+"""What a job's launcher forbids, with the launch line that works: see docs/launchers.md. Pure."""
+
+from collections.abc import Iterator
+
+from gridagent.wire import Blocker, Launcher, NodeStatus
+from gridctl.model.fleet import Job
+from gridctl.model.plans import Request
+from gridctl.runbook.swap.preflight import fatal
+
+_CONSEQUENCES = {
+    "torchrun": "torchrun would take the end of a rank's process for the end of the rank, and end or restart"
+    " the others",
+    "srun": "srun would take the end of a rank's process for the end of the rank",
+}
+
+
+def launcher_blockers(request: Request, job: Job, status: NodeStatus) -> Iterator[Blocker]:
+    """Yield what would end the job after this plan. `status` is that of the request's node."""
+    for rank in job.ranks:
+        launcher = rank.seat.launcher
+        if launcher and not launcher.supervised and launcher.name in _CONSEQUENCES:
+            yield fatal(
+                "launcher",
+                f"rank {rank.rank} of {job.name} runs under {launcher.name} with no `gridagent exec` between"
+                f" the two: {_CONSEQUENCES[launcher.name]}. Start the job with {_launch_line(job, launcher)}",
+            )
+            return
+    # A job that has lost a rank is recovered in any case: refusing would end it too.
+    leaves_node = request.runbook == "hot-swap" and not request.devices and job.state != "standing"
+    if leaves_node and (launcher := _c10d_host(status, job.name)):
+        yield fatal(
+            "launcher",
+            f"{_store_text(status, job.name)}, so the node cannot be given up. Start the job with a static"
+            f" rendezvous, {_launch_line(job, launcher)}, or serve the c10d store on a host that runs no"
+            " rank",
+        )
+
+
+def launcher_notes(job: Job, status: NodeStatus) -> Iterator[str]:
+    """Yield what a plan that is possible cannot protect the job from."""
+    if launcher := _c10d_host(status, job.name):
+        yield (
+            f"{_store_text(status, job.name)}, whichever nodes its ranks and standbys are on. Keep"
+            f" {status.node} up. A job that outlives any node: {_launch_line(job, launcher)}"
+        )
+    elif any(
+        (its := rank.seat.launcher) and its.name == "torchrun" and not its.rendezvous
+        for rank in job.ranks
+        if rank.node == status.node
+    ):
+        yield (
+            f"torchrun on {status.node} cannot be seen from its rank (another container or user), so whether"
+            f" it serves a c10d rendezvous is unknown. If it does, {job.name} ends when that node goes down"
+        )
+
+
+def must_stay_up(status: NodeStatus) -> str:
+    """Return why a reboot of the node would end a job, also one with no rank there; "" if it would not."""
+    jobs = (its.job for its in status.supervisors if _c10d_host(status, its.job))
+    return next((_store_text(status, job) for job in jobs), "")
+
+
+def _c10d_host(status: NodeStatus, job: str) -> Launcher | None:
+    """Return the job's torchrun on this node if it serves the store that all the others keep reading."""
+    seats = [its.seat for its in status.supervisors if its.job == job]
+    seats += [its.seat for its in status.ranks if its.job == job and its.state != "finished"]
+    launchers = (seat.launcher for seat in seats if seat.launcher)
+    return next((its for its in launchers if its.rendezvous == "c10d" and its.serves_store), None)
+
+
+def _store_text(status: NodeStatus, job: str) -> str:
+    return (
+        f"torchrun on {status.node} serves the c10d rendezvous of {job}, and every torchrun ends its ranks if"
+        " that goes away before the job's end"
+    )
+
+
+def _launch_line(job: Job, launcher: Launcher) -> str:
+    rank = f"gridagent exec --job {job.name} -- python SCRIPT ARGS"
+    if launcher.name == "srun":
+        return f"`srun --no-kill {rank}`"
+    nodes = max(launcher.nodes, 1)
+    return (
+        f"`torchrun --nnodes {nodes} --nproc-per-node {job.world_size // nodes} --node-rank NODE_RANK"
+        f" --master-addr HOST_OF_NODE_0 --master-port 29500 --no-python {rank}`"
+    )

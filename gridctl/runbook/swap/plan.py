@@ -1,0 +1,237 @@
+"""The runbook `hot-swap`: ranks of a node, or of some of its devices, move to warm spares at one boundary.
+
+`evacuate-device`, `recover-rank`, `recover-node` and `rollback-to-checkpoint` are the same transaction with
+other members and sources; `standby-add` ends before it.
+
+Pure. `selection.select` says which ranks go where; then the controller asks their sessions; `build`
+makes the plan out of their answers.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from gridagent.wire import (
+    Blocker,
+    LaunchSpec,
+    Member,
+    SessionReport,
+)
+from gridctl.assess.forecast import Forecast
+from gridctl.model.fleet import Node
+from gridctl.model.plans import Cost, Move, Plan
+from gridctl.model.policy import Policy
+from gridctl.runbook.engine import preconditions
+from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.cost import price
+from gridctl.runbook.swap.selection import Selection, refuse_if_fatal, status_of
+from gridctl.runbook.swap.sources import has_all
+from gridctl.runbook.swap.steps import Steps
+
+
+def build(
+    selection: Selection,
+    reports: Sequence[SessionReport],
+    launches: Sequence[LaunchSpec],
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    *,
+    ids: tuple[str, str, str],
+    now_unix_s: float,
+    rates: Sequence[tuple[int, float]] = (),
+    forecasts: Mapping[str, Forecast] | None = None,
+    warnings: Sequence[str] = (),
+) -> Plan:
+    """The sealed plan. `reports` are those of the selection's speakers, `launches` those of the ranks that go
+    to parked spares; `ids` are those of plan, hand-over and incident; `warnings` are the plan's first notes.
+    Raises `Refused` where a session says that it cannot be moved."""
+    plan_id, handover, incident = ids
+    reports = [
+        _about(its, report, selection) for its, report in zip(selection.speakers, reports, strict=True)
+    ]
+    selection = selection.shadowed() if _by_shadow(selection, reports, policy) else selection
+    request, job = selection.request, selection.job
+    blockers = [*selection.blockers, *_blockers(selection, reports, launches)]
+    refuse_if_fatal(blockers)
+    relied_on = preconditions.of_nodes(selection.members, nodes)
+    relied_on.update(fact for report in reports for fact in preconditions.of_report(report).items())
+    cost = price(selection, reports, policy, rates, forecasts or {})
+    unverified = list(dict.fromkeys(text for report in reports for text in report.unverified))
+    notes = [*_risks(selection, launches), *_of_shadows(selection, cost), *_notes(selection, nodes)]
+    return seal(
+        Plan(
+            id=plan_id,
+            runbook=selection.runbook,
+            request=request,
+            sources=selection.way.sources,
+            ranking=selection.ranking,
+            incident=incident,
+            who=request.who,
+            node=request.node,
+            job=job.name,
+            devices=request.devices,
+            created_unix_s=now_unix_s,
+            expires_unix_s=now_unix_s + policy.plan_expiry_s,
+            handover=handover,
+            epoch_from=job.epoch,
+            epoch_to=job.epoch + 1,
+            chair=selection.chair,
+            moves=selection.moves,
+            members=selection.members,
+            steps=Steps(selection, reports, launches, nodes, policy, handover).all(),
+            relied_on=relied_on,
+            cost=cost,
+            bit_identical=not blockers and not unverified,
+            unverified=unverified,
+            standing=selection.standing,
+            assume_dead=request.assume_dead,
+            blockers=blockers,
+            notes=[*warnings, *selection.notes, *notes, *_further_notes(selection, reports)],
+        )
+    )
+
+
+def _further_notes(selection: Selection, reports: Sequence[SessionReport]) -> list[str]:
+    """Return the notes of the sessions and those about Slurm, each once."""
+    notes = [note for report in reports for note in report.notes]
+    return list(dict.fromkeys([*notes, *_of_slurm(selection)]))
+
+
+def _about(speaker: Member, report: SessionReport, selection: Selection) -> SessionReport:
+    """What a deputy says of itself, as far as it holds for the rank that it speaks for."""
+    pairs = zip(selection.moves, selection.spares, strict=True)
+    spare = next((spare for move, spare in pairs if move.dead and move.rank == speaker.rank), None)
+    needless: tuple[str, ...] = ()
+    if selection.way.back or not (spare or speaker.adopts >= 0 or selection.moves):
+        needless = ("state-lost", "called-before")
+    elif speaker.state_from and has_all(spare, selection.job):
+        needless = ("state-lost",)
+    return msgspec.structs.replace(
+        report,
+        rank=speaker.rank,
+        inventory="" if spare and speaker.state_from else report.inventory,  # its shard may be another
+        blockers=[blocker for blocker in report.blockers if blocker.code not in needless],
+    )
+
+
+def _by_shadow(selection: Selection, reports: Sequence[SessionReport], policy: Policy) -> bool:
+    request = selection.request
+    large = any(sum(report.state_bytes.values()) > policy.shadow_above_bytes for report in reports)
+    wanted = request.runbook == "standby-add" or (large if request.shadow is None else request.shadow)
+    return wanted and not selection.standing
+
+
+def _blockers(
+    selection: Selection, reports: Sequence[SessionReport], launches: Sequence[LaunchSpec]
+) -> Iterator[Blocker]:
+    if not selection.moves:
+        yield from (blocker for report in reports for blocker in report.blockers)
+    to_come = iter(launches)
+    for spare, report in zip(selection.spares, reports, strict=False):
+        yield from preflight.of_reports(report, spare.facts, spare.node)
+        if not spare.following:  # else it has run the script, and its own plan has said all this
+            launch = next(to_come)
+            yield from preflight.of_launch(report, launch)
+            yield from preflight.of_environment(report, launch, spare)
+
+
+def _of_shadows(selection: Selection, cost: Cost) -> Iterator[str]:
+    if cost.shadow_bytes_per_step:
+        step_s = max(rank.step_s_median for rank in selection.job.ranks)
+        rate = f" ({cost.shadow_bytes_per_step / 1e6 / step_s:.1f} MB/s)" if step_s else ""
+        yield (
+            f"while a spare follows, each step sends it about {cost.shadow_bytes_per_step / 1e6:.1f}"
+            f" MB{rate} and waits for that; it holds {cost.shadow_memory_bytes / 1e6:.1f} MB, the rank no"
+            " more than now"
+        )
+    if selection.runbook == "standby-add":
+        yield (
+            "this arms the take-over: when the job stands for want of that rank, a controller that runs asks"
+            " nobody, whatever `auto` says; also if its node is silent, or it died before it could tell the"
+            " end of its step (not-proven). A freeze holds it back"
+        )
+
+
+def _of_slurm(selection: Selection) -> Iterator[str]:
+    for move, spare in zip(selection.moves, selection.spares, strict=True):
+        if move.allocation and selection.runbook in ("hot-swap", "recover-node"):
+            yield (
+                f"{move.origin} stays in Slurm's job {move.allocation} and drains at job end, unless `gridctl"
+                f" slurm shrink {move.origin}` can take it out"
+            )
+        if spare.seat.allocation not in ("", move.allocation):
+            held = f"the spare on {spare.node} runs in Slurm's job {spare.seat.allocation}"
+            yield f"{held}: the rank ends with that"
+
+
+def _has_died(move: Move, selection: Selection) -> str:
+    taken = selection.request.assume_dead and move.origin == selection.request.node
+    return "is taken for dead" if taken else "has died"
+
+
+def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str]:
+    """What a person takes upon himself."""
+    name, job = selection.request.node, selection.job
+    if selection.request.assume_dead:
+        yield (
+            f"{name} does not answer and is taken for dead on your word. A process of {job.name} that lives"
+            f" there after all trains no further: the others have left the groups of epoch {job.epoch}, and"
+            " it is no member of the next one. But until it ends by itself (GRIDAGENT_HOLD_S, status 75) it"
+            " may write what the script writes by itself, a checkpoint or a log, and a scheduler may take its"
+            f" end for the job's. {name} is not cordoned either: see to it that it is off, or cut off"
+        )
+    for move, spec in zip(selection.to_parked, launches, strict=True):
+        if spec.rank != move.rank:
+            yield (
+                f"how rank {move.rank} was started is not known any more: it is started as rank {spec.rank}"
+                " was, with its own number. Where the ranks' command lines differ, this is wrong"
+            )
+        if spec.withheld:
+            yield (
+                f"{spec.withheld} environment variable(s) of rank {spec.rank} look like secrets (*KEY*,"
+                " *TOKEN*, *PASS* ... in the name, or a login in the value): nobody compares them, so a"
+                " script must not compute with them"
+            )
+
+
+def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
+    notes = [
+        f"the process of rank {move.rank} on {move.origin} {_has_died(move, selection)}, and the others"
+        f" stand in the step that this spoilt; parameters and optimizer come from rank"
+        f" {selection.deputy(move).rank}, a replica, the loader's position, random state and buffers"
+        " from that rank's memory"
+        for move in selection.moves
+        if move.dead and not move.source.state_from
+    ]
+    if back := selection.way.back:
+        more = "" if selection.standing else ", and all until the cut"
+        notes.append(
+            f"all ranks go back to step {back[0].snapshot.step}: {selection.way.steps_lost} steps are done"
+            f" again{more}, with all that they write"
+        )
+    if selection.standing and selection.moves and not any(move.dead for move in selection.moves):
+        notes.append(
+            "no process has died, but all stand because a connection broke: the new process, and new"
+            " connections of all, let them go on"
+        )
+    here = status_of(nodes[selection.request.node])
+    for name in sorted({move.target.node for move in selection.moves}):
+        there = status_of(nodes[name])
+        if there.rack != here.rack:
+            notes.append(
+                f"{name} stands in rack {there.rack or 'unknown'}, {here.node} in {here.rack or 'unknown'}"
+            )
+        if name != here.node and not (there.serial and here.serial):
+            notes.append(
+                f"cannot check that {name} and {here.node} are different machines: a chassis serial is"
+                " missing (`serial` in agent.toml sets one)"
+            )
+        if there.version != here.version:
+            notes.append(f"the agents differ: {there.version} on {name}, {here.version} on {here.node}")
+        if there.attestation != "attested":
+            notes.append(f"{name} is {there.attestation}")
+    if here.cordoned:
+        owner = here.cordon_owner or "somebody"
+        notes.append(f"{here.node} is cordoned by {owner} already and stays so whatever happens")
+    return notes

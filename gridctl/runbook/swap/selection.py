@@ -1,0 +1,394 @@
+"""Who takes part in a swap: ranks, spares and chair, or everything that stands in the way. Pure."""
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire import Blocker, Member, NodeStatus
+from gridctl.assess.spares import Candidate
+from gridctl.errors import Refused
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, several
+from gridctl.model.plans import ROLLBACK, Move, Request
+from gridctl.model.policy import Policy
+from gridctl.model.topology import Ranked
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
+from gridctl.runbook.swap.preflight import fatal
+from gridctl.runbook.swap.sources import Shelves, Way, going_back, has_all, keeper, without_loss
+from gridctl.runbook.swap.spares import NOBODY, Chosen, Claims, choose, standbys_of
+
+#: States of a rank whose job goes on, or waits to.
+GOING = ("training", "standing")
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """Who takes part."""
+
+    request: Request
+    job: Job
+    moves: list[Move]
+    spares: list[Spare]
+    members: list[Member]
+    chair: Member
+    blockers: list[Blocker]
+    notes: list[str] = []
+    way: Way = Way()
+    ranking: list[Ranked] = []
+
+    @property
+    def speakers(self) -> list[Member]:
+        """Those that are asked what their state is made of: one for each move, where there are any."""
+        adopters = [member for member in self.members if member.adopts >= 0]
+        return [move.source for move in self.moves] or adopters or [self.chair]
+
+    @property
+    def to_parked(self) -> list[Move]:
+        """The moves whose targets are no standbys."""
+        return [move for move, spare in zip(self.moves, self.spares, strict=True) if not spare.following]
+
+    @property
+    def runbook(self) -> str:
+        """What a swap is, by what it moves."""
+        if self.request.runbook != "hot-swap":
+            return self.request.runbook
+        if any(move.dead for move in self.moves):
+            return "recover-node"
+        return "evacuate-device" if self.request.devices else "hot-swap"
+
+    def shadowed(self) -> "Selection":
+        """The same with spares that follow their ranks before the cut."""
+        members = [replace(m, state_from="shadow") if m.role == "source" else m for m in self.members]
+        moves = [replace(move, source=replace(move.source, state_from="shadow")) for move in self.moves]
+        return replace(self, members=members, moves=moves)
+
+    @property
+    def standing(self) -> bool:
+        """Training stands in a spoilt step: a rank has no process any more, or a connection broke."""
+        return self.job.state == "standing"
+
+    @property
+    def processes(self) -> list[Member]:
+        """The members without those that a deputy speaks for: one for every process that takes part."""
+        dead = {move.rank for move in self.moves if move.dead}
+        return [member for member in self.members if not (member.role == "source" and member.rank in dead)]
+
+    def deputy(self, move: Move) -> Member:
+        """The survivor that speaks for a dead rank, as itself."""
+        return next(m for m in self.members if (m.role, m.session) == ("survivor", move.source.session))
+
+
+def located(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
+    """The request with node and job, where it names only one of them, and that job. Raises `Refused`."""
+    for name in filter(None, (request.node, request.to)):
+        if name not in nodes:
+            raise Refused("unknown-node", f"the fleet has no node {name}; it has {several(nodes)}")
+    if request.node:
+        job = _job(request, nodes[request.node], nodes)
+        return replace(request, job=job.name), job
+    live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in GOING for rank in job.ranks)}
+    if request.job not in live:
+        raise Refused("unknown-job", f"no job {request.job} is live; there is: {several(live) or 'none'}")
+    job = live[request.job]
+    ranks = [rank for rank in job.ranks if request.rank in (-1, rank.rank)]
+    if not ranks:
+        raise Refused(
+            "nothing-to-move", f"{job.name} has no rank {request.rank}: its world has {job.world_size}"
+        )
+    return replace(request, node=min(ranks, key=lambda rank: rank.state in GOING).node), job
+
+
+def select(
+    request: Request,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    claims: Claims = NOBODY,
+    shelves: Shelves | None = None,
+    known: Mapping[str, Candidate] | None = None,
+) -> Selection:
+    """Chooses ranks, spares and chair. Raises `Refused` with everything that stands in the way.
+
+    With `shelves` all go back to a snapshot; without, what needs one is refused as state-lost.
+    """
+    request = request if request.node in nodes else located(request, nodes)[0]
+    nodes = _taken_for_dead(request, nodes) if request.assume_dead else nodes
+    source = nodes[request.node]
+    refuse_if_fatal(list(preflight.of_node(source, request.job, policy)) + _offer(source, nodes))
+    job = located(request, nodes)[1]
+    leaving = _leaving(request, source, job)
+    staying = [rank for rank in job.ranks if rank not in leaving]
+    chosen = _takers(request, job, leaving, nodes, policy, claims, known or {})
+    blockers = [*_of_job(request, job, staying, nodes, policy), *chosen.blockers]
+    refuse_if_fatal(blockers)
+    takers = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
+    dead = [rank for rank in leaving if rank.state in GIVEN_UP]
+    way = going_back(request, job, dead, shelves) if shelves else without_loss(request, job, dead, takers)
+    moves = [_move(rank, job, takers[rank.rank], way, nodes) for rank in leaving if takers]
+    survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
+    if request.shrink:
+        survivors = [
+            replace(m, adopts=r.ward if r.ward in way.live else -1)
+            for m, r in zip(survivors, staying, strict=True)
+        ]
+        blockers.append(_shrinks(job, dead))
+    elif not way.back:
+        blockers += [
+            _unproven(rank, job) for rank in dead if not _is_known(rank, job, takers[rank.rank], way)
+        ]
+    involved = {member.node for move in moves for member in (move.source, move.target)}
+    # A deputy whose target has the state has nothing to send, and in the chair no channel to make to it.
+    idle = {move.source.session for move in moves if move.source.state_from}
+    members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
+    return Selection(
+        request=request,
+        job=job,
+        moves=moves,
+        spares=chosen.spares,
+        ranking=chosen.ranking,
+        members=members + [move.target for move in moves],
+        chair=min(survivors, key=lambda its: (its.session not in idle, its.node in involved, its.rank)),
+        blockers=blockers,
+        notes=[*claims.notes(chosen.spares, job.name), *launcher_notes(job, status_of(source))],
+        way=way,
+    )
+
+
+def _takers(
+    request: Request,
+    job: Job,
+    leaving: list[Rank],
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    claims: Claims,
+    known: Mapping[str, Candidate],
+) -> Chosen:
+    """With all that differs at them, or why there are none."""
+    if not leaving or request.shrink:
+        return Chosen()
+    source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
+    chosen = choose(leaving, source, nodes, policy, request.to, claims, beside=beside, known=known)
+    if chosen.blockers:
+        return Chosen([], [*chosen.blockers, *_or_shrink(job)])
+    split = {(name, gpu) for name, its in known.items() for gpu in its.place.mig_gpus}
+    differ: list[Blocker] = []
+    for rank, spare in zip(leaving, chosen.spares, strict=True):
+        differ += preflight.of_spare(
+            status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
+        )
+        mig = any((its.node, gpu) in split for its in (rank, spare) for gpu in its.gpus)
+        differ += preflight.of_seat(rank, spare, mig=mig)
+    return replace(chosen, blockers=[its for its in differ if not its.fatal or its.code == "spare-size"])
+
+
+def _of_job(
+    request: Request, job: Job, staying: list[Rank], nodes: Mapping[str, Node], policy: Policy
+) -> Iterator[Blocker]:
+    yield from preflight.of_job(job)
+    for name in sorted({rank.node for rank in job.ranks}):
+        yield from preflight.of_node(nodes[name], job.name, policy)
+    if request.runbook.startswith("recover-") and job.state != "standing":
+        yield fatal(
+            "not-now",
+            f"{job.name} does not stand. `gridctl swap plan NODE` moves ranks that train, `gridctl recover"
+            " fence NODE` ends a wait for ranks that hang",
+        )
+    if not staying:
+        yield fatal(
+            "no-survivor",
+            f"all ranks of {job.name} would leave {request.node}: at least one must stay to arbitrate;"
+            " evacuate single devices instead",
+        )
+    yield from launcher_blockers(request, job, status_of(nodes[request.node]))
+    if request.shrink and not any(rank.state == "lost" for rank in job.ranks):
+        yield fatal("not-now", f"no rank of {job.name} has died: leave --shrink out")
+    if request.shrink and not all(rank.protection.shrinks for rank in staying):
+        yield fatal(
+            "not-possible",
+            f"{job.name} cannot shrink: that takes DDP, one loader, one process group, no collectives but"
+            " all_reduce, broadcast and barrier, and a script that calls session.shares()",
+        )
+    if request.runbook == "standby-add":
+        if job.state != "training" or not job.attempts:
+            yield fatal(
+                "not-possible",
+                f"a standby needs a job that trains within session.attempt(): {job.name} does not",
+            )
+        if has := standbys_of(job.ranks, nodes).get(request.rank):
+            yield fatal("not-now", f"rank {request.rank} of {job.name} has a standby on {has.node}")
+
+
+def _or_shrink(job: Job) -> Iterator[Blocker]:
+    if job.state == "standing" and all(r.protection.shrinks for r in job.ranks if r.state == "standing"):
+        yield fatal("job-stands", f"`gridctl recover rank {job.name} --shrink` goes on without a spare")
+
+
+def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
+    return Blocker(
+        code="shrunk",
+        text=f"{job.name} goes on without rank {', '.join(str(rank.rank) for rank in dead)}: the same global"
+        " batch and schedule, summed in another order. Steps take up to twice as long; what that rank alone"
+        " did (logs, checkpoints) is done only if the script asks session.ranks; and the job can neither be"
+        " handed over nor lose another rank until it is requeued",
+        fatal=False,
+    )
+
+
+def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str, Node]:
+    """The nodes as they are if nothing lives on the one that is to be left. Raises `Refused`.
+
+    Safe where its job stands: the others have dropped the groups of their epoch, no step of it is done
+    without them, and none of the next one with a process that is no member of the hand-over
+    (`train/handover/recovery.py`).
+    """
+    source = nodes[request.node]
+    if source.reachable or source.status is None:
+        why = (
+            "answers"
+            if source.reachable
+            else "has told this controller nothing yet: what was on it is unknown"
+        )
+        raise Refused("bad-request", f"{source.name} {why}; --assume-dead is for a node that fell silent")
+    if not _stand_for(source, nodes):
+        raise Refused(
+            "not-now",
+            f"no job stands for want of a rank on {source.name}: as long as the others train, or may, what is"
+            " on a silent node is not taken for dead",
+        )
+    ranks = [replace(r, state="lost") for r in (*source.status.ranks, *source.missed)]
+    status = replace(source.status, ranks=ranks, spares=[])
+    dead = replace(source, reachable=True, skew_s=0.0, status=status, missed=[])
+    return {**nodes, source.name: dead}
+
+
+def _stand_for(source: Node, nodes: Mapping[str, Node]) -> list[str]:
+    """The jobs that stand and have a rank on a node, as far as is known."""
+    standing = [job for job in jobs(nodes.values()) if job.state == "standing"]
+    return [job.name for job in standing if any(rank.node == source.name for rank in job.ranks)]
+
+
+def _offer(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
+    """What else can be done about a silent node for which a job stands."""
+    if source.reachable or not (stand := _stand_for(source, nodes)):
+        return []
+    text = f"{', '.join(stand)} stands meanwhile. Where you know that {source.name} is dead:"
+    return [
+        fatal("job-stands", f"{text} `gridctl swap plan {source.name} --assume-dead`, which says its risk")
+    ]
+
+
+def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
+    found = {job.name: job for job in jobs(nodes.values())}
+    here = {r.job for r in ranks_of(source) if r.job in found and r.state != "finished"}
+    # A job of which nothing is left but the dead is over, whatever else of it is remembered here.
+    live = sorted(name for name in here if any(r.state in (*GOING, "unknown") for r in found[name].ranks))
+    if request.job and request.job not in live:
+        raise Refused(
+            "unknown-job",
+            f"no rank of job {request.job} is live on {source.name}; there: {', '.join(live) or 'none'}",
+        )
+    # On a silent node the ranks of long-gone jobs are unknown too.
+    live = [name for name in live if any(r.state in GOING for r in found[name].ranks)] or live
+    if not request.job and len(live) > 1:
+        raise Refused(
+            "bad-request",
+            f"ranks of several jobs run on {source.name}: choose one (--job {' or '.join(live)})",
+        )
+    if not live:
+        raise Refused("nothing-to-move", f"no live rank runs on {source.name}: there is nothing to swap")
+    name = request.job or live[0]
+    return found[name]
+
+
+def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
+    if request.runbook in (ROLLBACK, "recover-rank"):
+        return [rank for rank in job.ranks if rank.state in GIVEN_UP]
+    here = [rank for rank in job.ranks if rank.node == source.name and request.rank in (-1, rank.rank)]
+    if job.state == "standing":
+        return _of_standing(source, job)
+    if request.devices:
+        here = [rank for rank in here if any(f"gpu:{gpu}" in request.devices for gpu in rank.gpus)]
+    if not here:
+        what = f" on {', '.join(request.devices)}" if request.devices else ""
+        raise Refused("nothing-to-move", f"no live rank of {job.name} runs on {source.name}{what}")
+    return here
+
+
+def _of_standing(source: Node, job: Job) -> list[Rank]:
+    """All ranks without a process: the job goes on once each of them has a new one.
+
+    Where none has died a connection broke: then whoever is on the node that is to be left.
+    """
+    dead = [rank for rank in job.ranks if rank.state in GIVEN_UP]
+    if dead and not any(rank.node == source.name for rank in dead):
+        where = ", ".join(f"rank {rank.rank} on {rank.node}" for rank in dead)
+        raise Refused(
+            "job-stands",
+            f"{job.name} stands in step {job.step} because a process died ({where}): first bring a new one"
+            f" in, `gridctl swap plan {dead[0].node}`",
+        )
+    return dead or [rank for rank in job.ranks if rank.node == source.name]
+
+
+def _is_known(rank: Rank, job: Job, spare: Spare, way: Way) -> bool:
+    """Can what takes a dead rank's place be compared with what that rank had?"""
+    if way.live[rank.rank] == "standby" and has_all(spare, job):
+        return True
+    return rank.mark.partition(" ")[0] == str(job.step) and not rank.protection.sharded
+
+
+def _unproven(rank: Rank, job: Job) -> Blocker:
+    known = rank.mark.partition(" ")[0]
+    why = (
+        f"the last that it wrote down is of step {known}" if known else "nothing that it wrote down is known"
+    )
+    why = "its shard has no replica to be compared with" if known == str(job.step) else why
+    return Blocker(
+        code="not-proven",
+        text=f"rank {rank.rank} died before it wrote down what its state was at the start of step {job.step}"
+        f" ({why}): it is put together from its last vote, and what the script changed after that on this"
+        " rank alone, for the first time, is not in it",
+        fatal=False,
+    )
+
+
+def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node]) -> Move:
+    speaker, mark = rank, ""
+    if rank.state in GIVEN_UP:  # where the target has the state, any survivor can speak for the rank
+        speaker = keeper(rank, job) or next(its for its in job.ranks if its.state == "standing")
+        mark = rank.mark
+    follows = spare.following is not None and way.live.get(rank.rank) != "replica"
+    state_from = "snapshot" if way.back else "shadow" if follows else ""
+    return Move(
+        rank=rank.rank,
+        source=replace(member_of("source", rank.rank, speaker, nodes), mark=mark, state_from=state_from),
+        target=member_of("target", rank.rank, spare, nodes),
+        origin=rank.node,
+        origin_url=nodes[rank.node].url,
+        holder="" if rank.state == "lost" else rank.session,
+        dead=speaker is not rank,
+        gpus=rank.gpus,
+        allocation=rank.seat.allocation,
+    )
+
+
+def member_of(role: str, rank: int, holder: Rank | Spare, nodes: Mapping[str, Node]) -> Member:
+    """A process as a plan names it."""
+    return Member(role=role, rank=rank, node=holder.node, url=nodes[holder.node].url, session=holder.session)
+
+
+def members_of(job: Job, nodes: Mapping[str, Node]) -> list[Member]:
+    """All of a job, where nobody moves."""
+    return [member_of("survivor", rank.rank, rank, nodes) for rank in job.ranks]
+
+
+def status_of(node: Node) -> NodeStatus:
+    """The status of a node that the pre-flight has found reachable."""
+    assert node.status is not None
+    return node.status
+
+
+def refuse_if_fatal(blockers: list[Blocker]) -> None:
+    """Raises `Refused` with the first fatal blocker's code and all blockers."""
+    for blocker in blockers:
+        if blocker.fatal:
+            raise Refused(blocker.code, blocker.text, tuple(blockers))

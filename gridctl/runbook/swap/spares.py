@@ -1,0 +1,192 @@
+"""Which spares take the ranks. Pure."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire import Blocker
+from gridctl.assess.spares import Candidate, rank
+from gridctl.model.fleet import WAITING, Node, Rank, Spare, several, spares
+from gridctl.model.plans import Plan
+from gridctl.model.policy import Policy
+from gridctl.model.topology import Place, Ranked
+from gridctl.runbook.swap.preflight import fatal, of_node, of_seat, of_spare
+
+
+class Claims(msgspec.Struct, frozen=True):
+    """Whose plans have chosen spares: a run's is gone, an open plan's may still be had, but by one only."""
+
+    runs: Mapping[str, Plan] = {}  #: a run that has not ended -> its plan
+    plans: Sequence[Plan] = ()  #: such as could still be applied
+
+    def taken(self, spare: Spare) -> str:
+        """The run that has the spare; "" for none."""
+        return next(
+            (_of(f"run {run}", plan) for run, plan in self.runs.items() if _moves_to(plan, spare)), ""
+        )
+
+    def wanted(self, spare: Spare, job: str) -> str:
+        """Who else counts on the spare, or for now on its node, as a plan for `job` says; "": nobody."""
+        for plan in self.plans:
+            if plan.job != job and _moves_to(plan, spare):
+                return f"{_of(f'plan {plan.id}', plan)} has chosen it too: whichever is applied first has it"
+        for run, plan in self.runs.items():
+            if any(move.target.node == spare.node for move in plan.moves):
+                return f"{_of(f'run {run}', plan)} moves a rank to that node: wait for its end"
+        return ""
+
+    def notes(self, chosen: Iterable[Spare], job: str) -> list[str]:
+        """What a plan for `job` says where no spare was left that nobody else counts on."""
+        wanted = {f"the spare on {spare.node}": self.wanted(spare, job) for spare in chosen}
+        return [f"no other spare is left than {which}, and {why}" for which, why in wanted.items() if why]
+
+
+NOBODY = Claims()
+#: Of so many nodes a plan says how they rank.
+RANKED_MAX = 5
+
+
+class Chosen(msgspec.Struct, frozen=True):
+    """One spare for every rank, in their order; or none, and why not."""
+
+    spares: list[Spare] = []
+    blockers: list[Blocker] = []
+    ranking: list[Ranked] = []
+
+
+def _moves_to(plan: Plan, spare: Spare) -> bool:
+    return any(move.target.session == spare.session for move in plan.moves)
+
+
+def _of(what: str, plan: Plan) -> str:
+    return f"{what} ({plan.purpose})"
+
+
+def standbys_of(ranks: Iterable[Rank], nodes: Mapping[str, Node]) -> dict[int, Spare]:
+    """Rank -> the standby of its process. One that has lost a rank which trains on is none."""
+    by_session = {rank.session: rank for rank in ranks}
+    found: list[tuple[bool, int, int, Spare]] = []
+    for spare in spares(nodes.values()):
+        its = spare.following
+        rank = by_session.get(its.leader) if its and spare.state == "standby" else None
+        if its and rank and (its.state == "hot" or rank.state != "training"):
+            found.append((its.state == "hot", its.step, rank.rank, spare))
+    return {rank: spare for _, _, rank, spare in sorted(found, key=lambda its: its[:2])}
+
+
+def choose(
+    ranks: Sequence[Rank],
+    source: Node,
+    nodes: Mapping[str, Node],
+    policy: Policy,
+    to: str = "",
+    claims: Claims = NOBODY,
+    *,
+    beside: bool = False,
+    known: Mapping[str, Candidate] | None = None,
+) -> Chosen:
+    """A rank's own standby comes first.
+
+    `beside`: one on another device of the node itself will do. `known`: more of nodes than they tell.
+    """
+    told = known or {}
+
+    def objections(spare: Spare) -> list[Blocker]:
+        found = [*_claimed(spare, claims), *_objections(ranks, source, spare, nodes[spare.node], policy)]
+        # A job that stands is better off there than nowhere, and who names the node has seen the reason.
+        if (
+            spare.node in told
+            and (why := told[spare.node].place.barred)
+            and not to
+            and ranks[0].state == "training"
+        ):
+            found.append(fatal("spare-barred", f"{why}; --to {spare.node} takes it all the same"))
+        apart = beside and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
+        return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
+
+    own = {
+        n: its for n, its in standbys_of(ranks, nodes).items() if to in ("", its.node) and not objections(its)
+    }
+    rest = [rank for rank in ranks if rank.rank not in own]
+    found = _parked(rest, source, nodes, objections, to, claims, told) if rest else Chosen()
+    if found.blockers:
+        return found
+    parked = iter(found.spares)
+    taken = [own.get(rank.rank) or next(parked) for rank in ranks]
+    return Chosen(taken, [], found.ranking)
+
+
+def _parked(
+    ranks: Sequence[Rank],
+    source: Node,
+    nodes: Mapping[str, Node],
+    against: Callable[[Spare], list[Blocker]],
+    to: str,
+    claims: Claims,
+    known: Mapping[str, Candidate],
+) -> Chosen:
+    """Such as nobody else has chosen, if there are enough; in the order of `gridctl.assess.spares`."""
+    parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
+    if not parked:
+        return Chosen([], [_none(nodes, to)])
+    objections = {spare.session: against(spare) for spare in parked}
+    free = [spare for spare in parked if not objections[spare.session]]
+    if not free:
+        return Chosen([], [blocker for spare in parked for blocker in objections[spare.session]])
+    if len(free) < len(ranks):
+        text = f"{len(ranks)} ranks would move, but only {len(free)} usable spares are parked: park more"
+        return Chosen([], [fatal("no-spare", text)])
+    unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
+    by_node: dict[str, list[Spare]] = {}
+    for spare in unwanted if len(unwanted) >= len(ranks) else free:
+        by_node.setdefault(spare.node, []).append(spare)
+
+    def of(node: Node, processes: int) -> Candidate:
+        return replace(known.get(node.name) or candidate(node), processes=processes)
+
+    ranked = rank(of(source, len(ranks)), (of(nodes[name], len(its)) for name, its in by_node.items()))
+    return Chosen(
+        [spare for its in ranked for spare in by_node[its.node]][: len(ranks)], [], ranked[:RANKED_MAX]
+    )
+
+
+def candidate(node: Node) -> Candidate:
+    """A node that has answered, by its own word."""
+    status = node.status
+    assert status is not None
+    place = Place(
+        node=node.name, rack=status.rack, nvlink_domain=status.nvlink_domain, cooling_zone=status.cooling_zone
+    )
+    return Candidate(place=place, driver=status.driver, attested=status.attestation == "attested")
+
+
+def _claimed(spare: Spare, claims: Claims) -> Iterator[Blocker]:
+    if run := claims.taken(spare):
+        yield fatal(
+            "no-spare", f"the spare on {spare.node} is taken by {run}: wait for its end, or park more"
+        )
+
+
+def _objections(
+    ranks: Sequence[Rank], source: Node, spare: Spare, node: Node, policy: Policy
+) -> list[Blocker]:
+    assert source.status is not None
+    found = list(of_node(node, ranks[0].job, policy))
+    found += of_spare(source.status, len(ranks[0].gpus), spare, node, policy)
+    found += of_seat(ranks[0], spare)
+    return [blocker for blocker in found if blocker.fatal]
+
+
+def _none(nodes: Mapping[str, Node], to: str) -> Blocker:
+    silent = [node.name for node in nodes.values() if not node.reachable]
+    where = f"on {to}" if to else "in the fleet"
+    text = f"no spare is parked {where}: run `gridagent park` on a free node"
+    for spare in spares(nodes.values()):
+        if spare.state in ("specialising", "warm") and to in ("", spare.node):
+            status = nodes[spare.node].status
+            steers = f", {status.lease_holder} steers there" if status and status.lease_holder else ""
+            text += f"; the one on {spare.node} is {spare.state}{steers}"
+    if silent:
+        text += f"; {several(silent)} could not be asked"
+    return fatal("no-spare", text)

@@ -1,0 +1,390 @@
+"""The steps of the runbooks that make a new epoch, and of `standby-add`. Pure."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridagent.wire import (
+    ChairOffer,
+    HandoverCut,
+    HandoverJoin,
+    HandoverOpen,
+    LaunchSpec,
+    Member,
+    SessionReport,
+    Shadow,
+    Specialise,
+    Startup,
+    plain,
+)
+from gridctl.model.fleet import Node
+from gridctl.model.plans import NOT_TAKEN, ROLLBACK, Call, Move, Step
+from gridctl.model.policy import Policy
+from gridctl.runbook import checkpointing, replication
+from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session
+from gridctl.runbook.engine.references import Other, launch_reference, result_reference
+from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STANDING
+from gridctl.runbook.swap.selection import Selection, status_of
+
+#: An operation of a run that was turned back may still run on the node for so long.
+BUSY_S = 90.0
+#: The slowest that state is expected to move.
+_BYTES_PER_S = 50e6
+
+
+class Steps:
+    """The steps of one plan. Deadlines follow the job's own pace, with room for a loaded machine."""
+
+    def __init__(
+        self,
+        selection: Selection,
+        reports: Sequence[SessionReport],
+        launches: Sequence[LaunchSpec],
+        nodes: Mapping[str, Node],
+        policy: Policy,
+        handover: str,
+    ) -> None:
+        self.selection = selection
+        self.reports = reports
+        self.launches = launches
+        self.node = nodes[selection.request.node]
+        self.nodes = nodes
+        #: Which moves go to spares that have to warm up first.
+        self.parked = [index for index, spare in enumerate(selection.spares) if not spare.following]
+        self.policy = policy
+        self.handover = handover
+        self.epoch = selection.job.epoch
+        step_s = max(
+            [rank.step_s_median for rank in selection.job.ranks] + [r.step_s_median for r in reports]
+        )
+        state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
+        self.move_s = math.ceil(state_bytes / _BYTES_PER_S)
+        self.warm_s = 120.0 + 30.0 * (WARMUP_STEPS + 1) * step_s
+        self.join_s = 60.0 + 4.0 * step_s + (self.move_s if selection.way.back else 0)
+        self.cut = HandoverCut(
+            handover=handover,
+            lead_steps=LEAD_STEPS,
+            arm_deadline_s=20.0 + 8.0 * step_s,
+            cut_deadline_s=10.0 + self.move_s,
+            resume_deadline_s=10.0,
+        )
+        self.cut_s = self.cut.arm_deadline_s + self.cut.cut_deadline_s + 2 * self.cut.resume_deadline_s + 5.0
+        self.watch_s = 60.0 + 10.0 * policy.watch_steps * step_s
+
+    def all(self) -> list[Step]:
+        """In their order."""
+        steps = [self._preflight(), self._engage(), self._cordon(), *self._fetch()]
+        if self.parked:
+            steps += [self._startup(), self._reserve(), self._specialise(), self._shadow()]
+        if self.selection.runbook != "standby-add":
+            steps += [
+                self._open(),
+                self._join(),
+                self._cut(),
+                *self._replicate(),
+                *self._checkpoint(),
+                self._watch(),
+                self._release(),
+            ]
+        return [step for step in (*steps, self._end()) if step is not None]
+
+    def _call(self, member: Member, kind: str, args: dict[str, Any], deadline_s: float = 30.0) -> Call:
+        return to_session(member, kind, self.selection.job.name, args, deadline_s)
+
+    def _preflight(self) -> Step | None:
+        """None where nobody moves, or a dead rank's state is at its target: the deputy's does not count."""
+        moves = self.selection.moves
+        if not moves or any(move.dead and move.source.state_from for move in moves):
+            return None
+        return Step(
+            name="preflight",
+            text="ask the sessions that leave once more, compare with the plan",
+            calls=[self._call(move.source, "job.describe", {}) for move in self.selection.moves],
+            verify="reports-hold",
+            deadline_s=45.0,
+        )
+
+    def _run_ends(self) -> list[Call]:
+        nodes = {member.node: member.url for member in self.selection.members}
+        if not self.selection.request.assume_dead:
+            nodes[self.node.name] = self.node.url  # it may have no process of the job any more
+        return [
+            Call(node=node, url=url, kind="run.end", deadline_s=15.0, tolerate=["node-unreachable"])
+            for node, url in sorted(nodes.items())
+        ]
+
+    def _engage(self) -> Step:
+        """Has no call of its own: its inverse lets the nodes go when everything else was undone."""
+        return Step(name="engage", text="the run takes its nodes", inverse=self._run_ends())
+
+    def _cordon(self) -> Step | None:
+        """None where somebody has cordoned the node already: then it is not ours to lift. A node that does
+        not answer cannot be told."""
+        name, url = self.node.name, self.node.url
+        request = self.selection.request
+        if status_of(self.node).cordoned or request.devices or request.assume_dead:
+            return None
+        if request.runbook in ("recover-rank", ROLLBACK, "standby-add"):  # no node is left
+            return None
+        reason = f"gridctl hand-over {self.handover}"
+        return Step(
+            name="cordon",
+            text=f"cordon {name}: nothing new is placed on it; it stays so after the swap",
+            calls=[Call(node=name, url=url, kind="node.cordon", args={"reason": reason}, deadline_s=BUSY_S)],
+            verify="cordoned",
+            inverse=[Call(node=name, url=url, kind="node.uncordon", deadline_s=15.0)],
+            deadline_s=BUSY_S + 15.0,
+        )
+
+    def _startup(self) -> Step | None:
+        """Return the step that sends start-up recordings; None if there are none. The spares stay parked."""
+        calls = []
+        for move in (self.selection.moves[at] for at in self.parked if self.reports[at].startup_bytes):
+            order = Startup(self.handover, self.selection.job.name, (move.source, move.target))
+            calls += [self._call(member, "handover.startup", plain(order)) for member in order.members]
+        text = (
+            "the spare(s) receive what the rank's collectives returned at start-up, from process to process"
+        )
+        return Step(name="startup", text=text, calls=calls, deadline_s=45.0, hasty=True) if calls else None
+
+    def _reserve(self) -> Step:
+        """Has no call of its own: its inverse parks one for each that undoing `specialise` has retired."""
+        return Step(
+            name="reserve",
+            text=f"take {len(self.parked)} spare(s) out of the pool",
+            inverse=[
+                Call(
+                    node=move.target.node,
+                    url=move.target.url,
+                    kind="spare.park",
+                    args={"count": 1, "gpus": spare.gpus},
+                    deadline_s=60.0,
+                    undoes=["specialise", index],
+                )
+                for index, (spare, move) in enumerate(
+                    (self.selection.spares[at], self.selection.moves[at]) for at in self.parked
+                )
+                if not spare.seat.managed
+            ],
+        )
+
+    def _specialise(self) -> Step:
+        calls, inverse = [], []
+        for at, launch in zip(self.parked, self.launches, strict=True):
+            move, report = self.selection.moves[at], self.reports[at]
+            order = plain(
+                Specialise(
+                    handover=self.handover,
+                    launch=launch,
+                    epoch=self.epoch,
+                    step=report.step,
+                    warmup_steps=WARMUP_STEPS_STANDING if self.selection.standing else WARMUP_STEPS,
+                    buckets=report.buckets,
+                )
+            )
+            order["launch"] = _launch(self.selection, move, launch)
+            calls.append(self._call(move.target, "handover.specialise", order, self.warm_s))
+            ended = {"handover": self.handover, "reason": f"hand-over {self.handover} ended"}
+            retire = self._call(move.target, "handover.retire", ended)
+            inverse.append(msgspec.structs.replace(retire, tolerate=[*ENDING, NOT_TAKEN]))
+        ranks = ", ".join(str(self.selection.moves[at].rank) for at in self.parked)
+        return Step(
+            name="specialise",
+            text=f"the spare(s) run the script as rank {ranks} against stand-ins and warm up",
+            calls=calls,
+            verify="warm",
+            inverse=inverse,
+            deadline_s=self.warm_s + 15.0,
+            hasty=True,
+        )
+
+    def _shadow(self) -> Step | None:
+        """Undone with `specialise`: a rank whose shadow has ended trains on."""
+        calls, ttl_s = [], min(3000.0, self.warm_s + 16 * self.move_s)
+        standby = self.selection.runbook == "standby-add"
+        for move in (self.selection.moves[at] for at in self.parked):
+            if move.source.state_from == "shadow":
+                order = Shadow(
+                    self.handover, self.selection.job.name, (move.source, move.target), standby, ttl_s
+                )
+                calls += [
+                    self._call(member, "handover.shadow", plain(order), ttl_s) for member in order.members
+                ]
+        text = "the state is copied between steps, and kept equal by each step's gradients; training goes on"
+        return (
+            Step(name="shadow", verify="hot", text=text, calls=calls, deadline_s=ttl_s + 15.0, hasty=True)
+            if calls
+            else None
+        )
+
+    def _fetch(self) -> list[Step]:
+        """Every rank's snapshot comes into the memory of the node that will have the rank."""
+        job, back = self.selection.job.name, self.selection.way.back
+        if not back:
+            return []
+        deadline_s = min(3000.0, 30.0 + 8 * self.move_s)
+        senders: dict[str, set[str]] = {}
+        fetch = []
+        for member in self._afterwards():
+            copy = back[member.rank]
+            args = {"snapshot": plain(copy.snapshot), "node": member.node, "url": member.url}
+            fetch.append(to_node(self.nodes[copy.node], "snapshot.fetch", job, args, deadline_s))
+            senders.setdefault(member.node, set()).add(copy.node)
+        series, step = back[0].snapshot.series, back[0].snapshot.step
+        expect = [
+            to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(its)})
+            for name, its in sorted(senders.items())
+        ]
+        text = f"the snapshots of step {step} come to the ranks, which verify them as they join"
+        return [
+            Step(name="expect", text="nodes are told whose snapshots come", calls=expect),
+            Step(name="fetch", text=text, calls=fetch, deadline_s=deadline_s + 15.0),
+        ]
+
+    def _replicate(self) -> list[Step]:
+        """Other nodes have other buddies, and a new process knows of none."""
+        job, back = self.selection.job, self.selection.way.back
+        if not (its := job.replication) or not (self.selection.moves or back):
+            return []
+        if back:
+            its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
+        return replication.steps(job.name, self._afterwards(), self.nodes, its)
+
+    def _checkpoint(self) -> list[Step]:
+        """As `_replicate`."""
+        job, back = self.selection.job, self.selection.way.back
+        if not (its := job.checkpointing) or not (self.selection.moves or back):
+            return []
+        if back:
+            its = replace(its, rewinds=[*its.rewinds, (0, job.epoch, back[0].snapshot.step)])
+        return checkpointing.steps(job.name, self._afterwards(), self.nodes, its, strict=False)
+
+    def _afterwards(self) -> list[Member]:
+        return [member for member in self.selection.members if member.role != "source"]
+
+    def _open(self) -> Step:
+        chair = self.selection.chair
+        order = HandoverOpen(
+            handover=self.handover,
+            job=self.selection.job.name,
+            epoch_from=self.epoch,
+            epoch_to=self.epoch + 1,
+            members=self.selection.members,
+            ttl_s=self._ttl_s(),
+        )
+        return Step(
+            name="open",
+            text=f"rank {chair.rank} on {chair.node} takes the chair and hosts the new epoch's store",
+            calls=[self._call(chair, "handover.open", plain(order))],
+            inverse=[
+                msgspec.structs.replace(
+                    self._call(
+                        member, "handover.abort", {"handover": self.handover, "reason": "the run turned back"}
+                    ),
+                    tolerate=[
+                        *ENDING,
+                        "busy",
+                    ],  # another run has the node: this one has prepared nothing there
+                )
+                for member in self.selection.processes
+            ],
+            deadline_s=45.0,
+        )
+
+    def _join(self) -> Step:
+        selection = self.selection
+        calls = []
+        for member in selection.processes:
+            order = plain(
+                HandoverJoin(
+                    handover=self.handover,
+                    job=selection.job.name,
+                    epoch_from=self.epoch,
+                    epoch_to=self.epoch + 1,
+                    me=member,
+                    chair=selection.chair,
+                    members=selection.members,
+                    store=ChairOffer(store_host="", store_port=0, nonce=""),
+                    standing=selection.standing,
+                    back_to=back.snapshot if (back := selection.way.back.get(member.rank)) else None,
+                    ttl_s=self._ttl_s(),
+                    arm_deadline_s=self.cut.arm_deadline_s,
+                    cut_deadline_s=self.cut.cut_deadline_s,
+                    resume_deadline_s=self.cut.resume_deadline_s,
+                )
+            )
+            order["store"] = result_reference("open")
+            calls.append(self._call(member, "handover.join", order, self.join_s))
+        return Step(
+            name="join",
+            text="all members meet the chair and build the groups of the new epoch; "
+            + ("the others come to stand before one step" if selection.standing else "training goes on"),
+            calls=calls,
+            verify="joined",
+            deadline_s=self.join_s + 15.0,
+            hasty=True,
+        )
+
+    def _cut(self) -> Step:
+        how = "move the state" if self.selection.standing else "stop at one boundary, move the state"
+        if self.selection.way.back:
+            how = f"stop, all go back to step {self.selection.way.back[0].snapshot.step}"
+        return Step(
+            name="cut",
+            text=f"arm, {how}, verify, commit: epoch {self.epoch + 1}",
+            calls=[self._call(self.selection.chair, "handover.cut", plain(self.cut), self.cut_s)],
+            precheck="" if self.selection.standing else "all-training",  # the join has seen all stand
+            verify="committed",
+            deadline_s=self.cut_s + 15.0,
+            commits=True,
+        )
+
+    def _watch(self) -> Step:
+        steps = self.policy.watch_steps
+        return Step(
+            name="watch",
+            text=f"{steps} steps against the band of the last {self.policy.band_steps}",
+            watch_steps=steps,
+            deadline_s=self.watch_s,
+        )
+
+    def _release(self) -> Step | None:
+        """None where nothing is left of the process that had the rank."""
+        holders = [
+            Member(role="source", rank=move.rank, node=move.origin, url=move.origin_url, session=move.holder)
+            for move in self.selection.moves
+            if move.holder
+        ]
+        if not holders:
+            return None
+        return Step(
+            name="release",
+            text="the frozen process(es) on the old node end",
+            calls=[
+                msgspec.structs.replace(
+                    self._call(holder, "handover.release", {"handover": self.handover}), tolerate=LEFT
+                )
+                for holder in holders
+            ],
+            verify="released",
+            deadline_s=60.0,
+        )
+
+    def _end(self) -> Step:
+        return Step(name="end", text="the run lets go of its nodes", calls=self._run_ends(), deadline_s=30.0)
+
+    def _ttl_s(self) -> float:
+        """What was prepared must outlive the join and the whole cut."""
+        return max(120.0, self.join_s + self.cut_s + 60.0)
+
+
+def _launch(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
+    """The reference to how a rank is started: by its own launch, else as another one that takes its place."""
+    if spec.rank == move.rank:
+        return launch_reference(move.origin, spec)
+    there = sorted(rank.rank for rank in selection.job.ranks if rank.node == move.origin)
+    other = Other(rank=move.rank, local_rank=there.index(move.rank), gpus=move.gpus)
+    return launch_reference(selection.deputy(move).node, spec, other)

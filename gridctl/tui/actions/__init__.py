@@ -1,0 +1,1 @@
+"""What an operator can do from the console, with its menus and confirmations."""

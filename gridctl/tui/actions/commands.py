@@ -1,0 +1,106 @@
+"""The words that the `:` line takes, and what each does."""
+
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from gridctl.errors import UsageError
+from gridctl.tui.actions.registry import VERBS
+from gridctl.tui.views.base import View
+from gridctl.tui.views.fleet_colours import MODES
+from gridctl.tui.views.lists import ListView
+from gridctl.tui.views.registry import ABOUT
+
+if TYPE_CHECKING:
+    from gridctl.tui.app import ConsoleApp
+
+_ABOUT = tuple(view.name for view in ABOUT)
+#: Acts, and the kinds of things that they are done to.
+_ACTS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
+
+
+class Commands:
+    """Those of acts are `Acting`'s."""
+
+    def __init__(self, app: "ConsoleApp") -> None:
+        self._app = app
+        self._with: dict[str, Callable[[str], None]] = {
+            "theme": self._theme,
+            "mode": self._mode,
+            "sort": lambda value: self._list("sort").put("sort", value),
+            "columns": lambda value: self._list("columns").put("columns", value),
+            "replay": app.replay,
+            "seek": app.seek,
+        }
+        self._alone: dict[str, Callable[[], None]] = {
+            "ascii": lambda: app.draw_ascii(not View.ascii),
+            "live": app.live,
+            "quit": app.exit,
+            "q": app.exit,
+        }
+
+    def complete(self, text: str) -> str:
+        """The first command, or name behind one, that begins with `text`; "": none does."""
+        verb, space, begun = text.partition(" ")
+        if space:
+            return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(begun)), "")
+        known = (*self._app.places, *_ABOUT, *self._with, *self._alone, "arm", "disarm", *_ACTS)
+        return next((word for word in known if verb and word.startswith(verb)), "")
+
+    def _names(self, verb: str) -> Iterable[str]:
+        """What may stand behind a verb."""
+        picture, seen = self._app.picture, self._app.seen
+        known: dict[str, Iterable[str]] = {
+            "node": picture.nodes,
+            "job": (job.name for job in picture.jobs),
+            "incident": (incident.id for incident in picture.incidents),
+            "run": (run.id for run in picture.runs),
+            "fleet": ("fleet",),
+            "mode": MODES,
+            "theme": self._app.themes,
+            "list": (column.key for column in seen.shown) if isinstance(seen, ListView) else (),
+        }
+        kinds = {"runbook": ["run"], "sort": ["list"], "columns": ["list"]}.get(verb) or _ACTS.get(
+            verb, [verb]
+        )
+        return chain.from_iterable(known.get(kind, ()) for kind in kinds)
+
+    def run(self, text: str) -> None:
+        """Raises `UsageError` for what is no command."""
+        verb, _, value = text.partition(" ")
+        value = value.strip()
+        if not verb or self._app.acting.command(text):
+            return
+        if verb in _ABOUT and value:
+            self._about(verb, value)
+        elif verb in self._app.views and verb not in _ABOUT and not value:
+            self._app.action_view(verb)
+        elif verb in self._with:
+            self._with[verb](value)
+        elif verb in self._alone and not value:
+            self._alone[verb]()
+        else:
+            known = [f"{name} NAME" if name in _ABOUT else name for name in self._app.views]
+            known += ["theme NAME", "mode NAME", "sort COLUMN [desc]", "columns A,B", "replay FILE|INCIDENT"]
+            known += ["seek +10m", "live", "ascii", "arm [MINUTES]", "quit"]
+            raise UsageError(f"there is no {text!r}: :{' :'.join(known)}; a says what can be done here")
+
+    def _about(self, verb: str, name: str) -> None:
+        if verb == "node" and name not in self._app.picture.nodes:
+            raise UsageError(f"there is no node {name!r}")
+        self._app.go(verb, name)
+
+    def _theme(self, name: str) -> None:
+        if name not in self._app.themes:
+            raise UsageError(f"there is no theme {name!r}: {', '.join(self._app.themes)}")
+        self._app.theme = name
+
+    def _mode(self, mode: str) -> None:
+        if mode not in MODES:
+            raise UsageError(f"there is no mode {mode!r}: {', '.join(MODES)}")
+        self._app.colour_by(mode)
+
+    def _list(self, verb: str) -> ListView:
+        if not isinstance(self._app.seen, ListView):
+            raise UsageError(f"{verb}: only lists have columns, this is {self._app.seen.name}")
+        return self._app.seen

@@ -1,0 +1,309 @@
+"""From a key to an act: the menu, arming, the question, and what came of it."""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from gridctl.errors import GridctlError, Refused, UsageError
+from gridctl.tui.actions.arm import MINUTES, Arming
+from gridctl.tui.actions.confirm import Confirm, Field, Question
+from gridctl.tui.actions.menu import Menu
+from gridctl.tui.actions.registry import (
+    BLAST,
+    BULK_MAX,
+    DISRUPTIVE,
+    FLEET,
+    LOOKS,
+    VERBS,
+    Said,
+    Verb,
+    find,
+    words,
+)
+from gridctl.tui.views.base import Subject, View
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+    from gridctl.tui.app import ConsoleApp
+
+_SHOWN_MAX = 6
+
+
+class Acting:
+    """`who` is the person at this terminal. `why_not`: why this console may never act, "": it may."""
+
+    def __init__(self, app: "ConsoleApp", who: str, why_not: Callable[[], str]) -> None:
+        self._app, self._who = app, who
+        self.arming = Arming(app.clock, why_not)
+
+    # Arming
+
+    def arm(self, minutes: int = MINUTES) -> None:
+        """Says so, or why not."""
+        try:
+            self._check_live()
+            self.arming.arm(minutes)
+        except GridctlError as error:
+            self._app.say(str(error))
+            return
+        self._app.say(f"armed for {minutes} minutes; :disarm ends it")
+        self._app.show_age()
+
+    def disarm(self) -> None:
+        """Read-only again."""
+        self.arming.disarm()
+        self._app.say("read-only again")
+        self._app.show_age()
+
+    def _check_live(self) -> None:
+        if self._app.replaying:
+            raise Refused("read-only", "this is a replay: what is over cannot be acted on")
+
+    # What to do
+
+    def menu(self) -> None:
+        """Shows what can be done to what the cursor is at, or to all that is marked."""
+        subjects = self._app.seen.subjects()
+        offers = self.offers(self._app.seen)
+        if not offers:
+            self._app.say("there is nothing here that can be acted on")
+            return
+        title = f"{_several([subject.name for subject in subjects])}: what is to be done?"
+
+        def chosen(verb: Verb | None) -> None:
+            if verb is not None:
+                self.begin(verb, _targets(verb, subjects))
+
+        self._app.push_screen(Menu(title, offers), chosen)
+
+    def offers(self, view: View) -> list[tuple[Verb, str]]:
+        """What can be done to what a view's cursor is at, or to all that is marked there; and why not now."""
+        subjects = view.subjects()
+        kinds = {subject.kind for subject in subjects[:1]}
+        kinds |= {FLEET} if "node" in kinds else set()
+        found = [verb for verb in VERBS if verb.on in kinds]
+        return [(verb, self._why_not(verb, _targets(verb, subjects))) for verb in found]
+
+    def command(self, text: str) -> bool:
+        """Whether `text` was for us: `arm [MINUTES]`, `disarm`, `VERB NAME [VALUE]`."""
+        verb, *rest = words(text) or [""]
+        if verb == "arm":
+            if rest and not rest[0].isdecimal():
+                raise UsageError(f"arm {rest[0][:20]!a}: minutes are a number")
+            self.arm(int(rest[0][:4]) if rest else MINUTES)
+        elif verb == "disarm":
+            self.disarm()
+        elif any(known.name == verb for known in VERBS):
+            self._named(verb, rest)
+        else:
+            return False
+        return True
+
+    def _named(self, word: str, rest: list[str]) -> None:
+        if not rest:
+            raise UsageError(f"{word}: of what? :{word} NAME")
+        name, value = rest[0], " ".join(rest[1:])
+        subject = self._subject(name)
+        if (verb := find(word, subject.kind)) is None:
+            on = " or ".join(verb.on for verb in VERBS if verb.name == word)
+            raise UsageError(f"{word} {name[:40]!a}: that is no {on}")
+        self.begin(verb, [subject], value)
+
+    def _subject(self, name: str) -> Subject:
+        picture = self._app.picture
+        if name == FLEET:
+            return Subject(FLEET, FLEET)
+        if name in picture.nodes:
+            return Subject("node", name)
+        if run := next((run for run in picture.runs if run.id == name), None):
+            return Subject("run", name, run.node)
+        for kind, rows in (
+            ("incident", {i.id for i in picture.incidents}),
+            ("job", {j.name for j in picture.jobs}),
+        ):
+            if name in rows:
+                return Subject(kind, name)
+        if (seen := self._app.seen.subject()) and seen.name == name:
+            return seen
+        if name.startswith("p-"):
+            raise UsageError(f"look at it first: :runbook {name}")
+        raise UsageError(f"nothing here is named {name[:40]!a}")
+
+    def begin(self, verb: Verb, subjects: Sequence[Subject], value: str = "") -> None:
+        """Asks for all that is needed, then does it. What cannot be done now is said."""
+        if why := self._why_not(verb, subjects):
+            self._app.say(f"{verb.name}: {why}")
+        elif verb.level == LOOKS:
+            self._look(verb, subjects[0], value)
+        elif self.arming.left_s:
+            self._confirm(verb, subjects, value)
+        else:
+            self._offer(lambda: self._confirm(verb, subjects, value))
+
+    def _why_not(self, verb: Verb, subjects: Sequence[Subject]) -> str:
+        if self._app.replaying:
+            return "this is a replay: what is over cannot be acted on"
+        if len(subjects) > BULK_MAX:
+            return f"{len(subjects)} are marked, and at most {BULK_MAX} are acted on at once"
+        if verb.level == LOOKS and len(subjects) > 1:
+            return "one at a time: lift the marks"
+        wrong = [why for subject in subjects if (why := verb.unless(self._app.picture, subject.name))]
+        return "; ".join(wrong[:3])
+
+    def _look(self, verb: Verb, subject: Subject, value: str) -> None:
+        if not verb.value or value:
+            self._app.go("runbook", verb.opens.format(name=subject.name, value=value).strip())
+            return
+        question = Question(
+            title=f"{verb.name} {subject.name}",
+            lines=lambda: [verb.text],
+            fields=(Field("value", verb.value),),
+            does="Plan it",
+            twin=lambda said: verb.twin(subject.name, Said(who=self._who, value=said["value"])),
+            age=self._age,
+        )
+
+        def answered(said: dict[str, str] | None) -> None:
+            if said is not None:
+                self._look(verb, subject, said["value"])
+
+        self._app.push_screen(Confirm(question), answered)
+
+    def _offer(self, then: Callable[[], None]) -> None:
+        if why := self._never():
+            self._app.say(why)
+            return
+        question = Question(
+            title="This console only looks.",
+            lines=lambda: [
+                f"Armed, it may act for {MINUTES} minutes; every act is still confirmed by itself."
+            ],
+            fields=(),
+            does=f"Arm for {MINUTES} minutes",
+            twin=lambda _: f":arm {MINUTES}",
+            age=self._age,
+        )
+
+        def answered(said: dict[str, str] | None) -> None:
+            if said is None:
+                self._app.say("read-only: nothing was done")
+                return
+            self.arm()
+            if self.arming.left_s:
+                then()
+
+        self._app.push_screen(Confirm(question), answered)
+
+    def _never(self) -> str:
+        try:
+            self.arming.arm()
+        except GridctlError as error:
+            return str(error)
+        self.arming.disarm()
+        return ""
+
+    # Doing it
+
+    def _confirm(self, verb: Verb, subjects: Sequence[Subject], value: str) -> None:
+        names = [subject.name for subject in subjects]
+        level = verb.level_of(names)
+        phrase = self._phrase(verb, subjects) if len(names) > 1 or level == BLAST else ""
+        question = Question(
+            title=f"{verb.name} {_several(names)}  ({level})",
+            lines=lambda: [verb.text, *(line for subject in subjects for line in self._told(subject))],
+            fields=self._fields(verb, subjects, level, phrase, value),
+            does=verb.name.capitalize(),
+            twin=lambda said: (
+                verb.twin(names[0], self._said(subjects[0], said, phrase))
+                + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
+            ),
+            age=self._age,
+            why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "the arming has ended",
+        )
+
+        def answered(said: dict[str, str] | None) -> None:
+            if said is None or not self.arming.left_s:
+                self._app.say("nothing was done")
+                return
+            self._app.say(f"{verb.name} ...")
+            self._app.ask(
+                lambda client: _do(client, verb, [(s.name, self._said(s, said, phrase)) for s in subjects]),
+                self._app.say,
+            )
+
+        self._app.push_screen(Confirm(question), answered)
+
+    def _fields(
+        self, verb: Verb, subjects: Sequence[Subject], level: str, phrase: str, value: str
+    ) -> tuple[Field, ...]:
+        fields = []
+        if verb.value:
+            fields.append(Field("value", verb.value, wanted=verb.choices, begins=value))
+        if phrase:
+            fields.append(Field("phrase", f'type "{phrase}"', wanted=(phrase,)))
+        elif level == DISRUPTIVE:
+            typed = subjects[0].typed or subjects[0].name
+            fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
+        if level == BLAST:
+            mine = self._who.partition("@")[0]
+            fields.append(Field("second", "second person's name", unwanted=mine))
+        if verb.noted:
+            fields.append(Field("reason", verb.noted))
+        return tuple(fields)
+
+    def _phrase(self, verb: Verb, subjects: Sequence[Subject]) -> str:
+        kind = subjects[0].kind
+        if kind == FLEET:
+            return f"{verb.name} {len(self._app.picture.nodes)} nodes"
+        return f"{verb.name} {len(subjects)} {kind}s"
+
+    def _said(self, subject: Subject, said: dict[str, str], phrase: str) -> Said:
+        reason = said.get("reason", "")
+        if second := said.get("second", ""):
+            reason = f"{reason} (with {second} as second person)"
+        typed = "" if phrase else said.get("typed", "")
+        return Said(
+            who=self._who, reason=reason, typed=typed, value=said.get("value", ""), digest=subject.digest
+        )
+
+    def _told(self, subject: Subject) -> list[str]:
+        """Where it is and how it is."""
+        picture = self._app.picture
+        name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
+        if row := picture.nodes.get(name):
+            ranks = f", ranks {' '.join(row.ranks[:8])}" if row.ranks else ", no rank of a job"
+            return [
+                f"{subject.name}: node {row.name}, rack {row.rack or '-'}, {row.state}, {row.verdict}{ranks}"
+            ]
+        if incident := next((i for i in picture.incidents if i.id == name), None):
+            severity = incident.severity or "-"
+            return [f"{name}: {incident.state}, {severity}, node {incident.node}: {incident.title}"]
+        if subject.kind == FLEET:
+            return [f"{len(picture.nodes)} nodes, {len(picture.jobs)} jobs"]
+        return [subject.name]
+
+    def _age(self) -> str:
+        lost = f", {self._app.lost}" if self._app.lost else ""
+        return f"what is shown is {self._app.age_s:.0f} s old{lost}"
+
+
+def _do(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Said]]) -> str:
+    """All of them, one after another; a refusal of one keeps no other from being done."""
+    if len(wanted) == 1:
+        return verb.do(client, *wanted[0])
+    refused = []
+    for name, said in wanted:
+        try:
+            verb.do(client, name, said)
+        except Refused as error:
+            refused.append(f"{name}: {error}")
+    done = f"{verb.name}: {len(wanted) - len(refused)} of {len(wanted)} done"
+    return f"{done}; NOT {'; '.join(refused[:3])}" if refused else done
+
+
+def _targets(verb: Verb, subjects: Sequence[Subject]) -> Sequence[Subject]:
+    return [Subject(FLEET, FLEET)] if verb.on == FLEET else subjects
+
+
+def _several(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
+    return ", ".join(names[:_SHOWN_MAX]) + more

@@ -1,0 +1,85 @@
+"""The menu of acts: every one that fits, with its key, and why one cannot be done now."""
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from textual import events
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import VerticalScroll
+from textual.screen import ModalScreen
+from textual.widgets import Static
+
+from gridctl.tui.actions.registry import Verb
+from gridctl.visible import visible
+
+
+class Menu(ModalScreen[Verb | None]):
+    """Of each verb why it cannot be done now, "" where it can. Ends with the verb that was chosen."""
+
+    CSS = """
+    Menu { align: center middle; }
+    Menu > VerticalScroll { width: 90%; max-width: 110; height: auto; max-height: 100%;
+                            background: $surface; border: round $accent; padding: 0 1; }
+    Menu Static { width: 1fr; height: auto; }
+    Menu .off { color: $dim; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("down", "go(1)", "Down", priority=True, id="menu.down"),
+        Binding("up", "go(-1)", "Up", priority=True, id="menu.up"),
+        Binding("enter", "choose", "Choose", priority=True, id="menu.choose"),
+        Binding("escape", "cancel", "Back", priority=True, id="menu.back"),
+    ]
+
+    def __init__(self, title: str, verbs: Sequence[tuple[Verb, str]]) -> None:
+        super().__init__()
+        self._title, self.verbs = title, tuple(verbs)
+        self._at = 0  #: the verb that Enter chooses
+
+    def compose(self) -> ComposeResult:
+        with VerticalScroll():
+            yield Static(visible(self._title), markup=False)
+            for at, (_, why_not) in enumerate(self.verbs):
+                yield Static(self._line(at), markup=False, classes="verb off" if why_not else "verb")
+            yield Static(
+                "Its key, or Enter, chooses; nothing is done yet. Esc: back.", id="said", markup=False
+            )
+
+    def _line(self, at: int) -> str:
+        verb, why_not = self.verbs[at]
+        text = f"{'>' if at == self._at else ' '}{verb.key}  {verb.name:<9} {verb.text}"
+        return f"{text}\n              not now: {visible(why_not)}" if why_not else text
+
+    def on_key(self, event: events.Key) -> None:
+        for verb, why_not in self.verbs:
+            if event.character == verb.key:
+                event.stop()
+                self._chosen(verb, why_not)
+
+    def _chosen(self, verb: Verb, why_not: str) -> None:
+        if why_not:
+            self.query_one("#said", Static).update(visible(f"{verb.name}: {why_not}"))
+        else:
+            self._end(verb)
+
+    def _end(self, verb: Verb | None) -> None:
+        """Once, however often a key was pressed."""
+        if self.is_active:
+            self.dismiss(verb)
+
+    def action_go(self, by: int) -> None:
+        """To the next verb, or (-1) the one before."""
+        self._at = max(0, min(self._at + by, len(self.verbs) - 1))
+        lines = self.query(".verb").results(Static)
+        for at, line in enumerate(lines):
+            line.update(self._line(at))
+            if at == self._at:
+                line.scroll_visible(animate=False)
+
+    def action_choose(self) -> None:
+        """The verb that the cursor is at."""
+        self._chosen(*self.verbs[self._at])
+
+    def action_cancel(self) -> None:
+        """Nothing is chosen."""
+        self._end(None)

@@ -1,0 +1,56 @@
+"""The palette: every view, node, act and theme by some of its letters."""
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING
+
+from textual.command import DiscoveryHit, Hit, Hits, Provider
+from textual.content import Content
+
+from gridctl.tui.views.fleet_colours import MODES
+from gridctl.visible import visible
+
+if TYPE_CHECKING:
+    from gridctl.tui.app import ConsoleApp
+
+_HITS_MAX = 50
+
+
+class Ours(Provider):
+    """Says what the `:` line takes, and does it."""
+
+    @property
+    def _console(self) -> "ConsoleApp":
+        from gridctl.tui.app import ConsoleApp
+
+        assert isinstance(self.app, ConsoleApp)
+        return self.app
+
+    async def discover(self) -> Hits:
+        for words, text in self._commands(nodes=False):
+            yield DiscoveryHit(Content(words), self._does(words), text=words, help=text)
+
+    async def search(self, query: str) -> Hits:
+        matcher, found = self.matcher(query), 0
+        for words, text in self._commands(nodes=True):
+            if (score := matcher.match(words)) > 0:
+                yield Hit(score, matcher.highlight(words), self._does(words), text=words, help=text)
+                found += 1
+            if found == _HITS_MAX:
+                return
+
+    def _does(self, words: str) -> Callable[[], None]:
+        return partial(self._console.command, words)
+
+    def _commands(self, *, nodes: bool) -> Iterator[tuple[str, str]]:
+        console = self._console
+        yield from ((name, "a view") for name in console.places)
+        yield from ((f"mode {mode}", "what the fleet's colours mean") for mode in MODES)
+        yield from ((f"theme {name}", "colours") for name in console.themes)
+        yield from (
+            ("arm", "this console may act"),
+            ("disarm", "read-only again"),
+            ("quit", "ends the console"),
+        )
+        if nodes:
+            yield from ((f"node {name}", "a node") for name in console.picture.nodes if visible(name) == name)

@@ -1,0 +1,396 @@
+"""What a person can do from the console, as data: to what, how grave it is, its command, and why not now.
+
+Each has the same effect as its command, over the same call of the controller, which checks everything again.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from shlex import quote, split
+from typing import TYPE_CHECKING
+
+from gridctl.errors import UsageError
+from gridctl.model.evidence import Wanted
+from gridctl.model.live_state import Picture
+from gridctl.model.plans import Gate
+from gridctl.model.runs import ENDS, Act, Run
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+#: Undone by another act of the same kind; it needs a word why.
+REVERSIBLE = "reversible"
+#: It touches a node or a job: the name is typed, too.
+DISRUPTIVE = "disruptive"
+#: It touches many things at once: a phrase with their number is typed, and a second person is named.
+BLAST = "blast"
+#: It changes nothing: no confirmation, and no arming.
+LOOKS = "looks"
+
+#: From so many things on an act of any level is a blast.
+BLAST_FROM = 6
+#: No act takes more at once.
+BULK_MAX = 50
+FLEET = "fleet"
+
+
+@dataclass(frozen=True)
+class Said:
+    """What a person gave with their consent."""
+
+    who: str
+    reason: str = ""
+    typed: str = ""
+    value: str = ""
+    digest: str = ""
+
+    @property
+    def gate(self) -> Gate:
+        """As the controller takes it. Where nothing was typed of one thing, a phrase was of all of them."""
+        yes = not self.typed
+        return Gate(who=self.who, reason=self.reason, typed=self.typed, yes=yes, digest=self.digest)
+
+    @property
+    def act(self) -> Act:
+        """As the controller takes it for an incident."""
+        return Act(who=self.who, reason=self.reason, value=self.value)
+
+
+@dataclass(frozen=True)
+class Verb:
+    """`on`: node, job, incident, run, plan (of a swap), reset (likewise), fleet. `do`: what came of it."""
+
+    name: str
+    key: str  #: in the menu of acts
+    on: str
+    text: str
+    level: str
+    do: "Callable[[Client, str, Said], str]"
+    twin: Callable[[str, Said], str]
+    unless: Callable[[Picture, str], str]  #: why it cannot be done now, "": it can
+    value: str = ""  #: what else has to be said
+    choices: tuple[str, ...] = ()
+    noted: str = "reason"  #: what the words are that everything but looking needs
+    opens: str = ""  #: the view that shows how it goes; {name} and {value} are filled in
+
+    def level_of(self, names: Sequence[str]) -> str:
+        """Of doing it to all of these at once."""
+        return self.level if self.level == LOOKS or len(names) < BLAST_FROM else BLAST
+
+
+def find(word: str, on: str) -> Verb | None:
+    """The verb of that name for a kind of thing."""
+    return next((verb for verb in VERBS if (verb.name, verb.on) == (word, on)), None)
+
+
+def words(text: str) -> list[str]:
+    """A command's words, as a shell takes them. Raises `UsageError` for an open quote."""
+    try:
+        return split(text)
+    except ValueError as error:
+        raise UsageError(f"{text[:60]!a}: {error}") from None
+
+
+# Why not
+
+
+def _always(_: Picture, __: str) -> str:
+    return ""
+
+
+def _incident(states: str) -> Callable[[Picture, str], str]:
+    def unless(picture: Picture, name: str) -> str:
+        found = next((row for row in picture.incidents if row.id == name), None)
+        return f"{name} is {found.state}" if found and found.state != states else ""
+
+    return unless
+
+
+def _node(picture: Picture, name: str) -> str:
+    return "" if name in picture.nodes else f"the fleet has no node {name}"
+
+
+def _uncordoned(picture: Picture, name: str) -> str:
+    row = picture.nodes.get(name)
+    if row is not None and row.state not in ("cordoned", "quarantined"):
+        return f"{name} is {row.state}, not cordoned"
+    return _node(picture, name)
+
+
+def _leaves(picture: Picture, name: str) -> str:
+    row = picture.nodes.get(name)
+    if row is None:
+        return _node(picture, name)
+    if busy := next((run for run in picture.runs if run.node == name and run.state not in ENDS), None):
+        return f"run {busy.id} on {name} is {busy.state}: Enter on it in the list of runs"
+    if row.state == "unreachable":
+        return (
+            f"{name} does not answer, which is not the same as failed: gridctl swap plan {name} --assume-dead"
+        )
+    return "" if row.ranks else f"no rank of a job is known on {name}"
+
+
+def _run(picture: Picture, name: str) -> Run | None:
+    return next((run for run in picture.runs if run.id == name), None)
+
+
+def _abortable(picture: Picture, name: str) -> str:
+    run = _run(picture, name)
+    if run is None or run.state == "running":
+        return ""
+    return f"{name} is {run.state}: nothing of it goes on"
+
+
+def _undoable(picture: Picture, name: str) -> str:
+    run = _run(picture, name)
+    return f"{name} is running: abort it" if run is not None and run.state == "running" else ""
+
+
+def _held(picture: Picture, name: str) -> str:
+    run = _run(picture, name)
+    if run is None or run.state in ("held", "interrupted"):
+        return ""
+    return f"{name} is {run.state}: only what is held or interrupted can go on"
+
+
+def _unapplied(picture: Picture, name: str) -> str:
+    run = next((run for run in picture.runs if run.plan == name), None)
+    return f"run {run.id} has carried it out or does" if run else ""
+
+
+# Doing
+
+
+def _on_incident(verb: str, came: str) -> "Callable[[Client, str, Said], str]":
+    def do(client: "Client", name: str, said: Said) -> str:
+        found = client.act(name, verb, said.act)
+        return f"{name}: " + came.format(found=found, value=said.value)
+
+    return do
+
+
+def _steer(verb: str) -> "Callable[[Client, str, Said], str]":
+    def do(client: "Client", name: str, said: Said) -> str:
+        calls = {"abort": client.abort, "rollback": client.rollback, "resume": client.resume}
+        return f"{name}: {calls[verb](name, said.gate).state}"
+
+    return do
+
+
+def _apply(client: "Client", name: str, said: Said) -> str:
+    return f"run {client.apply(name, said.gate).id} has begun"
+
+
+def _freeze(client: "Client", name: str, said: Said) -> str:
+    return _reached(f"{name}: frozen", client.freeze(name, said.gate))
+
+
+def _thaw(client: "Client", name: str, said: Said) -> str:
+    return _reached(f"{name}: thawed", client.thaw(name, said.gate))
+
+
+def _reached(done: str, answers: list[dict[str, str]]) -> str:
+    lacking = sorted(answer["node"] for answer in answers if answer["answer"] != "ok")
+    return (
+        f"{done}, but NOT on {', '.join(lacking[:6])}{' and more' * (len(lacking) > 6)}" if lacking else done
+    )
+
+
+def _uncordon(client: "Client", name: str, said: Said) -> str:
+    client.uncordon(name, said.gate)
+    return f"{name}: open for new work"
+
+
+def _collect(client: "Client", name: str, said: Said) -> str:
+    found = client.collect(Wanted(target=name, folder=said.value, who=said.who))
+    return f"{found.node}: evidence lies in {found.file}; {len(found.lacking)} of {len(found.items)} lacking"
+
+
+def _nothing(_: "Client", __: str, ___: Said) -> str:
+    return ""
+
+
+# Commands
+
+
+def _twin(command: str, option: str = "") -> Callable[[str, Said], str]:
+    """`option` goes in front of the value."""
+
+    def twin(name: str, said: Said) -> str:
+        value = [*option.split(), quote(said.value)] if said.value else []
+        return " ".join(
+            ["gridctl", command, quote(name), *value, "--yes --reason", quote(said.reason or "...")]
+        )
+
+    return twin
+
+
+def _bare(command: str, option: str = "") -> Callable[[str, Said], str]:
+    def twin(name: str, said: Said) -> str:
+        value = [*option.split(), quote(said.value)] if said.value else []
+        return " ".join(["gridctl", command, quote(name), *value])
+
+    return twin
+
+
+def _note_twin(name: str, said: Said) -> str:
+    return f"gridctl incident note {quote(name)} {quote(said.reason or '...')}"
+
+
+def _reset_twin(name: str, said: Said) -> str:
+    what = "--reboot" if said.value == "reboot" else f"--gpu {quote(said.value or 'N')}"
+    return f"gridctl reset plan {quote(name)} {what}"
+
+
+def _about(
+    name: str, key: str, text: str, states: str, came: str, value: str = "", choices: tuple[str, ...] = ()
+) -> Verb:
+    option = {"close": "--verdict", "merge": "--into"}.get(name, "")
+    unless = _incident(states) if states else _always
+    twin = _note_twin if name == "note" else _twin(f"incident {name}", option)
+    noted = "note" if name == "note" else "reason"
+    return Verb(
+        name, key, "incident", text, REVERSIBLE, _on_incident(name, came), twin, unless, value, choices, noted
+    )
+
+
+def _plans(name: str, key: str, on: str, text: str, command: str) -> Verb:
+    text = f"plan {text}; does nothing yet"
+    return Verb(name, key, on, text, LOOKS, _nothing, _bare(command), _always, opens=f"{name} {{name}}")
+
+
+VERDICTS = ("true_fault", "false_alarm", "unknown")
+
+#: In the order of the menu. What the console has no verb for is said on the command line.
+VERBS: tuple[Verb, ...] = (
+    Verb(
+        "swap",
+        "s",
+        "node",
+        "plan its ranks' move to a warm spare; does nothing yet",
+        LOOKS,
+        _nothing,
+        _bare("swap plan"),
+        _leaves,
+        opens="swap {name}",
+    ),
+    Verb(
+        "reset",
+        "r",
+        "node",
+        "plan a GPU's reset, or a reboot; does nothing yet",
+        LOOKS,
+        _nothing,
+        _reset_twin,
+        _node,
+        value="GPU's number, or reboot",
+        opens="reset {name} {value}",
+    ),
+    _plans("fence", "h", "node", "that a job which hangs stops waiting for it", "recover fence"),
+    _plans("recover", "r", "job", "new processes for its dead ranks", "recover rank"),
+    _plans("rewind", "b", "job", "that it goes back to its newest snapshot", "recover rollback"),
+    Verb(
+        "collect",
+        "c",
+        "node",
+        "take evidence of it; training is not disturbed",
+        REVERSIBLE,
+        _collect,
+        _bare("collect", "--out"),
+        _node,
+        value="folder",
+        noted="",
+    ),
+    Verb(
+        "uncordon",
+        "u",
+        "node",
+        "open the repaired node for new work",
+        DISRUPTIVE,
+        _uncordon,
+        _twin("uncordon"),
+        _uncordoned,
+    ),
+    Verb(
+        "apply",
+        "a",
+        "plan",
+        "carry out this plan, as it stands here",
+        DISRUPTIVE,
+        _apply,
+        _twin("swap apply"),
+        _unapplied,
+    ),
+    Verb(
+        "apply",
+        "a",
+        "reset",
+        "carry out this plan, as it stands here: there is no way back",
+        DISRUPTIVE,
+        _apply,
+        _twin("reset apply"),
+        _unapplied,
+    ),
+    Verb(
+        "abort",
+        "b",
+        "run",
+        "stop it before its commit: the old members train on",
+        DISRUPTIVE,
+        _steer("abort"),
+        _twin("run abort"),
+        _abortable,
+    ),
+    Verb(
+        "rollback",
+        "k",
+        "run",
+        "undo its steps, the newest first",
+        DISRUPTIVE,
+        _steer("rollback"),
+        _twin("run rollback"),
+        _undoable,
+    ),
+    Verb("resume", "e", "run", "go on at its step", DISRUPTIVE, _steer("resume"), _twin("run resume"), _held),
+    _about(
+        "ack",
+        "a",
+        "say that you have it in hand: nobody else is called for it",
+        "open",
+        "in the hands of {found.acked_by}",
+    ),
+    _about("assign", "s", "make it somebody's", "", "assigned to {found.assigned_to}", "to whom"),
+    _about("note", "n", "write a note into its timeline", "", "noted"),
+    _about("link", "l", "link a ticket, a dashboard, a document", "", "linked", "https://..."),
+    _about("close", "c", "close it, and say what it was", "", "closed, {value}", "verdict", VERDICTS),
+    _about("reopen", "o", "open it again", "closed", "open"),
+    _about(
+        "merge",
+        "m",
+        "close it as a part of another one",
+        "",
+        "closed, a part of {value}",
+        "into which incident",
+    ),
+    Verb(
+        "freeze",
+        "f",
+        "job",
+        "stop every action on it; training goes on",
+        DISRUPTIVE,
+        _freeze,
+        _twin("freeze"),
+        _always,
+    ),
+    Verb("thaw", "t", "job", "end that freeze", DISRUPTIVE, _thaw, _twin("thaw"), _always),
+    Verb(
+        "freeze",
+        "f",
+        FLEET,
+        "stop every action on all nodes; training goes on",
+        DISRUPTIVE,
+        _freeze,
+        _twin("freeze"),
+        _always,
+    ),
+    Verb("thaw", "t", FLEET, "end the fleet's freeze", BLAST, _thaw, _twin("thaw"), _always),
+)

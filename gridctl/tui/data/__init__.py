@@ -1,0 +1,1 @@
+"""Live and replayed data for the views."""

@@ -1,0 +1,113 @@
+"""Plays a recording to the console in the place of the controller: with a speed, pauses and jumps."""
+
+import queue
+import re
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING
+
+from gridctl.errors import UsageError
+from gridctl.model.live import Live
+from gridctl.model.live_state import Picture, line_between
+from gridctl.tui.data.times import utc
+
+if TYPE_CHECKING:  # all of detection: a console that replays nothing does without
+    from gridctl.replay.player import Story
+
+SPEEDS = (1, 10, 60, 600)
+#: So often is told what has changed; a jump is told at once.
+TICK_S = 0.5
+_FACTORS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+_SPAN = re.compile(r"([+-]?)([0-9]+(?:\.[0-9]+)?)([smhd]?)")
+_CLOCK = re.compile(r"([0-9]+):([0-9]{2})(?::([0-9]{2}))?")
+END_S = float("inf")
+
+
+def moment(text: str, now_s: float) -> float:
+    """Where `text` leads: start, end, +10m, -30s, 90s, 2:14 or 1:02:14. Raises `UsageError`."""
+    text = text.strip()
+    if text in ("start", "end"):
+        return 0.0 if text == "start" else END_S
+    if match := _CLOCK.fullmatch(text):
+        first, second, third = match.groups()
+        parts = (0, int(first), int(second)) if third is None else (int(first), int(second), int(third))
+        return parts[0] * 3600.0 + parts[1] * 60.0 + parts[2]
+    if match := _SPAN.fullmatch(text):
+        span_s = float(match[2]) * _FACTORS[match[3] or "s"]
+        return max(0.0, now_s + (-span_s if match[1] == "-" else span_s)) if match[1] else span_s
+    raise UsageError(f"seek {text[:40]!a}: start, end, +10m, -30s, 90s, 2:14 or 1:02:14 from its beginning")
+
+
+class Player:
+    """`listen` is for a `Feed`. All else may be called from any thread, and is heeded at once."""
+
+    def __init__(
+        self,
+        story: "Story",
+        name: str,
+        clock: Callable[[], float] = time.monotonic,
+        done: Callable[[], object] = lambda: None,
+    ) -> None:
+        """`done` is called at the end."""
+        self.name = name
+        self._done = done
+        self.speed, self.paused = SPEEDS[0], False
+        self._story, self._clock = story, clock
+        self._orders: queue.Queue[Callable[[], None] | None] = queue.Queue()
+
+    def pause(self) -> None:
+        """Stands still, or goes on."""
+        self.paused = not self.paused
+
+    def faster(self, by: int) -> None:
+        """The next speed (1), or the one before (-1)."""
+        self.speed = SPEEDS[max(0, min(len(SPEEDS) - 1, SPEEDS.index(self.speed) + by))]
+
+    def seek(self, text: str) -> None:
+        """Raises `UsageError` for no moment."""
+        to_s = moment(text, self._story.t_s)
+        self._orders.put(lambda: self._story.to(to_s))
+
+    def event(self, by: int) -> None:
+        """To what is found or decided next, or (-1) was before."""
+        self._orders.put(self._story.to_next if by > 0 else lambda: self._story.to(self._story.before()))
+
+    def end(self) -> None:
+        """No more is told."""
+        self._orders.put(None)
+
+    def listen(self) -> Iterator[Live]:
+        """Lines until `end`; a slow computer falls behind its speed, and skips nothing."""
+        before: Picture | None = None
+        at_s = self._clock()
+        try:
+            while True:
+                now = self._story.picture()
+                yield line_between(before, now)
+                before = now
+                try:
+                    order = self._orders.get(timeout=TICK_S)
+                except queue.Empty:
+                    order = self._on
+                if order is None:
+                    return
+                self._passed_s, at_s = self._clock() - at_s, self._clock()
+                order()
+        finally:
+            self._story.close()
+            self._done()
+
+    _passed_s = 0.0
+
+    def _on(self) -> None:
+        if not self.paused and not self._story.ended:
+            self._story.to(self._story.t_s + self._passed_s * self.speed)
+
+    @property
+    def told(self) -> str:
+        """Whose time it is, and how it goes on."""
+        story = self._story
+        how = "ENDED" if story.ended else "PAUSED" if self.paused else f"x{self.speed}"
+        clock = utc(story.start_unix_s + story.t_s)
+        minutes, seconds = divmod(int(story.t_s), 60)
+        return f"REPLAY {clock}  +{minutes}:{seconds:02}  {how}"

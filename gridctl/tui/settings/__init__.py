@@ -1,0 +1,1 @@
+"""Preferences, key bindings and themes."""

@@ -1,0 +1,27 @@
+"""Who sits at a console, and how they like it."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from gridctl.errors import UsageError
+from gridctl.model.policy import Policy
+from gridctl.tui.data.replay import Player
+from gridctl.tui.settings.list_layouts import Kept
+
+
+def _nothing(what: str) -> Player:
+    raise UsageError(f"{what[:60]!a} cannot be replayed from here")
+
+
+@dataclass(frozen=True)
+class Seat:
+    """`why_not`: why nobody may act from here, "": they may. `theme` "": dark, or mono under NO_COLOR."""
+
+    who: str = ""  #: for the journal
+    why_not: Callable[[], str] = str
+    theme: str = ""
+    kept: Kept = field(default_factory=lambda: Kept(None))
+    keys: Mapping[str, str] = field(default_factory=dict)  #: ids of bindings that have other keys
+    policy: Callable[[], Policy] = Policy  #: as it is in force; raises `ConfigError` for a broken file
+    play: Callable[[str], Player] = _nothing  #: a file, or an incident by its id; raises `GridctlError`
+    ascii: bool = False  #: letters alone, no blocks or dots

@@ -1,0 +1,73 @@
+"""Themes from TOML: those of gridctl, and a site's or user's own in the folder `themes` of its home."""
+
+import tomllib
+from pathlib import Path
+
+import msgspec
+from textual.theme import Theme
+
+from gridctl.errors import ConfigError
+
+DEFAULT = "dark"
+MONO = "mono"
+
+
+class _Colours(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    primary: str
+    secondary: str
+    background: str
+    surface: str
+    panel: str
+    foreground: str
+    warning: str
+    error: str
+    success: str
+    accent: str
+
+
+class _States(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    good: str
+    warn: str
+    bad: str
+    blind: str
+    dim: str
+    heat: list[str]  #: eight, from calm to worst
+
+
+class _File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    dark: bool
+    colours: _Colours
+    states: _States
+
+
+def themes(own: Path) -> dict[str, Theme]:
+    """All themes by name; one of `own` takes the place of ours. Raises `ConfigError` that names the file."""
+    found: dict[str, Theme] = {}
+    for folder in (_packaged(), own):
+        for path in sorted(folder.glob("*.toml")):
+            found[path.stem] = _theme(path)
+    return found
+
+
+def _theme(path: Path) -> Theme:
+    from textual.color import Color, ColorParseError
+
+    try:
+        file = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), _File)
+        states = msgspec.to_builtins(file.states)
+        heat = states.pop("heat")
+        if len(heat) != 8:
+            raise ValueError(f"`heat` has eight colours, not {len(heat)}")
+        variables = {**states, **{f"heat-{level}": colour for level, colour in enumerate(heat)}}
+        colours = msgspec.to_builtins(file.colours)
+        for colour in (*colours.values(), *variables.values()):
+            Color.parse(colour)
+    except (OSError, ValueError, ColorParseError) as error:  # TOML, text and msgspec raise ValueErrors
+        raise ConfigError(f"{path}: {error}") from None
+    return Theme(name=path.stem, dark=file.dark, variables=variables, **colours)
+
+
+def _packaged() -> Path:
+    """The folder of our own: from the source tree, or as installed with the package."""
+    tree = Path(__file__).parents[3] / "themes"
+    return tree if tree.is_dir() else Path(__file__).parents[1] / "themes"

@@ -1,0 +1,1 @@
+"""Output to the terminal: screen updates, monochrome mode and the clipboard."""

@@ -1,0 +1,1 @@
+"""The console's views, a file each; `registry.py` lists them."""

@@ -1,0 +1,123 @@
+"""What each list of the console shows of its rows; the names are those of `--where` on the command line."""
+
+from collections.abc import Sequence
+from typing import Any, TypeVar
+
+from gridctl.model.fleet import Spare
+from gridctl.model.live import IncidentRow, JobRow, NodeRow
+from gridctl.model.runs import Run
+from gridctl.tui.widgets.table import Column
+
+T = TypeVar("T")
+
+#: Words of state -> tone. The word is always there too.
+TONES = {
+    "good": {"healthy", "ready", "training", "parked", "warm", "standby", "done", "finished", "closed"},
+    "warn": {
+        "suspect",
+        "cordoned",
+        "quarantined",
+        "standing",
+        "incomplete",
+        "resuming",
+        "running",
+        "specialising",
+        "aborted",
+    },
+    "bad": {"faulty", "unreachable", "lost", "failed", "held", "open", "rolled-back", "interrupted"},
+    "blind": {"blind", "unknown"},
+}
+_TONE_OF = {word: name for name, words in TONES.items() for word in words}
+
+
+def tone(word: str) -> str:
+    """The tone of a word of state."""
+    return _TONE_OF.get(word, "")
+
+
+def share(value: Any) -> str:
+    """A probability, or that there is none."""
+    return "-" if value is None else f"{value:.1%}"
+
+
+def seconds(value: Any) -> str:
+    """A length of time of a step."""
+    return f"{value:.3f} s" if value else "-"
+
+
+def several(value: Sequence[str]) -> str:
+    """A list in a cell."""
+    return " ".join(value) or "-"
+
+
+def _hottest_c(row: NodeRow) -> int | None:
+    try:
+        return max(row.temp_c)  # type: ignore[type-var]  # it is asked of every node in every second
+    except (TypeError, ValueError):
+        return max((temp_c for temp_c in row.temp_c if temp_c is not None), default=None)
+
+
+NODES: tuple[Column[NodeRow], ...] = (
+    Column("name", "NAME", lambda n: n.name, room=14, share=1, pinned=True),
+    Column("verdict", "VERDICT", lambda n: n.verdict, room=8, tone=lambda n: tone(n.verdict)),
+    Column("state", "STATE", lambda n: n.state, room=11, tone=lambda n: tone(n.state)),
+    Column("gpu", "GPU", lambda n: n.devices, lambda text: text or "-", room=8),
+    Column("risk", "RISK", lambda n: n.risk, room=4, right=True),
+    Column("p_24h", "P(24H)", lambda n: n.p_24h, share, room=6, right=True, wide=True),
+    Column("rack", "RACK", lambda n: n.rack, room=6),
+    Column("why", "WHY", lambda n: n.why, lambda text: text or "-", room=16, share=3),
+    Column("ranks", "RANKS", lambda n: n.ranks, several, room=12),
+    Column("spare", "SPARE", lambda n: n.spare, lambda text: text or "-", room=7),
+    Column("temp_c", "MAX °C", _hottest_c, room=6, right=True, figure=True),
+    Column("step_s", "STEP", lambda n: n.step_s or None, seconds, room=8, right=True, wide=True, figure=True),
+    Column("driver", "DRIVER", lambda n: n.driver, lambda text: text or "-", room=11, wide=True),
+    Column("incident", "INCIDENT", lambda n: n.incident, lambda text: text or "-", room=10),
+)
+JOBS: tuple[Column[JobRow], ...] = (
+    Column("name", "NAME", lambda j: j.name, room=16, share=1, pinned=True),
+    Column("state", "STATE", lambda j: j.state, room=10, tone=lambda j: tone(j.state)),
+    Column("ranks", "RANKS", lambda j: j.ranks, room=5, right=True),
+    Column("world_size", "WORLD", lambda j: j.world_size, room=5, right=True),
+    Column("epoch", "EPOCH", lambda j: j.epoch, room=5, right=True),
+    Column("step", "STEP", lambda j: j.step, room=9, right=True),
+    Column("step_s", "STEP TIME", lambda j: j.step_s or None, seconds, room=9, right=True),
+    Column("loss", "LOSS", lambda j: j.loss, lambda v: "-" if v is None else f"{v:.4f}", room=9, right=True),
+    Column(
+        "missing", "MISSING", lambda j: j.missing, several, room=10, tone=lambda j: "bad" if j.missing else ""
+    ),
+    Column("nodes", "NODES", lambda j: j.nodes, several, room=10, share=3),
+)
+INCIDENTS: tuple[Column[IncidentRow], ...] = (
+    Column("id", "ID", lambda i: i.id, room=10, pinned=True),
+    Column("state", "STATE", lambda i: i.state, room=6, tone=lambda i: tone(i.state)),
+    Column("severity", "SEVERITY", lambda i: i.severity, lambda text: text or "-", room=8),
+    Column("kind", "KIND", lambda i: i.kind, room=16, share=1),
+    Column("node", "NODE", lambda i: i.node, room=12, share=2),
+    Column("job", "JOB", lambda i: i.job, lambda text: text or "-", room=10, share=1),
+    Column("decision", "DECISION", lambda i: i.decision, lambda text: text or "-", room=10),
+    Column("run", "RUN", lambda i: i.run, lambda text: text or "-", room=10),
+    Column("acked_by", "IN HAND", lambda i: i.acked_by, lambda text: text or "-", room=12),
+    Column("title", "TITLE", lambda i: i.title, room=10, share=4),
+)
+SPARES: tuple[Column[Spare], ...] = (
+    Column("node", "NODE", lambda s: s.node, room=14, share=2, pinned=True),
+    Column("state", "STATE", lambda s: s.state, room=12, tone=lambda s: tone(s.state)),
+    Column("rack", "RACK", lambda s: s.rack, lambda text: text or "-", room=8),
+    Column("gpus", "GPUS", lambda s: s.gpus, lambda v: " ".join(map(str, v)) or "-", room=10),
+    Column("session", "SESSION", lambda s: s.session, room=14, share=1),
+    Column("why", "WHY", lambda s: s.why, lambda text: text or "-", room=10, share=2),
+)
+RUNS: tuple[Column[Run], ...] = (
+    Column("id", "ID", lambda r: r.id, room=10, pinned=True),
+    Column("state", "STATE", lambda r: r.state, room=11, tone=lambda r: tone(r.state)),
+    Column("node", "NODE", lambda r: r.node, room=12, share=2),
+    Column("job", "JOB", lambda r: r.job, lambda text: text or "-", room=10, share=1),
+    Column("who", "WHO", lambda r: r.who, room=14, share=1),
+    Column(
+        "step",
+        "STEP",
+        lambda r: next((s.name for s in reversed(r.steps) if s.state != "planned"), ""),
+        room=14,
+    ),
+    Column("text", "TEXT", lambda r: r.text, lambda text: text or "-", room=10, share=3),
+)

@@ -1,0 +1,92 @@
+"""What ought to be done about a node, and what was rejected, in words; findings, with what they rest on."""
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from gridctl.model.findings import SEVERITIES
+from gridctl.tui.data.times import clock
+from gridctl.tui.widgets.text import short
+
+if TYPE_CHECKING:
+    from gridctl.assess.costs import Cost
+    from gridctl.assess.decide import Alternative, Choice
+
+#: Cells of a word, of a sentence, of a line of a log.
+WORD, SENTENCE, RAW = 60, 400, 1100
+SEEN_MAX = 50
+
+
+class Seen(msgspec.Struct, frozen=True, kw_only=True):
+    """A finding as the journal and the controller tell it: one that counts, or one that was held back."""
+
+    type: str = "finding"
+    t_unix_s: float = 0.0
+    device: str = ""
+    kind: str = ""
+    severity: str = "info"
+    action: str = ""
+    preempt_job: bool = False
+    why: list[str] = []
+    raw: list[str] = []
+    rule: str = ""
+
+
+def choice_lines(choice: "Choice", p_24h: float | None, basis: str) -> Iterator[str]:
+    """What ought to be done, why, and what each alternative would cost."""
+    asked = "" if choice.wanted == choice.action else f" (wanted: {short(choice.wanted, WORD)})"
+    yield f"  {short(choice.action, WORD)}{', by itself' * choice.automatic}{asked}"
+    for line in choice.why:
+        yield f"  because {short(line, SENTENCE)}"
+    if p_24h is not None:
+        yield f"  forecast: P(fault in 24 h) {p_24h:.2g}: {short(basis, SENTENCE)}"
+    close = "; a close call" if choice.uncertain else ""
+    yield f"  cheapest of what is open: {short(choice.cheapest, WORD)}{close}"
+    if choice.alternatives:
+        yield "  each, with what is expected to be lost within 24 h:"
+    for alternative in choice.alternatives:
+        yield from _alternative(alternative, chosen=alternative.action == choice.action)
+
+
+def _alternative(alternative: "Alternative", *, chosen: bool) -> Iterator[str]:
+    refused = f"  REFUSED: {short(alternative.refused, SENTENCE)}" if alternative.refused else ""
+    mark = ">" if chosen else " "
+    yield f"  {mark} {short(alternative.action, WORD):<18} {_cost(alternative.cost)}{refused}"
+    for part in alternative.cost.parts:
+        yield f"      {short(part.name, WORD)} {part.gpu_h:.3g} GPU-h: {short(part.how, SENTENCE)}"
+
+
+def _cost(cost: "Cost") -> str:
+    return f"{cost.gpu_h:.3g} GPU-h" + ("" if cost.usd is None else f", {cost.usd:.2f} USD")
+
+
+def seen_lines(found: Sequence[Seen]) -> Iterator[str]:
+    """The newest of each device, kind and rule, the worst first, with the lines of logs they rest on."""
+    newest: dict[tuple[str, str, str, str], list[Seen]] = {}
+    for its in found:
+        newest.setdefault((its.type, its.device, its.kind, its.rule), []).append(its)
+    ordered = sorted(newest.values(), key=lambda same: (same[-1].type != "finding", -_weight(same[-1])))
+    for same in ordered[:SEEN_MAX]:
+        yield from _seen(same[-1], len(same))
+    if len(ordered) > SEEN_MAX:
+        yield f"  and {len(ordered) - SEEN_MAX} more that weigh less"
+
+
+def _seen(its: Seen, times: int) -> Iterator[str]:
+    held_back = "" if its.type == "finding" else f" ({short(its.type, WORD)}: not acted on)"
+    decisive = ", decisive" if its.preempt_job else ""
+    when = f"{clock(its.t_unix_s)}  " if its.t_unix_s else ""
+    told = f", told {times} times" if times > 1 else ""
+    what = f"{short(its.device, WORD)}: {short(its.kind, WORD)}: {short(its.severity, WORD).upper()}"
+    yield f"  {when}{what}{decisive}{held_back}{told}"
+    for line in its.why:
+        yield f"      {short(line, SENTENCE)}"
+    for line in its.raw:
+        yield f"      | {short(line, RAW)}"
+    if its.rule:
+        yield f"      by rule {short(its.rule, WORD)}"
+
+
+def _weight(its: Seen) -> int:
+    return SEVERITIES.index(its.severity) if its.severity in SEVERITIES else len(SEVERITIES)

@@ -1,0 +1,162 @@
+"""A view in words: lines about one thing, or about none."""
+
+from collections.abc import Iterable, Sequence
+from textwrap import wrap
+from typing import ClassVar
+
+from textual.app import ComposeResult
+from textual.binding import Binding, BindingType
+from textual.containers import VerticalScroll
+from textual.content import Content
+from textual.widgets import Static
+
+from gridctl.tui.views.base import Change, View
+from gridctl.tui.views.chooser import Chooser
+from gridctl.tui.views.related import related
+
+_FURTHER_IN = 4
+
+
+class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
+    """What scrolls."""
+
+    DEFAULT_CSS = "Page { scrollbar-size-vertical: 1; }"
+
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("j,down", "scroll_down", "Down", show=False, id="page.down"),
+        Binding("k,up", "scroll_up", "Up", show=False, id="page.up"),
+        Binding("g,home", "scroll_home", "Top", show=False, id="page.top"),
+        Binding("G,end", "scroll_end", "End", show=False, id="page.end"),
+        Binding("pagedown", "page_down", "Page down", show=False, id="page.page_down"),
+        Binding("pageup", "page_up", "Page up", show=False, id="page.page_up"),
+    ]
+
+
+class Heading(str):
+    """A line that begins a section: the keys { and } go from one to the next."""
+
+
+def dimmed(lines: Iterable[str]) -> list[str | Content]:
+    """What does not hold any more. That it does not is said beside it."""
+    return [Content.styled(line, "$dim") for line in lines]
+
+
+class PageView(View):
+    """Subclasses give `lines`, already fit for a terminal (`visible`); a line may have styles."""
+
+    DEFAULT_CSS = """
+    PageView Page > Static { width: 1fr; height: auto; }
+    PageView.old Page > Static { color: $dim; }
+    """
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("right_curly_bracket", "section(1)", "Next section", show=False, id="page.next_section"),
+        Binding("left_curly_bracket", "section(-1)", "Section before", show=False, id="page.section_before"),
+        Binding("o", "related", "What belongs to it", show=False, id="page.related"),
+    ]
+    hints = {**View.hints, "console.acts": "act", "page.related": "related", "console.back": "back"}
+
+    def __init__(self) -> None:
+        super().__init__(id=self.name)
+        self.about = ""
+        self._told: list[str | Content] = []
+        self._lines = Static("", markup=False)  # held, and not looked up: it is written to until the very end
+
+    def compose(self) -> ComposeResult:
+        with Page():
+            yield self._lines
+        yield Chooser()
+
+    def lines(self) -> Sequence[str | Content]:
+        """What is shown now."""
+        raise NotImplementedError
+
+    def old(self) -> str:
+        """Why what is shown does not hold any more; "": it does. It is dimmed, and its lines say so."""
+        return ""
+
+    @property
+    def room(self) -> int:
+        """So many cells has a line, beside what scrolls."""
+        return max(1, self.console.size.width - 2)  # its own width is none until it has been in sight
+
+    def open(self, about: str) -> None:
+        if about != self.about:
+            self.about = about
+            self.query_one(Page).scroll_home(animate=False)
+        self.show()
+
+    def told(self, change: Change) -> None:
+        if self.in_sight:
+            self.show()
+
+    def lost(self) -> None:
+        if self.in_sight:
+            self.show()
+
+    def on_resize(self) -> None:
+        """Lines may be as long as there is room."""
+        if self.in_sight:
+            self._told = []
+            self.show()
+
+    def point(self) -> None:
+        self.query_one(Chooser).hide()
+        self.screen.set_focus(self.query_one(Page))
+
+    def show(self) -> None:
+        """Paints the lines if they are other ones."""
+        now = list(self.lines())
+        self.set_class(bool(self.old()), "old")
+        if now != self._told:
+            self._told = now
+            self._lines.update(_joined(now, self.room))
+
+    def action_section(self, by: int) -> None:
+        """To where the next section begins, or (-1) the one before."""
+        page = self.query_one(Page)
+        width = max(1, self._lines.size.width)
+        heads = [at for at, line in enumerate(self._told) if at and isinstance(line, Heading)]
+        tops = [0, *(_joined(self._told[:at], self.room).get_height({}, width) for at in heads)]
+        beyond = [top for top in tops if (top > page.scroll_y if by > 0 else top < page.scroll_y)]
+        if beyond:
+            page.scroll_to(y=beyond[0] if by > 0 else beyond[-1], animate=False, immediate=True)
+
+    def action_related(self) -> None:
+        """Offers what belongs to it."""
+        subject = self.subject()
+        found = related(self.picture, subject) if subject else []
+        if found:
+            self.query_one(Chooser).offer(found)
+        else:
+            self.console.say("nothing is known to belong to this")
+
+    def on_chooser_closed(self, closed: Chooser.Closed) -> None:
+        self.point()
+        if closed.chosen is not None:
+            self.visit(closed.chosen)
+
+    def copied(self) -> str:
+        return self.text
+
+    @property
+    def text(self) -> str:
+        """What stands there."""
+        return "\n".join(_content(line).plain for line in self._told)
+
+
+def _joined(lines: Sequence[str | Content], room: int) -> Content:
+    """As painted: what is longer than a line goes on below, further in than it begins."""
+    return Content("\n").join(_content(_folded(line, room)) for line in lines)
+
+
+def _folded(line: str | Content, room: int) -> str | Content:
+    if isinstance(line, Heading | Content) or len(line) <= room:
+        return line
+    indent = min(len(line) - len(line.lstrip()) + _FURTHER_IN, room // 2)
+    return "\n".join(wrap(line, room, subsequent_indent=" " * indent, break_on_hyphens=False))
+
+
+def _content(line: str | Content) -> Content:
+    if isinstance(line, Content):
+        return line
+    return Content.styled(line, "bold") if isinstance(line, Heading) else Content(line)

@@ -1,0 +1,68 @@
+"""What every key does in the view one came from, and why one does nothing there: made of what is in force."""
+
+from collections.abc import Iterable
+
+from textual.binding import ActiveBinding
+
+from gridctl.tui.views.base import View
+from gridctl.tui.views.detail import Heading, PageView
+from gridctl.tui.widgets.status_bar import key_word
+from gridctl.tui.widgets.wrapping import hanging
+from gridctl.visible import visible
+
+_SIGNS = """\
+A GPU's sign: . nothing found   i w c f a finding: info, warning, critical, fatal   ? nothing is heard of it
+A row that ends with ~ is old: nobody knows whether it still holds.
+A filter: a regex, !regex, ~letters in this order, or risk>60 & rack~=r1, as --where on the command line.
+It begins read-only. Every act asks before it is done, and shows its command.
+"""
+_KEY_ROOM = 16
+
+
+class HelpView(PageView):
+    """About the view whose name it was opened with."""
+
+    name = "help"
+    hints = {"page.down": "down", "console.back": "back"}
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._keys: list[tuple[str, str, str]] = []  #: key, what it does, why it does nothing
+        self._acts: list[tuple[str, str, str]] = []
+
+    def twin(self) -> str:
+        return "gridctl --help"
+
+    def take(self, view: View) -> None:
+        """What is in force in this view, which is in sight now."""
+        self._keys = self._said(self.screen.active_bindings.values())
+        offers = self.console.acting.offers(view)
+        self._acts = [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in offers]
+
+    def _said(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:
+        """One line for all keys that do the same."""
+        lines: dict[tuple[str, str], list[str]] = {}
+        for active in found:
+            action = active.binding.action.removeprefix("app.")
+            why = self.console.why_not(action) or self.console.why_not(action.partition("(")[0])
+            if active.binding.id or action == "command_palette":  # the others are Textual's
+                key = key_word(active.binding.key)
+                lines.setdefault((active.binding.description, why), []).append(key)
+        return [(" ".join(keys), text, why) for (text, why), keys in lines.items()]
+
+    def lines(self) -> list[str]:
+        told: list[str] = []
+        if self._acts:
+            told += [Heading("What can be done to what the cursor is at"), *self._table(self._acts), ""]
+        told += [Heading(f"Keys in {self.about or 'this view'}")]
+        told += self._table([key for key in self._keys if not key[2]])
+        told += ["", Heading("Keys that do nothing here")]
+        told += self._table([key for key in self._keys if key[2]])
+        return [*told, "", *(line for text in _SIGNS.splitlines() for line in hanging("", text, self.room))]
+
+    def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
+        told = []
+        for keys, text, why in found:
+            words = f"{text} (not now: {why})" if why else text
+            told += hanging(f" {keys:<{_KEY_ROOM}} ", visible(words), self.room)
+        return told

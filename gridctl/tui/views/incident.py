@@ -1,0 +1,250 @@
+"""One incident in words: what was seen, what ought to be done, what was done, who has it."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from shlex import quote
+from typing import Any
+
+import msgspec
+
+from gridctl.model.findings import SEVERITIES
+from gridctl.model.live import IncidentRow
+from gridctl.model.live_state import Picture
+from gridctl.model.runs import Incident, Run
+from gridctl.tui.data.times import clock, day, length, moment
+from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.decision import SENTENCE, WORD, Seen, choice_lines, seen_lines
+from gridctl.tui.views.detail import Heading, PageView
+from gridctl.tui.views.query import Answer
+from gridctl.tui.widgets.text import short
+
+#: Of a timeline so many of the newest are shown, of people's notes as well.
+MOMENTS_MAX, NOTES_MAX = 400, 100
+
+
+class IncidentView(PageView):
+    """About the incident that was opened. The controller is asked when its row or the journal has changed."""
+
+    name = "incident"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answer: Answer[Incident] = Answer(self, self.show)
+
+    def twin(self) -> str:
+        return f"gridctl incident show {quote(short(self.about, WORD))}"
+
+    def subject(self) -> Subject | None:
+        return Subject("incident", self.about) if self.about else None
+
+    def told(self, change: Change) -> None:
+        if change.whole:
+            self.answer.void()
+        super().told(change)
+
+    def old(self) -> str:
+        return self.answer.old if self.console.lost or self.answer.refused else ""
+
+    def show(self) -> None:
+        health, name = self.picture.health, self.about
+        row = _row(self.picture, name)
+        self.answer.want(
+            name,
+            lambda client: client.one("incident", name, Incident),
+            at_once=row,
+            now_and_then=health.journal_seq if health else 0,
+        )
+        super().show()
+
+    def lines(self) -> list[str]:
+        about = self.answer.old
+        said = [about, ""] if about else []
+        if self.answer.value is not None:
+            return [*said, *incident_lines(self.answer.value, self.picture)]
+        row = _row(self.picture, self.about)
+        return [*said, *(_row_lines(row) if row else [f"incident: {short(self.about, WORD)}"])]
+
+
+def _row(picture: Picture, name: str) -> IncidentRow | None:
+    return next((row for row in picture.incidents if row.id == name), None)
+
+
+def _row_lines(row: IncidentRow) -> Iterator[str]:
+    """What the list knows, until the controller has answered."""
+    facts = ("id", "state", "severity", "title", "kind", "node", "job", "acked_by", "assigned_to", "decision")
+    return (f"{name + ':':<13}{short(getattr(row, name), SENTENCE)}" for name in facts if getattr(row, name))
+
+
+def incident_lines(incident: Incident, picture: Picture) -> list[str]:
+    """All of it; whatever came from outside shows and does not act, and no line is too long."""
+    sections = (
+        ("What ought to be done", _choice(incident)),
+        ("Findings", _findings(incident)),
+        ("Plans and runs", _runs(incident, picture.runs)),
+        ("Evidence", evidence_lines(incident)),
+        ("Notes and links", _notes(incident)),
+        ("Timeline", _timeline(incident)),
+    )
+    lines = list(_head(incident, picture.t_unix_s))
+    for title, section in sections:
+        lines += ["", Heading(title), *section]
+    return lines
+
+
+def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
+    severity = max((its.severity for its in _seen(incident)[0]), key=_severity, default="")
+    facts = (
+        ("incident", incident.id),
+        ("state", incident.state.upper() if incident.state == "open" else incident.state),
+        ("severity", severity.upper()),
+        ("title", incident.title),
+        ("kind", incident.kind),
+        ("node", incident.node),
+        ("job", incident.job),
+        ("in hand", incident.acked_by or "nobody has it in hand"),
+        ("assigned to", incident.assigned_to or "nobody"),
+        ("opened", f"{moment(incident.opened_unix_s)}, {_ago(incident.opened_unix_s, now_unix_s)}"),
+        ("closed", moment(incident.closed_unix_s) if incident.closed_unix_s else ""),
+        ("reopened by", incident.reopened_by),
+        ("verdict", incident.verdict.replace("_", " ")),
+        ("part of", incident.merged_into),
+        ("parts", " ".join(incident.merged[:MOMENTS_MAX])),
+    )
+    return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
+
+
+def _severity(word: str) -> int:
+    return SEVERITIES.index(word) if word in SEVERITIES else -1
+
+
+def _ago(t_unix_s: float, now_unix_s: float) -> str:
+    """By the minute, else all of the page would be painted each second."""
+    past_s = now_unix_s - t_unix_s
+    return f"{length(past_s if past_s < 120 else past_s - past_s % 60)} ago"
+
+
+def _seen(incident: Incident) -> tuple[list[Seen], int]:
+    """The findings, and how many could not be read."""
+    found = []
+    for data in incident.findings:
+        try:
+            found.append(msgspec.convert(data, Seen))
+        except msgspec.ValidationError:
+            continue
+    return found, len(incident.findings) - len(found)
+
+
+def _findings(incident: Incident) -> Iterator[str]:
+    found, unread = _seen(incident)
+    if not incident.findings:
+        yield "  none: a person opened it"
+    yield from seen_lines(found)
+    if unread:
+        yield f"  {unread} more cannot be read: gridctl incident show {short(incident.id, WORD)} -o json"
+
+
+def _choice(incident: Incident) -> Iterator[str]:
+    from gridctl.assess.decide import Choice  # neither is needed for a console's first picture
+    from gridctl.runbook.reset import command_for
+
+    decision = incident.decision
+    if decision:
+        rules = ", ".join(_texts(decision.get("rules")))
+        yield f"  decided: {short(str(decision.get('decision', '')), WORD)}, by {short(rules, SENTENCE)}"
+        yield from (f"  because {short(why, SENTENCE)}" for why in _texts(decision.get("why")))
+    if incident.choice:
+        try:
+            choice = msgspec.convert(incident.choice, Choice)
+        except msgspec.ValidationError as error:
+            yield f"  what was weighed cannot be read: {short(str(error), SENTENCE)}"
+        else:
+            chance = incident.choice.get("p_24h")
+            known = float(chance) if isinstance(chance, int | float) else None
+            yield from choice_lines(choice, known, str(incident.choice.get("basis", "")))
+    if not decision and not incident.choice:
+        yield "  nothing was decided or weighed yet"
+    asking = [found for found in (decision, *incident.findings) if found]
+    told = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in asking]
+    if command := next(filter(None, told), ""):
+        yield f"  once nobody runs there: {short(command, SENTENCE)}"
+
+
+def _runs(incident: Incident, runs: Iterable[Run]) -> Iterator[str]:
+    known = {run.id: run for run in runs}
+    for plan in incident.plans:
+        yield f"  plan {short(plan, WORD)}"
+    for name in incident.runs:
+        run = known.get(name)
+        if run is None:
+            yield f"  run {short(name, WORD)}"
+            continue
+        state = short(run.state, WORD).upper()
+        began = f"by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
+        yield f"  run {short(name, WORD)}: {state}, {began} {short(run.text, SENTENCE)}"
+        for step in run.steps:
+            told = f"{short(step.state, WORD):<8} {short(step.name, WORD)} {short(step.error, SENTENCE)}"
+            yield f"      {told}".rstrip()
+    if not incident.plans and not incident.runs:
+        yield "  none"
+
+
+def evidence_lines(incident: Incident) -> Iterator[str]:
+    """Every collection; if none has succeeded, what an action that is due would destroy."""
+    from gridctl.runbook.engine.evidence import missing
+
+    for found in incident.evidence:
+        state, node = short(str(found.get("state", "")), WORD), short(str(found.get("node", "")), WORD)
+        who, at = short(str(found.get("who", "")), WORD), _moment(found, "taken_unix_s", "t_unix_s")
+        yield f"  {state.upper()}  {node}, {at}, by {who}"
+        if found.get("file"):
+            yield f"      {short(str(found['file']), SENTENCE)}"
+            digest = short(str(found.get("sha256", "")), 64)
+            yield f"      {_number(found.get('bytes'))} bytes, sha256 {digest}"
+        elif found.get("text"):
+            yield f"      {short(str(found['text']), SENTENCE)}"
+    if any(found.get("state") == "collected" for found in incident.evidence):
+        return
+    actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
+    lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")
+    yield f"  {short(lacking or f'none was taken: gridctl collect {incident.id}', SENTENCE)}"
+
+
+def _notes(incident: Incident) -> Iterator[str]:
+    said = [("note", note) for note in incident.notes] + [("link", link) for link in incident.links]
+    said.sort(key=lambda one: _number(one[1].get("t_unix_s")))
+    if len(said) > NOTES_MAX:
+        yield f"  {len(said) - NOTES_MAX} older ones are left out"
+    for kind, one in said[-NOTES_MAX:]:
+        yield f"  {_moment(one, 't_unix_s')}  {kind} by {short(str(one.get('who', '')), WORD)}"
+        if kind == "link":
+            yield f"      {short(str(one.get('value', '')), SENTENCE)}"
+        for line in str(one.get("reason", "")).splitlines()[:MOMENTS_MAX]:
+            yield f"      {short(line, SENTENCE)}"
+    if not said:
+        yield "  none"
+
+
+def _timeline(incident: Incident) -> Iterator[str]:
+    """The oldest first; a day has a line of its own, a moment its time by UTC and here."""
+    shown = incident.timeline[-MOMENTS_MAX:]
+    if len(shown) < len(incident.timeline):
+        yield f"  {len(incident.timeline) - len(shown)} older moments are left out: gridctl incident show"
+    today = ""
+    for its in shown:
+        if (date := day(its.t_unix_s)) != today:
+            today = date
+            yield f"  -- {date} --"
+        yield f"  {clock(its.t_unix_s)}  {short(its.kind, WORD):<9} {short(its.what, SENTENCE)}"
+
+
+def _moment(told: Mapping[str, Any], *names: str) -> str:
+    return moment(next((found for name in names if (found := _number(told.get(name)))), 0.0))
+
+
+def _number(value: Any) -> float:
+    """A figure of the journal; 0 for what is none."""
+    return value if isinstance(value, int | float) and not isinstance(value, bool) else 0
+
+
+def _texts(value: Any) -> list[str]:
+    """A list of the journal, as texts."""
+    return [str(its) for its in value] if isinstance(value, list) else []

@@ -1,0 +1,250 @@
+"""One job in words and plots: its loss and step time, its ranks on their nodes, its epochs and hand-overs."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from re import escape
+from shlex import quote
+from typing import TYPE_CHECKING, ClassVar
+
+from textual.binding import Binding, BindingType
+from textual.content import Content
+
+from gridagent.wire import StepEntry
+from gridctl.model.fleet import Job, Rank
+from gridctl.model.live import JobRow
+from gridctl.model.runs import Run
+from gridctl.tui.data.series import JobPoint, JobPoints
+from gridctl.tui.data.times import clock, length, moment
+from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.decision import SENTENCE, WORD
+from gridctl.tui.views.detail import Heading, PageView, dimmed
+from gridctl.tui.views.query import Answer
+from gridctl.tui.widgets.plotting import plot
+from gridctl.tui.widgets.text import fitted, short
+
+if TYPE_CHECKING:
+    from gridctl.client.api import Client
+
+#: Ranks change with every step; they are asked for this often while somebody looks.
+RANKS_S = 5.0
+RANKS_MAX = 256
+#: Without a line of the controller for so long, nothing is drawn over the gap.
+GAP_S = 5.0
+_PLOT_LINES = (4, 12)  #: at least, at most
+_NODE_CELLS = 16
+
+
+@dataclass(frozen=True)
+class Told:
+    """What the controller says of a job when it is asked."""
+
+    job: Job | None  #: None: nobody reports it
+    steps: list[StepEntry]
+
+
+class JobView(PageView):
+    """About the job that was opened. Points are kept of every job, as long as it is there."""
+
+    name = "job"
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("enter", "nodes", "its nodes", show=False, id="job.nodes")
+    ]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answer: Answer[Told] = Answer(self, self.show)
+        self._points: dict[str, JobPoints] = {}
+
+    def twin(self) -> str:
+        return f"gridctl jobs {quote(short(self.about, WORD))}"
+
+    def subject(self) -> Subject | None:
+        return Subject("job", self.about) if self._row() else None
+
+    def told(self, change: Change) -> None:
+        self._keep(change)
+        if change.whole:
+            self.answer.void()
+        super().told(change)
+
+    def _keep(self, change: Change) -> None:
+        now_unix_s = change.now.t_unix_s
+        if change.before.t_unix_s and now_unix_s - change.before.t_unix_s > GAP_S:
+            for points in self._points.values():
+                points.deaf(change.before.t_unix_s)
+        if change.now.jobs is not change.before.jobs:
+            self._points = {
+                row.name: self._points.get(row.name) or JobPoints(now_unix_s) for row in change.now.jobs
+            }
+            for row in change.now.jobs:
+                self._points[row.name].take(row, now_unix_s)
+
+    def old(self) -> str:
+        return self.answer.old if self.console.lost else ""
+
+    def show(self) -> None:
+        row = self._row()
+        if row is not None:
+            now = self.picture.t_unix_s // RANKS_S if row.state != "finished" else 0
+            self.answer.want(self.about, _call(row.name), (row.state, row.epoch, row.missing, now))
+        super().show()
+
+    def lines(self) -> list[str | Content]:
+        row = self._row()
+        if row is None:
+            return [f"There is no job {short(self.about, WORD)} (any more)."]
+        told = self.answer.value if self.answer.about == row.name else None
+        points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
+        plots = _plots(drawn(points, told.steps if told else ()), self.room, self.size.height, self.ascii)
+        ranks = _ranks(told.job if told else None, self.picture.t_unix_s)
+        why_old = self.answer.old
+        asked = (
+            [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if told else [])] if why_old else list(ranks)
+        )
+        sections: tuple[tuple[str, Sequence[str | Content]], ...] = (
+            ("Loss and step time", [_since(points, told), *plots]),
+            ("Ranks", asked),
+            ("Epochs and what became of it since then", list(_events(row, points))),
+            ("Hand-overs and other runs", list(_runs(row, self.picture.runs))),
+        )
+        lines: list[str | Content] = [*([self.old(), ""] if self.old() else []), *_head(row)]
+        for title, section in sections:
+            lines += ["", Heading(title), *section]
+        return lines
+
+    def action_nodes(self) -> None:
+        """The nodes that its ranks are on, as a list."""
+        self.console.go("nodes")
+        name = escape(self.about).replace('"', '""')
+        self.console.filter(f'ranks~="^{name}/"')
+
+    def _row(self) -> JobRow | None:
+        return next((row for row in self.picture.jobs if row.name == self.about), None)
+
+
+def _call(name: str) -> Callable[["Client"], Told]:
+    def call(client: "Client") -> Told:
+        found = next((job for job in client.view("jobs", Job) if job.name == name), None)
+        return Told(found, client.one("steps", name, list[StepEntry]))
+
+    return call
+
+
+def drawn(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
+    """Every step that the controller keeps, and what the console has heard before and after these."""
+    told = [JobPoint(its.t_unix_s, its.step, its.loss, its.step_s or None) for its in steps]
+    if not told:
+        return points.points
+    first, last = told[0].t_unix_s, told[-1].t_unix_s
+    before = [point for point in points.points if point.t_unix_s < first]
+    return before + told + [point for point in points.points if point.t_unix_s > last]
+
+
+def _checkpoint(row: JobRow) -> str:
+    if row.saved is None:
+        return "not known: the script tells of none (session.saved)"
+    behind = row.step - row.saved.step
+    state = "not verified" if row.saved.state in ("told", "written") else row.saved.state
+    return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, {state}: {row.saved.path}"
+
+
+def _head(row: JobRow) -> Iterator[str]:
+    facts = (
+        ("job", row.name),
+        ("state", row.state if row.state in ("training", "finished") else row.state.upper()),
+        ("ranks", f"{row.ranks} of {row.world_size} at work"),
+        ("missing", " ".join(row.missing[:RANKS_MAX])),
+        ("epoch", str(row.epoch)),
+        ("step", str(row.step)),
+        ("step time", f"{row.step_s:.3f} s, of the slowest rank" if row.step_s else "not known"),
+        ("loss", "none was told, or it is no number" if row.loss is None else f"{row.loss:.6g}"),
+        ("nodes", f"{len(row.nodes)}: Enter lists them; {' '.join(row.nodes[:RANKS_MAX])}"),
+        ("checkpoint", _checkpoint(row)),
+    )
+    return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
+
+
+def _since(points: JobPoints, told: Told | None) -> str:
+    since = f"heard here since {moment(points.since_unix_s)}"
+    if told is not None and told.steps:
+        return f"  {since}; before, what the controller keeps: from step {told.steps[0].step} on"
+    return f"  {since}; what was before is not known here: gridctl ask, gridctl sql"
+
+
+def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> Iterator[str]:  # noqa: A002
+    lines = min(_PLOT_LINES[1], max(_PLOT_LINES[0], height // 3))
+    series = (
+        ("loss", "", [(point.t_unix_s, point.loss) for point in points]),
+        ("step time", " s", [(point.t_unix_s, point.step_s) for point in points]),
+    )
+    for title, unit, figures in series:
+        known = [value for _, value in figures if value is not None and math.isfinite(value)]
+        lacking = len(figures) - len(known)
+        yield ""
+        if not known:
+            yield f"  {title}: no figure was told yet"
+            continue
+        without = f"; {lacking} of {len(figures)} points have none, or what is no number" if lacking else ""
+        yield f"  {title}: lowest {min(known):.6g}{unit}, highest {max(known):.6g}{unit}{without}"
+        yield from plot(figures, width, lines, ascii=ascii)
+        yield _ends(points, width)
+
+
+def _ends(points: Sequence[JobPoint], width: int) -> str:
+    """When and at which step a plot begins and ends."""
+    first, last = (f"{clock(its.t_unix_s)}, step {its.step}" for its in (points[0], points[-1]))
+    between = width - len(first) - len(last)
+    return first + " " * between + last if between > 0 else fitted(f"{first} to {last}", width)
+
+
+def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
+    """Those that do not train come first."""
+    if job is None:
+        yield "  no agent reports them"
+        return
+    head = f"{'RANK':>5} {'NODE':<{_NODE_CELLS}} {'STATE':<9}{'STEP':>9}{'STEP TIME':>10}{'LOSS':>10}"
+    yield f"  {head}  LAST STEP"
+    ordered = sorted(job.ranks, key=lambda rank: (rank.state == "training", rank.rank))
+    for rank in ordered[:RANKS_MAX]:
+        yield _rank(rank, now_unix_s)
+    if len(ordered) > RANKS_MAX:
+        yield f"  and {len(ordered) - RANKS_MAX} more"
+
+
+def _rank(rank: Rank, now_unix_s: float) -> str:
+    state = rank.state if rank.state in ("training", "finished") else rank.state.upper()
+    step_s = f"{rank.step_s_median:.3f} s" if rank.step_s_median else "-"
+    loss = "-" if rank.loss is None else f"{rank.loss:.5g}"
+    ago = f"{length(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
+    node = fitted(rank.node, _NODE_CELLS)
+    return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}  {ago}"
+
+
+def _events(row: JobRow, points: JobPoints) -> Iterator[str]:
+    if not points.events:
+        yield f"  epoch {row.epoch}; nothing has changed since {clock(points.since_unix_s)}"
+    for t_unix_s, text in points.events:
+        yield f"  {clock(t_unix_s)}  {short(text, SENTENCE)}"
+
+
+def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
+    """Those that have not ended, and of the others what is among the fleet's newest."""
+    its = [run for run in runs if run.job == row.name]
+    for run in reversed(its):
+        state = short(run.state, WORD).upper()
+        began = f"from {short(run.node, WORD)}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
+        yield f"  {short(run.id, WORD)}: {state}, {began} {short(run.text, SENTENCE)}".rstrip()
+        for step in run.steps:
+            yield from filter(None, (_cut(value) for value in step.values if isinstance(value, dict)))
+    if not its:
+        yield "  none among the fleet's newest"
+
+
+def _cut(value: dict[str, object]) -> str:
+    """What a hand-over has told of itself; "" where this is no such thing."""
+    pause_ms, epoch, step = (value.get(name) for name in ("cut_ms", "epoch", "boundary_step"))
+    if not isinstance(pause_ms, int | float):
+        return ""
+    told = f"{short(str(value.get('outcome', '')), WORD)}: epoch {epoch} from step {step} on"
+    return f"      {short(told, SENTENCE)}, pause {pause_ms / 1000:.3f} s"

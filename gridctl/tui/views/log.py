@@ -1,0 +1,171 @@
+"""The journal as it is written: what was found, decided, done, and by whom."""
+
+import threading
+from collections import deque
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+from textual.message import Message
+
+from gridagent.journal import Record
+from gridctl.errors import GridctlError
+from gridctl.journal.incidents import told
+from gridctl.model.live_state import Picture
+from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.lists import ListView
+from gridctl.tui.widgets.table import Column
+
+#: Older ones are in `gridctl journal` and `gridctl sql`.
+LINES_MAX = 5_000
+AGAIN_S = 2.0
+_TEXT_CHARS_MAX = 1_000
+
+
+class Line(msgspec.Struct, frozen=True, kw_only=True):
+    """A record in a line. `seq` 0: it is none, and says that some may be missing in front of the next."""
+
+    seq: int
+    at: int  #: its place here
+    t_unix_s: float = 0.0
+    kind: str = ""
+    incident: str = ""
+    node: str = ""
+    text: str = ""
+
+
+def line_of(record: Record, at: int) -> Line:
+    """What a person wants to read of a record."""
+    data = record.data
+    return Line(
+        seq=record.seq,
+        at=at,
+        t_unix_s=record.t_unix_s,
+        kind=record.kind,
+        incident=str(data.get("incident") or ""),
+        node=str(data.get("node") or ""),
+        text=_text(record)[:_TEXT_CHARS_MAX],
+    )
+
+
+def _text(record: Record) -> str:
+    """As in an incident's timeline; of what has no incident, who did what, and why."""
+    data = record.data
+    try:
+        if (text := told(record)) != record.kind:
+            return text
+    except (KeyError, TypeError, AttributeError):  # another version's
+        pass
+    said = " ".join(str(data[name]) for name in ("who", "what", "state", "scope", "node") if data.get(name))
+    return f"{said}: {data['reason']}" if data.get("reason") else said or record.kind
+
+
+def _clock(t_unix_s: float) -> str:
+    return f"{datetime.fromtimestamp(t_unix_s, UTC):%m-%d %H:%M:%SZ}" if t_unix_s else "-"
+
+
+COLUMNS: tuple[Column[Line], ...] = (
+    Column("seq", "SEQ", lambda r: r.seq or None, room=7, right=True, pinned=True),
+    Column("t_unix_s", "TIME", lambda r: r.t_unix_s, _clock, room=15),
+    Column("kind", "KIND", lambda r: r.kind, lambda t: t or "-", room=9),
+    Column("node", "NODE", lambda r: r.node, lambda t: t or "-", room=10),
+    Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", room=10),
+    Column("text", "TEXT", lambda r: r.text, room=20, share=1, tone=lambda r: "" if r.seq else "blind"),
+)
+
+
+class Written(Message):
+    """`records` were written, or (`why`) the controller was lost."""
+
+    def __init__(self, records: list[Record], why: str = "") -> None:
+        super().__init__()
+        self.records, self.why = records, why
+
+
+class LogView(ListView):
+    """The newest at the end; the cursor follows while it is there. Listens from when it is first opened."""
+
+    name, command, shown = "log", "gridctl audit show", COLUMNS
+    none = "No record of the journal has been heard yet."
+    key = staticmethod(lambda line: str(line.at))
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lines: deque[Line] = deque(maxlen=LINES_MAX)
+        self._seq = self._at = 0
+        self._over = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def subject(self) -> Subject | None:
+        row = self.row()
+        return Subject("incident", row.incident) if row is not None and row.incident else None
+
+    def told(self, change: Change) -> None:
+        """The picture has nothing of it, but that the controller is heard again."""
+        if change.whole and self.in_sight:
+            self._paint()
+
+    def open(self, about: str) -> None:
+        if self._thread is None and not self.console.replaying:
+            self._thread = threading.Thread(target=self._follow, name="log", daemon=True)
+            self._thread.start()
+        self._paint()
+
+    def opened(self, row: Line) -> None:
+        if row.incident:
+            self.console.go("incident", row.incident)
+
+    def on_unmount(self) -> None:
+        self._over.set()
+
+    def on_written(self, written: Written) -> None:
+        if written.why:
+            self._gap(f"not known from here on: {written.why}")
+        for record in written.records:
+            if record.seq > self._seq + 1 and self._seq:
+                self._gap(f"{record.seq - self._seq - 1} records are not shown here")
+            self._seq = record.seq
+            self._take(line_of(record, self._at))
+        if self.in_sight:
+            self._paint()
+
+    def _gap(self, text: str) -> None:
+        if self._lines and not self._lines[-1].seq:
+            return  # it is said already
+        self._take(Line(seq=0, at=self._at, text=text))
+
+    def _take(self, line: Line) -> None:
+        self._lines.append(line)
+        self._at += 1
+
+    def _paint(self) -> None:
+        order = self.table.order
+        at_end = not order or self.table.cursor == order[-1]
+        self.table.show(self._rows(self.picture))
+        if at_end and self.table.order and not self.table.frozen:
+            self.table.move_to(self.table.order[-1])
+
+    def _follow(self) -> None:
+        """In its thread: the last records there are, all at once, then each as it comes."""
+        while not self._over.is_set():
+            try:
+                with self.console.client() as client:
+                    newest = int(client.health()["journal_seq"])
+                    after = max(self._seq, newest - LINES_MAX)
+                    waiting: list[Record] = []
+                    for record in client.events(after):
+                        waiting.append(record)
+                        if record.seq >= newest or len(waiting) >= LINES_MAX:
+                            self.post_message(Written(waiting))
+                            waiting = []
+                        if self._over.is_set():
+                            return
+                why = "the controller has ended"
+            except GridctlError as error:
+                why = str(error)
+            if not self._over.is_set():
+                self.post_message(Written([], why))
+            self._over.wait(AGAIN_S)
+
+    def _rows(self, picture: Picture) -> list[Any]:
+        return [] if self.console.replaying else list(self._lines)

@@ -1,0 +1,196 @@
+"""A plan and its run in words: what would be done, what it costs, what undoes it; then how it goes."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from gridctl.model.plans import Plan, Step
+from gridctl.model.runs import ENDS, Run, StepRun
+from gridctl.tui.widgets.wrapping import hanging, table
+from gridctl.visible import visible
+
+#: Of a step; the word of its state stands beside it.
+_MARKS = {"planned": " ", "started": ">", "done": "+", "failed": "!", "undoing": "<", "undone": "-"}
+_KIB = 1024
+#: What the pause is made of, in its order.
+_PARTS = ("capture", "transport", "verify", "switch")
+_IDENTITY = {
+    "yes": "yes: every later loss is that of the undisturbed run",
+    "unverified": "UNVERIFIED: nothing is known to differ, but not everything could be checked",
+    "no": "NO, see below",
+}
+
+
+def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
+    """All that somebody should have read before they agree, in lines of `room` cells."""
+    left_s = plan.expires_unix_s - now_unix_s
+    lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "has EXPIRED: make a new one with R"
+    facts = [("plan", f"{plan.id}, {lasts}"), ("does", plan.purpose), ("incident", plan.incident)]
+    if plan.cuts:
+        facts += _swap_facts(plan)
+    for source in plan.sources:
+        cost = "" if source.steps_lost is None else f", {source.steps_lost} steps lost"
+        facts.append(("FROM" if source.chosen else "not from", f"{source.name}{cost}: {source.text}"))
+    if plan.ranking[1:]:
+        facts += [
+            ("not to", f"{its.node}: {its.behind}")
+            if its.behind
+            else ("TO", f"{its.node}: {', '.join(its.reasons)}")
+            for its in plan.ranking
+        ]
+    facts += [("note", note) for note in plan.notes]
+    facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
+    return [*_table(facts, room), "", "Steps, and what undoes each:", *_steps(plan, room)]
+
+
+def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
+    cost = plan.cost
+    facts = [
+        ("moves", f"rank {m.rank}: {m.origin or m.source.node} -> {m.target.node}{_gpus(m.gpus)}")
+        for m in plan.moves
+    ]
+    facts += [
+        ("epoch", f"{plan.epoch_from} -> {plan.epoch_to} of {plan.job}"),
+        ("costs", f"{cost.steps_lost} steps lost, a pause of about {_span(cost.pause_s)}"),
+        (
+            "before it",
+            f"{_span(cost.preparation_s)} of preparation, while"
+            f" {'it stands' if plan.standing else 'training goes on'}",
+        ),
+        ("state", _size(cost.state_bytes)),
+        ("money", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
+        ("basis", cost.basis),
+        ("now", f"{cost.now_gpu_h:.2g} GPU-h"),
+        ("later", f"{cost.deferred_gpu_h:.2g} GPU-h, if deferred by {cost.defer_h:g} h"),
+        ("forecast", f"P(fault in {cost.defer_h:g} h) {cost.p_fault:.2g}: {cost.p_fault_basis}"),
+        *(("", line) for line in cost.comparison),
+    ]
+    facts.append(("identical", _IDENTITY[plan.identity]))
+    return [*facts, *(("unchecked", text) for text in plan.unverified)]
+
+
+def _gpus(gpus: list[int]) -> str:
+    return f" (gpu {' '.join(map(str, gpus))})" if gpus else ""
+
+
+def _steps(plan: Plan, room: int) -> Iterator[str]:
+    for number, step in enumerate(plan.steps, 1):
+        yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), room)
+        yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", room)
+        if step.commits:
+            text = "POINT OF NO RETURN: before it an abort, after it only a rollback"
+            yield from hanging(" " * 17, text, room)
+
+
+def _inverse(step: Step) -> str:
+    kinds = ", ".join(sorted({call.kind for call in step.inverse}))
+    if not kinds:
+        return "nothing to undo" if not step.calls or step.verify or not step.commits else "no way back"
+    until = f", until {step.stays_after} has begun" if step.stays_after else ""
+    return visible(f"undone by {kinds}{until}")
+
+
+def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
+    """Its state, loudly, and every step with its own, in lines of `room` cells."""
+    took_s = (run.ended_unix_s or now_unix_s) - run.started_unix_s
+    at = next((step.name for step in reversed(run.steps) if step.state != "planned"), "")
+    state = run.state.upper() + (f" after {_span(took_s)}" if run.state in ENDS else f" for {_span(took_s)}")
+    why = run.text if run.text.startswith(run.code) else f"{run.code}: {run.text}"
+    facts = [
+        ("run", run.id),
+        ("state", state if run.state in ENDS else f"{state}, at {at}"),
+        ("why", why.strip(": ")),
+        ("node", run.node),
+        ("job", run.job),
+        ("incident", run.incident),
+        ("who", run.who),
+        ("identical", _IDENTITY.get(run.identity, "")),
+        *(("verified", text) for text in run.verified),
+        *(("unchecked", text) for text in run.unverified),
+        *(("differs", text) for text in run.differs),
+    ]
+    steps = [
+        line
+        for number, step in enumerate(run.steps, 1)
+        for line in _step_lines(number, step, now_unix_s, room)
+    ]
+    return [*_table(facts, room), "", *steps, *_proof(run, room), "", *hanging("", _next(run), room)]
+
+
+def _proof(run: Run, room: int) -> list[str]:
+    """What the job itself measured of the hand-over, and compared."""
+    told = [value for step in run.steps for value in step.values if isinstance(value, dict)]
+    cut = next((value for value in told if value.get("outcome")), None)
+    if cut is None:
+        return []
+    known = _dict(cut.get("parts_ms"))
+    parts = ", ".join(f"{name} {_ms(known[name])}" for name in _PARTS if name in known)
+    compared = [
+        f"rank {rank}: " + ", ".join(f"{name} {str(digest)[:12]}" for name, digest in _dict(digests).items())
+        for rank, digests in _dict(cut.get("digests")).items()
+    ]
+    facts = [
+        ("hand-over", str(cut["outcome"])),
+        ("the cut", f"{_ms(cut.get('cut_ms'))} ({parts})"),
+        ("moved", _size(int(cut["state_bytes"])) if isinstance(cut.get("state_bytes"), int) else ""),
+        *(("found", str(text)) for text in cut.get("found") or ()),
+        *(("digests", line) for line in compared),
+    ]
+    return ["", *_table(facts, room)]
+
+
+def _dict(value: Any) -> dict[str, Any]:
+    return value if isinstance(value, dict) else {}
+
+
+def _ms(value: Any) -> str:
+    return f"{value:.0f} ms" if isinstance(value, int | float) else "unknown"
+
+
+def _step_lines(number: int, step: StepRun, now_unix_s: float, room: int) -> Iterator[str]:
+    took = ""
+    if step.started_unix_s:
+        took = _span((step.ended_unix_s or now_unix_s) - step.started_unix_s)
+    mark = _MARKS.get(step.state, "!")
+    head = f" {mark} {number:>2}  {visible(step.name):<11} {visible(step.state):<11} {took:>8}"
+    yield from hanging(f"{head}  ", visible(step.text), room)
+    if step.error:
+        yield from hanging(" " * 18, f"{visible(step.code)}: {visible(step.error)}", room)
+
+
+def _next(run: Run) -> str:
+    """What a person can do now."""
+    if run.state == "running":
+        return (
+            "It goes on in the controller, whatever becomes of this terminal. a: abort it, before its commit."
+        )
+    if run.state in ("held", "interrupted"):
+        return f"It is {run.state} and waits for a person. a: resume it, or roll it back."
+    stays = any(step.name == "cordon" and step.state == "done" for step in run.steps)
+    cordoned = f" {visible(run.node)} stays cordoned: on it, a and then r resets it, u opens it again."
+    done = "Done, and verified: the steps above say by what."
+    if run.identity in ("unverified", "no"):
+        done = "Done, but not verified as bit-identical: see above."
+    return {
+        "done": f"{done}{cordoned * stays}",
+        "aborted": "Aborted: the old members train on.",
+        "rolled-back": "Rolled back: the old members train on.",
+    }.get(run.state, "It failed: nothing goes on by itself. a: what can be done.")
+
+
+def _table(facts: list[tuple[str, str]], room: int) -> list[str]:
+    return table([(name, visible(text)) for name, text in facts], room)
+
+
+def _span(seconds: float) -> str:
+    seconds = max(0.0, seconds)
+    if seconds < 10:
+        return f"{1e3 * seconds:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
+
+
+def _size(count: int) -> str:
+    size, units = float(count), iter(("B", "KiB", "MiB", "GiB", "TiB"))
+    unit = next(units)
+    while size >= _KIB and unit != "TiB":
+        size, unit = size / _KIB, next(units)
+    return f"{size:.3g} {unit}"

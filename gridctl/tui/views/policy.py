@@ -1,0 +1,113 @@
+"""What rules are in force here, and by whose word: the tables that detection reads, and policy.toml."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from gridctl.errors import GridctlError
+from gridctl.model.live_state import Picture
+from gridctl.model.policy import Policy
+from gridctl.tui.views.base import Change
+from gridctl.tui.views.lists import ListView
+from gridctl.tui.widgets.table import Column
+
+SITE = "policy.toml"
+_TONES = {"warning": "warn", "critical": "bad", "fatal": "bad"}
+
+
+class Row(msgspec.Struct, frozen=True, kw_only=True):
+    """A rule of a table, or a setting of policy.toml (`kind` "setting")."""
+
+    rule: str
+    kind: str
+    severity: str = ""
+    action: str = ""
+    preempt: str = ""
+    when: str = ""
+    table: str = ""  #: policy.toml: the site's own word
+    meaning: str = ""
+
+
+def rows(policy: Policy) -> Iterator[Row]:
+    """What the site has set comes first, then what is delivered."""
+    # The parsers come with these: 40 ms that a console does without until somebody looks here.
+    from gridctl.config import detect_policy
+    from gridctl.rules.listing import all_rows
+
+    settings = list(_settings("", policy, Policy()))
+    rules = [
+        Row(
+            rule=entry.rule,
+            kind=entry.kind,
+            severity=entry.severity,
+            action=entry.action,
+            preempt=entry.preempt,
+            when=entry.when,
+            table=entry.table,
+            meaning=f"{entry.meaning} [{entry.source}]",
+        )
+        for entry in all_rows(detect_policy(policy))
+    ]
+    yield from sorted([*settings, *rules], key=lambda row: (row.table != SITE, row.kind != "setting"))
+
+
+def _settings(head: str, said: msgspec.Struct, usual: msgspec.Struct) -> Iterator[Row]:
+    for name in said.__struct_fields__:
+        value, delivered = getattr(said, name), getattr(usual, name)
+        if isinstance(value, msgspec.Struct):
+            yield from _settings(f"{head}{name}.", value, delivered)
+        elif name != "xid":
+            differs = "" if value == delivered else f" (delivered: {_word(delivered)})"
+            yield Row(
+                rule=f"{head}{name}",
+                kind="setting",
+                table=SITE if differs else "delivered",
+                meaning=f"{_word(value)}{differs}",
+            )
+
+
+def _word(value: Any) -> str:
+    return {True: "yes", False: "no"}[value] if isinstance(value, bool) else str(value) or "none"
+
+
+COLUMNS: tuple[Column[Row], ...] = (
+    Column("rule", "RULE", lambda r: r.rule, room=24, pinned=True),
+    Column("kind", "KIND", lambda r: r.kind, room=16),
+    Column("severity", "SEVERITY", lambda r: r.severity, lambda t: t or "-", room=8,
+           tone=lambda r: _TONES.get(r.severity, "")),
+    Column("action", "ACTION", lambda r: r.action, lambda t: t or "-", room=14),
+    Column("preempt", "MOVES", lambda r: r.preempt, lambda t: t or "-", room=8),
+    Column("when", "WHEN", lambda r: r.when, lambda t: t or "-", room=9, wide=True),
+    Column("table", "BY", lambda r: r.table, lambda t: t or "-", room=12,
+           tone=lambda r: "accent" if r.table == SITE else ""),
+    Column("meaning", "MEANING", lambda r: r.meaning, room=20, share=1),
+)  # fmt: skip
+
+
+class PolicyView(ListView):
+    """Read anew whenever it is opened."""
+
+    name, command, shown = "policy", "gridctl policy list", COLUMNS
+    key = staticmethod(lambda row: f"{row.table} {row.rule} {row.kind}")
+
+    def told(self, change: Change) -> None:
+        """No line tells of it."""
+
+    def lost(self) -> None:
+        """It is a file's, not the controller's."""
+
+    def open(self, about: str) -> None:
+        try:
+            self.table.show(list(rows(self.console.seat.policy())))
+        except GridctlError as error:
+            self.console.say(str(error))
+
+    def opened(self, row: Row) -> None:
+        self.console.say(f"{row.rule}: {row.meaning}")
+
+    def _rows(self, picture: Picture) -> list[Any]:
+        return []
+
+    def _old(self, _: Any) -> bool:
+        return False

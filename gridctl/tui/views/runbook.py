@@ -1,0 +1,171 @@
+"""The guided runbook: a plan, what it costs, the gate, then its run, step by step."""
+
+from shlex import quote
+from typing import ClassVar
+
+from msgspec.structs import replace
+from textual.binding import Binding, BindingType
+
+from gridctl.errors import GridctlError, Refused
+from gridctl.model.plans import ROLLBACK, RUNBOOKS, Plan, Request
+from gridctl.model.runs import Run
+from gridctl.tui.views.base import Change, Subject
+from gridctl.tui.views.detail import PageView
+from gridctl.tui.views.plan import plan_lines, run_lines
+from gridctl.visible import visible
+
+_EMPTY = """\
+No plan and no run is open here.
+
+From a node: a, then s plans how its ranks move to a warm spare. Nothing is done by a plan.
+From the list of runs: Enter opens one, also one that somebody else began.
+"""
+#: Word -> the runbook, and whether a job is named behind it, or a node.
+_RUNBOOKS = {
+    "swap": ("hot-swap", False),
+    "fence": ("fence", False),
+    "recover": ("recover-rank", True),
+    "rewind": (ROLLBACK, True),
+}
+_PLANNED = tuple(f"{word} " for word in (*_RUNBOOKS, "reset"))
+
+
+class RunbookView(PageView):
+    """About `swap NODE` or `reset NODE gpu|reboot`, planned then; or about a plan (p-...) or run (r-...)."""
+
+    name = "runbook"
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("R", "again", "plan anew", id="runbook.again")]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.plan: Plan | None = None
+        self._run: Run | None = None
+        self._waits = ""  #: for what
+        self._refused: list[str] = []
+
+    def twin(self) -> str:
+        if (run := self.run) is not None:
+            return f"gridctl run attach {quote(run.id)}"
+        if self.plan is not None:
+            return self.plan.apply_command
+        verb, _, rest = self.about.partition(" ")
+        if verb in _RUNBOOKS:
+            return f"gridctl {RUNBOOKS[_RUNBOOKS[verb][0]][0].format(node=rest, job=rest)}"
+        return f"gridctl {verb} plan {rest}" if rest else "gridctl run list"
+
+    def subject(self) -> Subject | None:
+        if (run := self.run) is not None:
+            return Subject("run", run.id, run.node)
+        if (plan := self.plan) is not None:
+            return Subject("reset" if plan.runbook == "reset" else "plan", plan.id, plan.name, plan.digest)
+        return None
+
+    @property
+    def run(self) -> Run | None:
+        """The run of what is open, as it was told last."""
+        known = self._run.id if self._run else self.about
+        plan = self.plan.id if self.plan else ""
+        for run in reversed(self.picture.runs):
+            if run.id == known or (plan and run.plan == plan):
+                return run
+        return self._run
+
+    def open(self, about: str) -> None:
+        if about != self.about:
+            self.plan = self._run = None
+            self._refused, self._waits = [], ""
+        super().open(about)
+        if about and not (self.plan or self._run or self._waits or self._refused):
+            self._begin()
+
+    def action_again(self) -> None:
+        """A new plan like the one that is open."""
+        if self.console.replaying:
+            self.console.say("this is a replay: what is over cannot be planned")
+        elif self.run is not None:
+            self.console.say("that plan was carried out; `a` says what can be done now")
+        elif self.plan is not None or self.about.startswith(_PLANNED):
+            request = self._request() if self.plan is None else _like(self.plan, self.console.seat.who)
+            self.plan = None
+            self._plan(request)
+
+    def lines(self) -> list[str]:
+        now_unix_s = self.picture.t_unix_s + self.console.age_s
+        if (run := self.run) is not None:
+            return run_lines(run, now_unix_s, self.room)
+        if self.plan is not None:
+            gate = f"To carry it out: a, then a. You are asked to type {visible(self.plan.name)}, and why."
+            return [gate, "", *plan_lines(self.plan, now_unix_s, self.room)]
+        if self._refused:
+            return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
+        return [self._waits] if self._waits else _EMPTY.splitlines()
+
+    def told(self, change: Change) -> None:
+        super().told(change)
+        if self.in_sight:
+            self.console.show_foot()
+
+    # Asking
+
+    def _begin(self) -> None:
+        if self.about.startswith(_PLANNED):
+            self._plan(self._request())
+        elif self.about.startswith("p-"):
+            name = self.about
+            self._waits = f"Asking for plan {visible(name)} ..."
+            self.ask(lambda client: client.one("plan", name, Plan), self._planned, self._no)
+        elif self.run is None:
+            name = self.about
+            self._waits = f"Asking for run {visible(name)} ..."
+            self.ask(lambda client: client.one("run", name, Run), self._found, self._no)
+        self.show()
+
+    def _request(self) -> Request:
+        verb, node, *what = [*self.about.split(" "), ""]
+        if verb in _RUNBOOKS:
+            runbook, of_job = _RUNBOOKS[verb]
+            request = Request(runbook=runbook, who=self.console.seat.who)
+            return replace(request, job=node) if of_job else replace(request, node=node)
+        gpu = what[0].removeprefix("gpu:")
+        devices = [] if gpu == "reboot" else [f"gpu:{gpu}"]
+        return Request(node=node, devices=devices, who=self.console.seat.who, runbook="reset")
+
+    def _plan(self, request: Request) -> None:
+        self._refused = []
+        node = visible(request.node or request.job)
+        self._waits = f"Planning for {node}: its ranks answer at their next step; nothing is changed ..."
+        self.ask(lambda client: client.plan(request), self._planned, self._no)
+        self.show()
+
+    def _planned(self, plan: Plan) -> None:
+        self.plan, self._waits = plan, ""
+        self._shown()
+
+    def _found(self, run: Run) -> None:
+        self._run, self._waits = run, ""
+        self._shown()
+
+    def _no(self, error: GridctlError) -> None:
+        self._waits = ""
+        self._refused = [str(error)]
+        if isinstance(error, Refused):
+            self._refused += [f"{blocker.code}: {blocker.text}" for blocker in error.blockers]
+        self._shown()
+
+    def _shown(self) -> None:
+        self.show()
+        self.console.show_foot()
+
+
+def _like(plan: Plan, who: str) -> Request:
+    if plan.request:
+        return replace(plan.request, who=who, incident=plan.incident)
+    return Request(
+        node=plan.node,
+        devices=plan.devices,
+        incident=plan.incident,
+        assume_dead=plan.assume_dead,
+        who=who,
+        runbook=plan.runbook,
+        waiver=plan.waiver,
+    )

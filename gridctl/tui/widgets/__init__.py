@@ -1,0 +1,1 @@
+"""Tables, the heat map, plots and text layout."""

@@ -1,0 +1,77 @@
+"""A filter as a test of a table's rows."""
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import lru_cache
+from itertools import islice
+from operator import itemgetter
+from typing import Generic, TypeVar
+
+from gridctl.model.filter.parser import Where
+from gridctl.model.filter.terms import is_moment
+from gridctl.tui.widgets.table import Column
+
+T = TypeVar("T")
+
+#: So many rows are read ahead at a time: a key waits for no more than that, 5 ms where all are new.
+AHEAD_ROWS = 400
+_WORDED_MAX = 32_768
+
+
+class Search(Generic[T]):
+    """Rows in words, kept while they stay the same: to word 10,000 takes longer than a key may.
+
+    Between two rows of which `steady` gives the same, only columns that are figures differ.
+    """
+
+    def __init__(
+        self, columns: Sequence[Column[T]], key: Callable[[T], str], steady: Callable[[T], object]
+    ) -> None:
+        self._columns, self._key, self._steady = columns, key, steady
+        self._figures = [(at, column) for at, column in enumerate(columns) if column.figure]
+        self._worded: dict[str, tuple[T, list[str], str]] = {}
+        self._as_of: object = None
+        self._ahead: Iterator[T] = iter(())
+
+    def test(self, where: Where, now_unix_s: Callable[[], float]) -> Callable[[T], bool]:
+        """Whether a row fits."""
+        matches = where.matches
+        if where.reads_text:
+            return lambda row: matches({}, self._text(row), 0.0)
+        compared = [(column.key, column.value) for column in self._columns if column.key in where.columns]
+        if len(compared) == 1 and not is_moment(compared[0][0]):
+            return _of_one(where, *compared[0])
+        return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
+
+    def read_ahead(self, rows: Collection[T], as_of: object) -> None:
+        """Words some more of the rows, while a filter is typed: each once for every new `as_of`."""
+        if as_of is not self._as_of:
+            known = set(map(id, map(itemgetter(0), self._worded.values())))
+            self._as_of, self._ahead = as_of, iter([row for row in rows if id(row) not in known])
+        for row in islice(self._ahead, AHEAD_ROWS):
+            self._text(row)
+
+    def _text(self, row: T) -> str:
+        key = self._key(row)
+        worded = self._worded.get(key)
+        if worded is not None and worded[0] is row:
+            return worded[2]
+        if worded is not None and self._steady(worded[0]) == self._steady(row):
+            texts = worded[1]
+            for at, column in self._figures:
+                texts[at] = column.text(column.value(row))
+        else:
+            if len(self._worded) >= _WORDED_MAX:
+                self._worded.clear()  # most are of rows that are gone
+            texts = [column.text(column.value(row)) for column in self._columns]
+        worded = self._worded[key] = (row, texts, " ".join(texts))
+        return worded[2]
+
+
+def _of_one(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:
+    """A filter of one column, as most are: a fleet has few racks, risks and verdicts."""
+
+    def fits(value: object) -> bool:
+        return where.matches({column: value}, "", 0.0)
+
+    known = lru_cache(4096, typed=True)(fits)
+    return lambda row: known(value) if isinstance(value := value_of(row), (int, str)) else fits(value)
