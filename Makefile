@@ -36,7 +36,7 @@ matrix: .venv/with-torchtitan .venv/ready
 # The table of docs/frameworks.md.
 support: .venv/with-torchtitan
 	-$(BIN)/python -m pytest -q -o junit_family=xunit1 --junitxml=.venv/support.xml \
-		tests/real/test_frameworks.py tests/real/test_torchtitan.py tests/real/test_parallelisms.py
+		tests/real/train/test_frameworks.py tests/real/train/test_torchtitan.py tests/real/train/test_parallelisms.py
 	$(BIN)/python docs/support_table.py .venv/support.xml
 
 bench: .venv/ready

@@ -14,10 +14,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from agents import Agent, SessionPeer, fleet, wait_for
-from nvml_stub import Stub, compiled
+from support.fleets.agents import Agent, SessionPeer, fleet, wait_for
+from support.services.nvml_stub import Stub, compiled
 
 REPORTS_PER_S = 4
 STEPS_PER_REPORT = 5

@@ -18,9 +18,9 @@ import sys
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-from agents import Fleet, fleet, free_port
+from support.fleets.agents import Fleet, fleet, free_port
 
 RANKS = 2
 TURN_S = 2.0

@@ -14,15 +14,14 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
-
-from crash_fleet import CrashFleet
-from fleet import Job
-from swap_fleet import controller_of, ended
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import Schedule
 from gridctl.model.checkpoints import Checkpoint, Wish
 from gridctl.model.plans import Gate, Request
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.fleet import Job
+from support.fleets.swap_fleet import controller_of, ended
 
 SCRIPT = Path(__file__).parent / "peers" / "checkpointed.py"
 

@@ -40,7 +40,7 @@ class Month:
     """A fleet's month under the watchdog, in the fleet's own time.
 
     What a node usually says is passed over from one event to the next, wherever the watchdog itself says that
-    it changes nothing; tests/unit/test_months.py compares that with every record told.
+    it changes nothing; tests/unit/detect/test_months.py compares that with every record told.
     """
 
     def __init__(self, story: Story) -> None:

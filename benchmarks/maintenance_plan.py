@@ -14,9 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "unit"))
-
-from runbook_world import NOW, node, rank, spare, status
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import NodeStatus, Seat
 from gridctl.model.fleet import Node
@@ -28,6 +26,7 @@ from gridctl.model.slurm_states import State
 from gridctl.runbook.maintenance import Scene, plan
 from gridctl.runbook.slurm.drains import Seen
 from gridctl.runbook.swap.selection import select
+from support.samples.runbook_world import NOW, node, rank, spare, status
 
 GPUS, RACK, JOB_NODES = 8, 16, 60
 

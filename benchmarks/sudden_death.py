@@ -19,19 +19,19 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "real"))
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
-import drill as drills
-import fleet as fleets
 import swap_pause
-from crash_fleet import CrashFleet
-from drill import Drill, drill
-from fleet import Job
-from swap_fleet import wait_for
 from swap_pause import PEERS, Torchft, Torchrun, span
 
 from gridagent.journal import read
 from gridctl.model.plans import Gate
+from support.fleets import drill as drills
+from support.fleets import fleet as fleets
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import Drill, drill
+from support.fleets.fleet import Job
+from support.fleets.swap_fleet import wait_for
 
 #: Of a step, round by round. The first is the worst: the others compute all of a step that is void.
 SHARES = (0.0, 0.25, 0.5)

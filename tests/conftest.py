@@ -24,37 +24,38 @@ settings.load_profile("few")
 
 #: Files of tests -> programs that they need and a fresh machine lacks. In CI a missing one is a failure.
 NEEDED = {
-    "test_trust_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
-    "test_agent_nvml.py": ("gcc",),
-    "test_agent_nvml_serve.py": ("gcc",),
-    "test_agent_amdsmi.py": ("gcc",),
+    "trust/test_keyring.py": ("gnome-keyring-daemon", "dbus-daemon", "dbus-send"),
+    "agent/test_nvml.py": ("gcc",),
+    "agent/test_nvml_serve.py": ("gcc",),
+    "agent/test_amdsmi.py": ("gcc",),
+    "compatibility/test_stored_data.py": ("gcc",),
 }
 #: Debian's packages that bring them.
 PACKAGES = {"gcc": "gcc libc6-dev", "gnome-keyring-daemon": "gnome-keyring"}
 
 
-#: Their first tests take minutes; `make demo` is one of them.
-NOT_IN_THE_SAMPLE = ("test_demo.py", "test_slurm_jobs.py", "test_fleet_day.py")
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", action="store_true", help="of each file in tests/real only the first test")
+    parser.addoption(
+        "--sample", action="store_true", help="of the tests with real processes only `quick` ones"
+    )
 
 
-def sample(items: list[pytest.Item]) -> list[pytest.Item]:
-    """A file with real processes begins with its main path."""
-    firsts = {item.path: item for item in reversed(items) if not item.get_closest_marker("matrix")}
-    items = [item for item in items if item.path.name not in NOT_IN_THE_SAMPLE]
-    return [item for item in items if item.path.parent.name != "real" or firsts.get(item.path) is item]
+def is_in_sample(item: pytest.Item) -> bool:
+    real = item.nodeid.startswith(("tests/real/", "tests/compatibility/"))
+    return not real or item.get_closest_marker("quick") is not None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--sample"):
-        items[:] = sample(items)
+        items[:] = filter(is_in_sample, items)
     if os.environ.get("CI"):
         return
     for item in items:
-        missing = [name for name in NEEDED.get(item.path.name, ()) if shutil.which(name) is None]
+        missing = [
+            name
+            for name in NEEDED.get(f"{item.path.parent.name}/{item.path.name}", ())
+            if shutil.which(name) is None
+        ]
         if missing:
             packages = sorted({PACKAGES.get(name, "dbus") for name in missing})
             reason = f"{', '.join(missing)} missing: apt-get install {' '.join(packages)}"

@@ -1,4 +1,4 @@
-"""The job of sudden_death.py, paced and recorded as the tests' jobs are (tests/real/jobs/record.py).
+"""The job of sudden_death.py, paced and recorded as the tests' jobs are (tests/support/jobs/record.py).
 
 usage: drilled.py FOLDER STEPS demo|MEGABYTES: the demo's model, or layers with so much state under AdamW.
 Each rank also appends the time at which a step was done to FOLDER/times-RANK.txt.
@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "real" / "jobs"))
+sys.path.insert(0, str(Path(__file__).parents[2] / "tests" / "support" / "jobs"))
 
 import record
 

@@ -3,8 +3,9 @@
 from collections.abc import Iterator
 
 import pytest
-from crash_fleet import CrashFleet
-from fleet import TrainingFleet
+
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.fleet import TrainingFleet
 
 
 @pytest.fixture(scope="session")

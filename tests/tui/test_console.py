@@ -1,106 +1,15 @@
 """The console, driven with keys; the lines it is told are made here, in the controller's own form."""
 
-import asyncio
-import queue
-from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from textual.pilot import Pilot
-from textual.widgets import Input, Static
+from textual.widgets import Input
 
-from gridctl.client.api import Client
-from gridctl.errors import ConfigError, Unanswered
+from gridctl.errors import ConfigError
 from gridctl.model.live import Figures, Health, IncidentRow, JobRow, Live, NodeRow
-from gridctl.tui.app import ConsoleApp
-from gridctl.tui.settings.list_layouts import Kept
-from gridctl.tui.settings.preferences import Seat
 from gridctl.tui.settings.themes import themes
-from gridctl.tui.views.detail import PageView
-
-T0 = 1_000_000.0
-HOSTILE = "[/dev/nvidia0] [red]x\x1b[31m\x07\u202e\u0301 " + "é" * 10_000
-NODES = [
-    NodeRow(name="n1", rack="r1", state="ready", verdict="healthy", gpus=2, devices="..", temp_c=[50, 51],
-            risk=1),
-    NodeRow(name="n2", rack="r1", state="ready", verdict="faulty", gpus=2, devices=".f", temp_c=[50, 90],
-            risk=99,
-            incident="i-1", why="gpu:1: ecc: Xid 48"),
-    NodeRow(name="n3", rack="r2", state="unreachable", verdict="blind", gpus=2, devices="??",
-            silent_since_unix_s=T0 - 60),
-]  # fmt: skip
-HEALTH = Health(fleet="prod", pid=1, version="0", mode="acting")
-WHOLE = Live(
-    t_unix_s=T0,
-    whole=True,
-    health=HEALTH,
-    nodes=NODES,
-    jobs=[JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, nodes=["n1", "n2"])],
-    incidents=[
-        IncidentRow(id="i-1", state="open", kind="ecc", node="n2", title="ecc on n2", severity="fatal")
-    ],
-)
-
-
-class World:
-    """Tells the app what a test says."""
-
-    def __init__(
-        self,
-        *lines: Live,
-        kept: Kept | None = None,
-        keys: dict[str, str] | None = None,
-        ascii: bool = False,  # noqa: A002
-    ) -> None:
-        self.lines: queue.Queue[Live | None] = queue.Queue()
-        for line in lines:
-            self.lines.put(line)
-        self.now_s = 0.0
-        seat = Seat(theme="dark", kept=kept or Kept(None), keys=keys or {}, ascii=ascii)
-        known = themes(Path("/nonexistent"))
-        self.app = ConsoleApp(self.listen, self.nobody, known, seat, clock=lambda: self.now_s)
-
-    def nobody(self) -> Client:
-        raise Unanswered("no controller answers")
-
-    def listen(self) -> Iterator[Live]:
-        while (line := self.lines.get()) is not None:
-            yield line
-        raise Unanswered("no controller answers")
-
-    async def until(self, pilot: Pilot[None], holds: Callable[[], bool]) -> None:
-        for _ in range(500):
-            await pilot.pause()
-            if holds():
-                return
-            await asyncio.sleep(0.01)
-        raise AssertionError((self.text("top"), self.text("foot")))
-
-    def text(self, name: str) -> str:
-        return str(self.app.query_one(f"#{name}", Static).render())
-
-    def page(self, name: str) -> str:
-        view = self.app.views[name]
-        assert isinstance(view, PageView)
-        return view.text
-
-    def lines_of(self, name: str) -> str:
-        view: Any = self.app.views[name]
-        widget = view.heat if name == "fleet" else view.table
-        return "\n".join(widget.lines(widget.size.width, widget.size.height))
-
-
-def play(
-    world: World, test: Callable[[Pilot[None]], Awaitable[None]], size: tuple[int, int] = (100, 30)
-) -> None:
-    async def run() -> None:
-        async with world.app.run_test(size=size, notifications=True) as pilot:
-            await world.until(pilot, lambda: "prod" in world.text("top"))
-            await test(pilot)
-        world.lines.put(None)
-
-    asyncio.run(run())
+from support.console.console_world import HEALTH, HOSTILE, NODES, T0, WHOLE, World, play
 
 
 def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:

@@ -1,8 +1,6 @@
 """The console for somebody who has never seen it: what helps stands there, keys do what they look like."""
 
 import pytest
-from test_acting import asked, painted
-from test_console import HEALTH, T0, WHOLE, World, play
 from textual.events import Key
 from textual.keys import _character_to_key
 from textual.pilot import Pilot
@@ -18,6 +16,8 @@ from gridctl.tui.views.detail import PageView
 from gridctl.tui.views.fleet_colours import MODES, colours, groups, legend
 from gridctl.tui.views.related import related
 from gridctl.tui.views.runbook import RunbookView
+from support.console.asked_world import asked, painted
+from support.console.console_world import HEALTH, T0, WHOLE, World, play
 
 MANY = [
     NodeRow(

@@ -4,8 +4,6 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from test_acting import asked, painted
-from test_console import NODES, T0, WHOLE, World, play
 from textual.pilot import Pilot
 from textual.widgets import Input
 
@@ -13,6 +11,8 @@ from gridctl.errors import ConfigError
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Field
 from gridctl.tui.settings.keys import keymap, known
+from support.console.asked_world import asked, painted
+from support.console.console_world import NODES, T0, WHOLE, World, play
 
 
 @pytest.mark.parametrize("key", "12")

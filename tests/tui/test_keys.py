@@ -3,12 +3,12 @@
 from pathlib import Path
 
 import pytest
-from test_console import WHOLE, World, play
 from textual.pilot import Pilot
 
 from gridctl.errors import ConfigError
 from gridctl.tui.settings.keys import TAKEN, keymap, known
 from gridctl.tui.views.base import View
+from support.console.console_world import WHOLE, World, play
 
 
 def test_keys_of_ones_own_take_the_place_of_the_usual_ones(tmp_path: Path) -> None:

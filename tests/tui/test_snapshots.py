@@ -8,8 +8,9 @@ import re
 from pathlib import Path
 
 import pytest
-from test_console import WHOLE, World, play
 from textual.pilot import Pilot
+
+from support.console.console_world import WHOLE, World, play
 
 FOLDER = Path(__file__).with_name("snapshots")
 _FONT = re.compile(r"@font-face\s*{[^}]*}\s*")

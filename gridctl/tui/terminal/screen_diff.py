@@ -3,7 +3,7 @@
 Textual sends a line from its widget's left edge on, every segment with its colours spelled out. A heat map in
 which a few GPUs of each line change would cost 100 kB a second that way, over somebody's SSH.
 
-This file reaches behind Textual's public names; tests/tui/test_glass.py holds it against a terminal.
+This file reaches behind Textual's public names; tests/tui/test_screen_diff.py holds it against a terminal.
 """
 
 import re

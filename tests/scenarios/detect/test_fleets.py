@@ -4,10 +4,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleets import JOBS, SCENARIOS, facts, records
 
 from gridctl.replay.playback import Playback
 from gridctl.rules.tables import builtin
+from support.samples.recordings import JOBS, SCENARIOS, facts, records
 
 TRACES = Path(__file__).with_name("traces")
 

@@ -17,7 +17,7 @@ The rules:
 
 A member's hard deadlines are the chair's own bound plus one `resume_deadline_s` of slack, so a member
 ends itself only if its chair is gone or stalled. Every attribute of a machine is immutable: a shallow
-copy is a snapshot (tests/unit/transaction_model.py explores all interleavings that way).
+copy is a snapshot (tests/support/protocol/model.py explores all interleavings that way).
 """
 
 from gridagent.train.handover.events import (

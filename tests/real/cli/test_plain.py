@@ -1,0 +1,72 @@
+"""The console line by line: in a pipe, and on a terminal that can nothing."""
+
+from collections.abc import Iterator
+
+import pytest
+
+from gridctl.cli.exits import Exit
+from gridctl.cli.plain import command
+from support.fleets.command_line import OnTerminal, gridctl
+from support.fleets.swap_fleet import SwapFleet, swap_fleet
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[SwapFleet]:
+    with swap_fleet() as made:
+        made.nodes("n1", "n2")
+        yield made
+
+
+def test_words_of_the_console_and_commands_in_a_pipe(fleet: SwapFleet) -> None:
+    typed = "\n".join(
+        ["nodes", "nodes name=n2", "node n1", "incidents", "", "policy show 79", "nodes grue>1", "node n9",
+         "gridctl fleet", "freeze fleet", "say 'x", "help", "quit", "nodes"]
+    )  # fmt: skip
+    done = gridctl(fleet.root, "tui", "--plain", types=typed)
+    assert "\x1b" not in done.stdout + done.stderr
+    assert done.stdout.count("n2 ") >= 2
+    assert "the GPU has left the PCIe bus" in done.stdout
+    assert "anything else is a command of gridctl" in done.stdout
+    for said in (
+        "filter, character",
+        "ended with 2",
+        "ended with 4",
+        "nobody to ask",
+        "No closing quotation",
+    ):
+        assert said in done.stderr, done.stderr
+    assert fleet.agents["n1"].client().status().frozen == []
+
+
+def test_the_end_of_the_input_ends_it(fleet: SwapFleet) -> None:
+    assert "n1 " in gridctl(fleet.root, "tui", "--plain", types="nodes").stdout, "the last line needs no end"
+    gridctl(fleet.root, "tui", "--plain", types="")
+
+
+def test_a_terminal_that_can_nothing_asks_before_it_acts(fleet: SwapFleet) -> None:
+    terminal = OnTerminal(fleet.root, "tui", "--plain", TERM="dumb")
+    terminal.sees(r"gridctl> ")
+    terminal.types("freeze fleet")
+    terminal.sees(r"name: ")
+    terminal.types("fleet")
+    terminal.sees(r"reason: ")
+    terminal.types("a test")
+    terminal.sees(r"fleet: frozen")
+    terminal.types("thaw fleet --yes --reason over")
+    terminal.sees(r"fleet: thawed\s+gridctl> ")
+    terminal.interrupts()
+    assert terminal.ends() == Exit.INTERRUPTED
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("run r-1", "run show r-1"), ("run abort r-1", "run abort r-1"), ("incident i-1", "incident show i-1"),
+     ("gridctl", ""), ("runs", "run list"), ("nodes risk>60 & rack~=r1", "nodes --where risk>60 & rack~=r1")],
+)  # fmt: skip
+def test_what_words_stand_for(typed: str, meant: str) -> None:
+    assert " ".join(command(typed.split())) == meant
+
+
+def test_nodes_are_filtered_by_verdict_and_risk_as_in_the_console(fleet: SwapFleet) -> None:
+    told = gridctl(fleet.root, "tui", "--plain", types="nodes risk<=100 & rack~=r1 & verdict!=faulty\n")
+    assert all(word in told.stdout for word in ("VERDICT", "n1", "n2"))

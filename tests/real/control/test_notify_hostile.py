@@ -1,0 +1,107 @@
+"""Receivers that hang, flood, trickle or are written down wrongly hold nobody up and take nothing."""
+
+import asyncio
+import time
+from pathlib import Path
+
+import pytest
+
+from support.services.notices import Evil, World, config, evil, floods, served, trickles
+
+HEADERS = b"HTTP/1.1 %d OK\r\nContent-Length: 1000000000000\r\n\r\n"
+
+
+@pytest.mark.parametrize("how", [trickles, floods])
+@pytest.mark.parametrize("status", [200, 500])
+def test_an_answer_without_an_end_is_not_read_to_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: Evil, status: int
+) -> None:
+    monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 2.0)
+
+    async def play() -> None:
+        async with evil(how, HEADERS % status) as port:
+            world = World(tmp_path, config(f'kind = "webhook"\nurl = "http://127.0.0.1:{port}/"'))
+            world.incident()
+            await world.until(lambda: bool(world.told()))
+            assert world.told() == [("to0", "opened", "sent" if status == 200 else "failed")]
+            await world.close()
+
+    asyncio.run(play())
+
+
+def test_a_receiver_that_never_comes_to_an_answer_is_not_waited_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gridctl.notify.send.WHOLE_S", 1.0)
+
+    async def play() -> None:
+        async with evil(trickles, b"HTTP/1.1 200 ") as web_port, evil(trickles, b"220-") as mail_port:
+            world = World(
+                tmp_path,
+                config(
+                    f'kind = "webhook"\nurl = "http://127.0.0.1:{web_port}/"',
+                    f'kind = "mail"\nurl = "smtp://127.0.0.1:{mail_port}"\nsender = "a@b"\nto = ["c@d"]',
+                ),
+            )
+            world.incident()
+            await world.until(lambda: len(world.told()) == 2)
+            assert {state for *_, state in world.told()} == {"failed"}
+            await world.close()
+
+    asyncio.run(play())
+
+
+def test_many_notices_to_one_that_hangs_keep_no_place_of_another(tmp_path: Path) -> None:
+    async def play() -> None:
+        async with evil(trickles, b"HTTP/1.1 200 ") as port, served() as server:
+            hung = f'kind = "webhook"\nurl = "http://127.0.0.1:{port}"'
+            world = World(tmp_path, config(hung, hung, hung, hung, f'kind = "slack"\nurl = "{server.url}"'))
+            for number in range(30):
+                world.incident(incident=f"i-{number}")
+            await world.until(lambda: len(server.taken) == 30 and bool(world.told()))
+            assert {receiver for receiver, *_ in world.told()} == {"to4"}
+            await world.close()
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(
+    "receiver",
+    [
+        'kind = "slack"\nurl = "http://127.0.0.1:1"\nsecret = "schl\u00fcssel"',
+        'kind = "webhook"\nurl = "env:NOTIFY_URL"',
+        'kind = "mail"\nurl = "env:NOTIFY_URL"\nsender = "a@b"\nto = ["c@d"]',
+        'kind = "mail"\nurl = "smtp://127.0.0.1:1"\nsender = "a\\r\\nBcc: x@y"\nto = ["c@d"]',
+        'kind = "webhook"\nurl = "https://127.0.0.1:1"\nca = "/nowhere/ca.pem"',
+        'kind = "webhook"\nurl = "http://127.0.0.1:123456"',
+    ],
+)
+@pytest.mark.parametrize("url", ["http://127.0.0.1:SECRET", "smtp://[SECRET", "SECRET", "smtp://"])
+def test_whatever_is_wrong_with_a_receiver_is_said_and_waits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, receiver: str, url: str
+) -> None:
+    monkeypatch.setenv("NOTIFY_URL", url)
+
+    async def play() -> None:
+        world = World(tmp_path, config(receiver))
+        world.incident()
+        await world.until(lambda: bool(world.told()))
+        assert world.told() == [("to0", "opened", "failed")]
+        (late,) = world.herald.status().late
+        assert late.next_unix_s > time.time()
+        assert "SECRET" not in late.why
+        await world.close()
+
+    asyncio.run(play())
+
+
+def test_a_receiver_that_wants_to_be_asked_next_year_is_asked_before(tmp_path: Path) -> None:
+    async def play() -> None:
+        async with evil(floods, b"HTTP/1.1 503 no\r\nRetry-After: 999999\r\n\r\n") as port:
+            world = World(tmp_path, config(f'kind = "webhook"\nurl = "http://127.0.0.1:{port}/"'))
+            world.incident()
+            await world.until(lambda: bool(world.told()))
+            assert world.told() == [("to0", "opened", "failed")], "not given up at once"
+            await world.close()
+
+    asyncio.run(play())

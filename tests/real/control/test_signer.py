@@ -1,0 +1,199 @@
+"""The controller's hourly signature: with a real keyring, with one that never answers, on a bad disk.
+
+Each play is a process of its own, as a controller is: a keyring is chosen once for a process. Hours pass by
+a clock that the play sets.
+"""
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gridagent.journal import Journal, Record, read
+from gridctl.history.audit.verify import audit
+from support.services.secret_service import clean_environment, secret_service
+
+_WORLD = """
+import asyncio, os, sys, time
+from types import SimpleNamespace
+from gridctl.journal.state import Ledger
+from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, Notary
+from gridctl.home import Home
+from gridctl.trust.checkpoints import AuditKey, account
+
+home = Home.at(sys.argv[1])
+ledger = Ledger(home, "ctl")
+passed_s = 0.0
+notary = Notary(SimpleNamespace(home=home, ledger=ledger), lambda: passed_s)
+
+def later(seconds):
+    global passed_s
+    passed_s += seconds
+
+def write():
+    ledger.append("note", {"text": "a test"})
+
+async def until(true):
+    end_s = time.monotonic() + 60
+    while not true():
+        assert time.monotonic() < end_s, notary.problem
+        await notary.turn()
+        await asyncio.sleep(0.01)
+
+def signed():
+    return home.checkpoints.read_text().count("\\n") if home.checkpoints.is_file() else 0
+
+async def play():
+"""
+_RUN = "asyncio.run(play())\nledger.close()\n"
+
+
+def played(environment: dict[str, str], home: Path, play: str) -> str:
+    """What a play says on stderr. It ends by itself: also where a keyring still has not answered."""
+    lines = "".join(f"    {line}\n" for line in play.strip().splitlines())
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore", "-c", _WORLD + lines + _RUN, str(home)],
+        env={**environment, "PYTHONPATH": os.pathsep.join(sys.path)},
+        capture_output=True,
+        text=True,
+        timeout=90,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stderr
+
+
+@pytest.fixture(scope="module")
+def keyring() -> Iterator[dict[str, str]]:
+    with secret_service() as environment:
+        yield environment
+
+
+def in_journal(home: Path) -> list[Record]:
+    return [r for r in read(home / "journal") if r.data.get("what") == "checkpoint"]
+
+
+KEY = "AuditKey.of(account(home.trust, home.journal), make=True)"
+
+
+def test_signs_soon_after_the_start_and_every_hour_if_anything_was_written(
+    keyring: dict[str, str], tmp_path: Path
+) -> None:
+    said = played(
+        keyring,
+        tmp_path,
+        f"""
+write()
+await notary.turn()
+assert signed() == 0, "not at once"
+later(FIRST_S)
+await until(lambda: notary.problem)
+assert "gridctl audit checkpoint" in notary.problem and signed() == 0, "it makes no key"
+{KEY}
+later(EVERY_S)
+await until(lambda: signed() == 1)
+assert notary.problem == ""
+later(10 * EVERY_S)
+for _ in range(3):
+    await notary.turn()
+assert signed() == 1, "nothing was written since but the checkpoint itself"
+write()
+await until(lambda: signed() == 2)
+write()
+for _ in range(3):
+    await notary.turn()
+assert signed() == 2, "not before the hour is over"
+""",
+    )
+    assert said.count("the journal is not signed") == 1
+    found = audit(tmp_path / "journal", [tmp_path / "checkpoints.jsonl"])
+    assert (found.ok, found.checkpoints, found.covered_seq) == (True, 2, 3)
+    assert [record.data["seq"] for record in in_journal(tmp_path)] == [1, 3]
+    # The copies in the journal are enough where the file is gone; the loss of all behind them shows.
+    assert audit(tmp_path / "journal", []).covered_seq == 3
+
+
+def test_a_keyring_that_never_answers_holds_up_nothing(tmp_path: Path) -> None:
+    """As one that waits for somebody to type a password does."""
+    bus = tmp_path / "bus"
+    with socket.socket(socket.AF_UNIX) as silent:
+        silent.bind(str(bus))
+        silent.listen()
+        environment = clean_environment(tmp_path) | {"DBUS_SESSION_BUS_ADDRESS": f"unix:path={bus}"}
+        said = played(
+            environment,
+            tmp_path / "home",
+            """
+import threading
+write()
+for _ in range(5):
+    later(EVERY_S)
+    await notary.turn()
+    later(PATIENCE_S + 1)
+    await notary.turn()
+    assert "does not answer" in notary.problem
+assert [t.name for t in threading.enumerate()].count("keyring") == 1, "it is asked once"
+assert signed() == 0
+""",
+        )
+    assert said.count("the journal is not signed") == 1
+
+
+def test_without_a_keyring_it_says_so_and_goes_on(tmp_path: Path) -> None:
+    said = played(
+        clean_environment(tmp_path) | {"DBUS_SESSION_BUS_ADDRESS": "unix:path=/nowhere"},
+        tmp_path / "home",
+        """
+write()
+for _ in range(2):
+    later(EVERY_S)
+    notary.problem = ""
+    await until(lambda: notary.problem)
+""",
+    )
+    assert "no keyring" in said
+
+
+def test_a_file_of_checkpoints_that_cannot_be_written_is_said_and_tried_again(
+    keyring: dict[str, str], tmp_path: Path
+) -> None:
+    said = played(
+        keyring,
+        tmp_path,
+        f"""
+{KEY}
+os.mkfifo(home.checkpoints)
+write()
+later(FIRST_S)
+await until(lambda: notary.problem)
+assert "checkpoints.jsonl cannot be written" in notary.problem
+home.checkpoints.unlink()
+later(EVERY_S)
+await until(lambda: signed() == 1)
+""",
+    )
+    assert "checkpoints.jsonl" in said
+    assert len(in_journal(tmp_path)) == 1, "what was not kept is not claimed"
+
+
+def test_a_broken_chain_is_not_signed(keyring: dict[str, str], tmp_path: Path) -> None:
+    with Journal(tmp_path / "journal") as log:
+        for number in range(3):
+            log.append("step", "x", {"number": number})
+    (segment,) = (tmp_path / "journal").glob("*.jsonl")
+    segment.write_bytes(segment.read_bytes().replace(b'"number":1', b'"number":7'))
+    said = played(
+        keyring,
+        tmp_path,
+        f"""
+{KEY}
+later(FIRST_S)
+await until(lambda: notary.problem)
+assert signed() == 0
+""",
+    )
+    assert "a chain that is broken is not signed" in said

@@ -1,0 +1,120 @@
+"""`gridctl audit export --follow` as a process, beside one that writes the journal meanwhile."""
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any
+
+import pytest
+
+from gridagent.journal import Journal
+from support.fleets.command_line import COMMAND, DEADLINE_S, environment
+
+#: Writes as many records as a line of its stdin says, in segments of a few each.
+WRITER = """
+import sys
+from gridagent.journal import Journal
+log = Journal(sys.argv[1], segment_bytes=2_000)
+for line in sys.stdin:
+    for _ in range(int(line)):
+        log.append("audit", "x", {"what": "freeze", "who": "ann", "reason": "r" * 300, "scope": "fleet"})
+    print(log.last_seq, flush=True)
+"""
+
+
+@contextmanager
+def running(*command: str, home: Path, **streams: Any) -> Iterator[subprocess.Popen[str]]:
+    process = subprocess.Popen(command, env=environment(home), text=True, stdout=subprocess.PIPE, **streams)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.communicate()
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    write(tmp_path, 5)
+    return tmp_path
+
+
+def write(home: Path, count: int, filler: int = 10) -> None:
+    with Journal(home / "journal") as log:
+        for _ in range(count):
+            log.append("note", "x", {"text": "n" * filler})
+
+
+def follow(home: Path, after: int = 0, **streams: Any) -> Any:
+    command = [*COMMAND, "audit", "export", "--follow", "--after", str(after)]
+    return running(*command, home=home, stderr=subprocess.PIPE, **streams)
+
+
+def sequences(lines: IO[str] | None, count: int) -> list[int]:
+    """Of the next lines, each of which must be whole."""
+    assert lines is not None
+    return [json.loads(lines.readline())["event"]["sequence"] for _ in range(count)]
+
+
+def test_a_writer_and_its_follower(home: Path) -> None:
+    writer = running(sys.executable, "-c", WRITER, str(home / "journal"), home=home, stdin=subprocess.PIPE)
+    with follow(home) as follower, writer as wrote:
+        assert sequences(follower.stdout, 5) == [1, 2, 3, 4, 5]
+        seen = 5
+        for count in (1, 40, 3):
+            print(count, file=wrote.stdin, flush=True)
+            assert sequences(follower.stdout, count) == list(range(seen + 1, seen + count + 1)), (
+                "as they come"
+            )
+            seen += count
+            assert int(wrote.stdout.readline()) == seen
+        assert len(list((home / "journal").glob("*.jsonl"))) > 5, "it went on from segment to segment"
+        follower.send_signal(signal.SIGTERM)
+        rest, told = follower.communicate(timeout=DEADLINE_S)
+        assert (follower.returncode, rest, told) == (0, "", "")
+    with follow(home, after=seen - 2) as follower:
+        assert sequences(follower.stdout, 2) == [seen - 1, seen], "it goes on where it is told to"
+        write(home, 1)
+        assert sequences(follower.stdout, 1) == [seen + 1]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_it_ends_when_told_to(home: Path, number: signal.Signals) -> None:
+    with follow(home) as follower:
+        sequences(follower.stdout, 5)
+        follower.send_signal(number)
+        assert follower.communicate(timeout=DEADLINE_S) == ("", "")
+        assert follower.returncode == 0
+
+
+def test_it_ends_when_told_to_while_nobody_reads(home: Path) -> None:
+    write(home, 3, filler=200_000)
+    with follow(home) as follower:
+        sequences(follower.stdout, 6)  # it stands in the seventh, or soon will: no pipe takes that many bytes
+        follower.send_signal(signal.SIGTERM)
+        assert follower.wait(DEADLINE_S) == 0
+
+
+def test_it_ends_when_its_reader_goes_away_while_all_is_quiet(home: Path) -> None:
+    with follow(home) as follower:
+        sequences(follower.stdout, 5)
+        follower.stdout.close()
+        assert follower.wait(DEADLINE_S) == 141
+        assert follower.stderr.read() == ""
+
+
+def test_it_goes_on_past_a_torn_end_and_a_line_that_is_no_record(home: Path) -> None:
+    (segment,) = (home / "journal").glob("*.jsonl")
+    with follow(home) as follower:
+        sequences(follower.stdout, 5)
+        with segment.open("ab") as file:
+            file.write(b'{"seq":6,"t_unix_s":17')
+        write(home, 2)  # whoever writes next cuts that off, and notes it
+        assert sequences(follower.stdout, 3) == [6, 7, 8]
+        last = segment.read_bytes().splitlines()[-1]
+        with segment.open("ab") as file:
+            file.write(b"\xff\xfe no record\n" + last.replace(b'"seq":8', b'"seq":9') + b"\n")
+        assert sequences(follower.stdout, 1) == [9], "`audit verify` says what is wrong there"

@@ -1,0 +1,114 @@
+"""Full and read-only disks below the verbs of the history: a clear error, nothing half done, all readable."""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gridctl.cli.exits import Exit
+from gridctl.history import History
+from gridctl.history.storage.compact import Place, compact
+from gridctl.home import Home
+from gridctl.model.policy import Kept
+from support.fleets.command_line import gridctl
+from support.samples.incident_story import INCIDENT, write
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a disk is mounted by root only")
+
+
+def mount(*options: str, at: Path) -> None:
+    done = subprocess.run(["mount", *options, str(at)], capture_output=True, check=False)
+    if done.returncode:
+        pytest.skip(f"no disk can be mounted here: {done.stderr.decode()}")
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[Path]:
+    """A small disk with the home of an incident, sealed, and its export."""
+    folder = tmp_path / "disk"
+    folder.mkdir()
+    mount("-t", "tmpfs", "-o", "size=30m", "tmpfs", at=folder)
+    try:
+        home = folder / "home"
+        write(home / "journal")
+        compact(Place.of(Home.at(home), Kept()), Kept())
+        gridctl(home, "history", "export", str(folder / "whole.duckdb"))
+        yield folder
+    finally:
+        subprocess.run(["umount", "-l", str(folder)], check=True)
+
+
+def fill(disk: Path, leave: int = 0) -> None:
+    """All of it but `leave` bytes."""
+    free = os.statvfs(disk)
+    with (disk / "filler").open("wb") as file:
+        file.write(bytes(free.f_bavail * free.f_frsize - leave))
+
+
+@pytest.fixture(params=["full", "read-only"])
+def stuck(request: pytest.FixtureRequest, disk: Path) -> Path:
+    if request.param == "full":
+        fill(disk)
+    else:
+        mount("-o", "remount,ro", at=disk)
+    return disk
+
+
+def names(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.rglob("*") if "__pycache__" not in path.parts)
+
+
+VERBS = [
+    ("history", "compact"),
+    ("history", "compact", "--rebuild"),
+    ("history", "retain"),
+    ("history", "export", "DISK/x.duckdb"),
+    ("incident", "report", INCIDENT, "--out", "DISK/x.md"),
+    ("incident", "report", INCIDENT, "-f", "html", "--out", "DISK/x.html"),
+    ("incident", "record", INCIDENT, "--out", "DISK/x.jsonl"),
+    ("incident", "record", INCIDENT, "--out", "DISK/x.jsonl.gz"),
+]
+
+
+def test_what_cannot_be_written_is_said_and_leaves_nothing(stuck: Path) -> None:
+    home, before = stuck / "home", names(stuck)
+    for verb in VERBS:
+        words = [word.replace("DISK", str(stuck)) for word in verb]
+        done = gridctl(home, *words, expect=Exit.ERROR)
+        said = [line for line in done.stderr.splitlines() if not line.startswith("not in it")]
+        assert len(said) == 1, (verb, said)
+        assert str(stuck) in said[0], "where"
+        assert any(why in said[0] for why in ("No space", "Read-only", "kept free")), "and why"
+        assert names(stuck) == before, verb
+
+
+def test_all_can_be_read(stuck: Path) -> None:
+    home = stuck / "home"
+    assert json.loads(gridctl(home, "history", "stats", "-o", "json").stdout)["problem"] == ""
+    assert json.loads(gridctl(home, "audit", "verify", "-o", "json").stdout)["ok"]
+    assert "ecc_dbe" in gridctl(home, "incident", "report", INCIDENT).stdout
+    assert gridctl(home, "ask", "mttr", "-o", "json").stdout
+    assert gridctl(home, "audit", "export").stdout
+    gridctl(home, "history", "retain", "--dry-run")
+    gridctl(home, "history", "export", str(stuck.parent / "x.duckdb"))
+
+
+@pytest.mark.parametrize("leave", [0, 8_192, 200_000], ids=["nothing fits", "a bit", "only the journal"])
+def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) -> None:
+    new, whole = disk / "new", str(disk / "whole.duckdb")
+    new.mkdir()
+    fill(disk, leave)
+    done = gridctl(new, "history", "import", whole, expect=Exit.ERROR)
+    assert str(new) in done.stderr
+    assert not (new / "journal").exists(), "no history yet"
+    (disk / "filler").unlink()
+    gridctl(new, "history", "import", whole)
+    place = [Place.of(Home.at(home), Kept()) for home in (disk / "home", new)]
+    one, other = (History(its.journal, its.store).query("FROM events")[1] for its in place)
+    assert one == other
+    assert (
+        gridctl(new, "history", "import", whole, expect=Exit.ERROR).stderr.count("has a history already") == 1
+    )

@@ -1,0 +1,95 @@
+"""Sealed files that are damaged while a report is made: the journal has the same; what is lost is said."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from gridagent.wire import StreamRecord
+from gridctl.history import History, HistoryError
+from gridctl.history.report import markdown, page
+from gridctl.history.report.derive import report
+from gridctl.history.report.document import document
+from gridctl.history.report.source import read
+from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.spool import Spool
+from gridctl.home import Home
+from gridctl.model.policy import Kept
+from support.samples.incident_story import INCIDENT, NOW, write
+
+DAMAGE: dict[str, Callable[[bytes], bytes]] = {
+    "cut": lambda content: content[: len(content) // 2],
+    "zeros within": lambda content: content[:20] + bytes(200) + content[220:],
+    "something else": lambda content: content[::-1],
+    "empty": lambda content: b"",
+}
+
+
+def told(seq: int, node: str, kind: str, t_unix_s: float, **v: object) -> StreamRecord:
+    return StreamRecord(seq=seq, boot="b", t_unix_s=t_unix_s, node=node, kind=kind, v=v)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    """All of it sealed, with telemetry around the incident."""
+    write(tmp_path / "journal")
+    spool = Spool(tmp_path / "spool")
+    values = [("gpu:3", {"temp_c": 50.0 + n % 7, "ecc_dbe_total": float(n // 100)}) for n in range(600)]
+    values += [("nic:mlx5_0/1", {"link_downed_total": float(n // 100)}) for n in range(600)]
+    records = [
+        told(n, "n2", "sample", NOW - 300 + n % 600, device=device, v=v)
+        for n, (device, v) in enumerate(values)
+    ]
+    steps = [{"job": "lm", "rank": 0, "epoch": 0, "step": n, "loss": 2.0, "step_s": 0.1} for n in range(200)]
+    records += [told(n, "n1", "progress", NOW - 100 + n, **step) for n, step in enumerate(steps)]
+    spool.write(records, NOW)
+    spool.close()
+    spool.write([told(9999, "n9", "sample", NOW + 900, device="gpu:0", v={"x": 1.0})], NOW + 900)
+    spool.close()
+    compact(Place.of(Home.at(tmp_path), Kept()), Kept())
+    return tmp_path
+
+
+def texts(history: History) -> tuple[str, str]:
+    made = document(report(read(history, INCIDENT)), None)
+    return markdown.write(made), page.write(made)
+
+
+@pytest.mark.parametrize("how", DAMAGE)
+def test_a_file_that_is_damaged_meanwhile_takes_nothing_of_the_journal(home: Path, how: str) -> None:
+    sound = texts(History(home / "journal"))
+    files = sorted((home / "history").rglob("*.parquet"))
+    assert {"samples", "progress", "rises", "records", "findings"} <= {file.parent.name for file in files}
+    for file in files:
+        content = file.read_bytes()
+        history = History(home / "journal")
+        history.query("FROM incidents")  # the catalog is read, and some of the files
+        file.write_bytes(DAMAGE[how](content))
+        found = texts(history)
+        if file.parent.name in ("samples", "progress"):
+            assert all(f"{file.name} is damaged" in text for text in found), "in the place of its plots"
+        else:
+            assert found == sound, file
+        file.write_bytes(content)
+    assert texts(History(home / "journal")) == sound
+
+
+ASKED = [
+    "FROM {table}",
+    "SELECT count(*) FROM {table}",
+    "FROM {table} WHERE node = 'n2'",
+    "SELECT max(t_unix_s) FROM {table} WHERE t_unix_s BETWEEN 1 AND 2 AND node IN ('n2', 'n3')",
+    "FROM (SELECT 'n2' AS node UNION ALL BY NAME FROM {table}) WHERE node = 'n2'",
+    "FROM nodes JOIN {table} USING (node)",
+]
+
+
+@pytest.mark.parametrize("table", ["samples", "progress", "rises"])
+@pytest.mark.parametrize("sql", ASKED)
+def test_whatever_is_asked_of_a_damaged_file_is_an_error_and_not_nothing(
+    home: Path, table: str, sql: str
+) -> None:
+    (file,) = (home / "history" / table).glob("*.parquet")
+    file.write_bytes(file.read_bytes()[:200])
+    with pytest.raises(HistoryError, match=f"{file.name} is damaged"):
+        History(home / "journal").query(sql.format(table=table))

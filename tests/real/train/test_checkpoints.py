@@ -1,0 +1,239 @@
+"""Real jobs take checkpoints, die as a whole, and go on from one: through the command line."""
+
+import json
+import os
+import shutil
+import signal
+from collections.abc import Iterator
+
+import pytest
+
+from gridagent.journal import read
+from gridagent.wire import Cadence
+from gridctl.cli.exits import Exit
+from gridctl.model.checkpoints import Checkpoint, Wish
+from gridctl.model.plans import ROLLBACK
+from support.fleets.agents import wait_for
+from support.fleets.checkpoint_commands import do, goes_on, is_identical, listed, refused, requeue, taken
+from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet, vault_pid
+from support.fleets.command_line import data, gridctl
+from support.fleets.drill import drill
+from support.fleets.fleet import Job
+from support.fleets.standbys import YES
+from support.marks import in_full
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[CheckpointFleet]:
+    with checkpoint_fleet() as made:
+        yield made
+
+
+def test_a_job_is_verified_dies_with_a_nodes_disk_and_goes_on_elsewhere_to_the_bit(
+    fleet: CheckpointFleet,
+) -> None:
+    with drill(fleet, Job("buckets"), spares=0) as it:
+        do(it, "start", "--every", "10", "--erasure-each", "1", "--object-each", "1", *YES)
+        first, its = taken(it), taken(it, "memory", "erasure", "object", more=10)
+        assert its.parent.startswith(f"{it.run.name}@{its.step - 10}.")
+        assert its.bytes["parameters"] < 2 * 4 * 4000, "replicas share the writing out"
+        assert "is training" in refused(it, "restore", *YES)
+        (trial,) = do(it, "verify")
+        assert (trial["checkpoint"], trial["outcome"], trial["notes"]) == (its.id, "verified", [])
+        assert f"{its.step} {float(trial['probe_loss']).hex()}" == it.run.trace().losses[0][its.step]
+        changes = {row["name"]: row["change"] for row in do(it, "diff", its.id, name=first.id)}
+        assert (changes["model/0.weight"], changes["optimizer#further"]) == ("changed", "same")
+        for verb in ("ls", "show", "advise"):
+            for form in ("table", "csv", "yaml"):
+                assert gridctl(it.home.state, "checkpoint", verb, it.run.name, "-o", form).stdout
+        requeue(it, first=3)
+        shutil.rmtree(fleet.node(1).home / "checkpoints")
+        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(its.id, "restored")]
+        goes_on(it, its.step)
+        taken(it, "erasure")
+        assert next(one for one in listed(it) if one.epoch).parent == its.id
+        is_identical(it, its.step)
+        releases = data(it.home.state, "audit", "show", "--what", "key-release")
+        assert sorted(act["node"] for act in releases) == ["n3", "n4", "n4", "n5"]
+        assert all("not_attested" in act["text"] for act in releases)
+
+
+def test_a_job_without_blake3_has_another_hash_whose_digests_are_not_compared(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job(env=(("RECORD_WITHOUT", "blake3"),)), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        plain = taken(it)
+        assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
+        for process in it.run.processes():
+            process.kill()
+        it.run = fleet.start(Job())
+        it.run.wait_sessions()
+        it.release()
+        do(it, "start", "--every", "10", *YES)
+        quick = taken(it)
+        assert "different hashes" in refused(it, "diff", quick.id, name=plain.id)
+
+
+KINDS = [
+    Job("hsdp", world=4),
+    *map(Job, ("ddp", "mixed", "ema", "attributes", "held", "static", "unused", "two_ddp")),
+    Job("seldom", script="reducers.py"),
+]
+
+
+@pytest.mark.parametrize("job", [Job("fsdp"), *in_full(*KINDS)], ids=lambda job: job.kind)
+def test_where_auto_is_armed_a_requeued_job_goes_on_by_itself(fleet: CheckpointFleet, job: Job) -> None:
+    with drill(fleet, job, spares=0, policy="auto = true\n") as it:
+        do(it, "start", "--every", "10", *YES)
+        its = taken(it)
+        requeue(it)
+        is_identical(it, its.step)
+
+
+@pytest.mark.parametrize("world", [2, *in_full(1, 4)])
+def test_fsdp_resumes_on_another_world_size(fleet: CheckpointFleet, world: int) -> None:
+    with drill(fleet, Job("gathered", script="spoilt.py"), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        its, folder = taken(it), it.run.folder
+        requeue(it, world=world)
+        assert f"3 ranks have become {world}" in do(it, "restore", *YES)[0]["notes"][0]
+        goes_on(it, its.step)
+        name = f"whole-{its.step}-0"
+        assert json.loads((it.run.folder / name).read_text()) == json.loads((folder / name).read_text())
+        assert (taken(it).world_size, it.told().state) == (world, "training")
+
+
+@pytest.mark.parametrize("how", ["collapsed", *in_full("nan", "unlike")])
+def test_the_previous_good_one_is_found(fleet: CheckpointFleet, how: str) -> None:
+    with drill(fleet, Job("spoilt", (how,), script="spoilt.py"), spares=0) as it:
+        do(it, "start", "--every", "10", "--memory-each", "0", "--keep", "20", *YES)
+        damaged = taken(it, more=22)
+        it.run.write("spoils", str(damaged.step + 9))
+        taken(it, more=10)
+        shard = it.client.checkpoint("show", Wish(name=damaged.id), Checkpoint).shards[1]
+        chunk = next((fleet.node(2).home / "checkpoints" / shard.folder).glob(f"{shard.number}-*"))
+        chunk.write_bytes(chunk.read_bytes()[::-1])
+        requeue(it)
+        *_, senseless, broken, good = do(it, "restore", *YES)
+        assert {"collapsed": "has collapsed", "nan": "NaN", "unlike": "different ones"}[how] in senseless[
+            "why"
+        ]
+        assert "disk of n2: its seal is broken" in broken["why"]
+        assert (good["checkpoint"], good["outcome"]) == (damaged.parent, "restored")
+        assert [its.abandoned for its in listed(it)] == [its.step >= damaged.step for its in listed(it)]
+        is_identical(it, damaged.step - 10)
+
+
+def test_checkpoints_go_on_by_the_clock_over_a_swap_and_a_killed_vault(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job()) as it:
+        do(it, "start", "--every", "0.5s", "--keep", "2", *YES)
+        first = wait_for("there is one", lambda: [its for its in listed(it) if its.tiers])[-1]
+        it.hold()
+        pinned = do(it, "pin", *YES)[0]["id"]
+        it.release()
+        it.do(node="n2")
+        os.kill(vault_pid(fleet.node(1)), signal.SIGKILL)
+        step = it.step(0)
+        wait_for("they go on", lambda: sum(c.step > step and "disk" in c.tiers for c in listed(it)) >= 2)
+        it.hold()
+        wait_for(
+            "old ones go", lambda: [c.id for c in listed(it) if not c.epoch and "disk" in c.tiers] == [pinned]
+        )
+        assert {its.series for its in listed(it)} == {first.series}
+        it.release()
+        do(it, "advise", "--mtti", "1h", "--stall", "6s", "--restart", "0s", "--apply", *YES)
+        wait_for("it is applied", lambda: 170 < it.told().checkpointing.schedule.every_s < 240)
+        do(it, "stop", *YES)
+        do(it, "pin", "--remove", *YES, name=pinned)
+        do(it, "gc", "--keep", "1", *YES)
+        assert sum("disk" in its.tiers for its in listed(it)) == 1
+        do(it, "start", "--every", "10", *YES)
+        assert taken(it).series == first.series
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
+def test_a_vault_that_hangs_holds_training_up_once_and_that_is_shown(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job(), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        os.kill(pid := vault_pid(fleet.node(1)), signal.SIGSTOP)
+        try:
+            wait_for(
+                "some are missed", lambda: (its := it.told().ranks[0].protection.saving) and its.missed > 2
+            )
+            shown = gridctl(it.home.state, "jobs", it.run.name).stdout
+            assert "training has waited" in shown
+            assert "the one before is still being written" in shown
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        taken(it, more=40)
+        assert it.finish() == 0
+
+
+def test_no_key_goes_to_another_tenant_or_an_unattested_node_or_from_a_retired_escrow(
+    fleet: CheckpointFleet,
+) -> None:
+    with drill(fleet, Job(world=2, options=("--tenant", "acme")), spares=0) as it:
+        do(it, "start", "--every", "10", *YES)
+        its = taken(it)
+        assert it.run.name in refused(it, "rotate", *YES, name="acme", code=Exit.OK)
+        assert "still writes" in refused(it, "retire", *YES, name="acme")
+        requeue(it)
+        assert "foreign key" in refused(it, "restore", *YES)
+        it.home.policy_file.write_text("require_attestation = true\n")
+        assert "not_attested" in refused(it, "verify")
+        it.home.policy_file.write_text("")
+        assert its.id in refused(it, "retire", *YES, name="acme", code=Exit.OK)
+        assert "stale key" in refused(it, "verify", code=Exit.NOT_VERIFIED)
+        assert {r.data["state"] for r in read(it.home.journal) if r.data.get("what") == "key-release"} == {
+            "refused"
+        }
+        assert it.told().state == "resuming"
+
+
+def test_the_last_choice_of_a_past_holds_under_the_last_schedule(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job("forgetful", world=2, script="spoilt.py"), spares=0) as it:
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        assert "NOT bit-identical" in do(it, "start", "--dry-run")["notes"][0]
+        early = taken(it)
+        it.release()
+        do(it, "start", "--keep", "100", *YES)
+        late = taken(it, more=30)
+        requeue(it)
+        assert "NOT bit-identical" in do(it, "restore", *YES, name=early.id)[0]["notes"][0]
+        goes_on(it, early.step)
+        assert (taken(it).step < late.step, it.told().checkpointing.schedule.keep) == (True, 100)
+        requeue(it)
+        do(it, "restore", *YES, name=late.id)
+        assert [its.abandoned for its in listed(it)] == [its.epoch == 1 for its in listed(it)]
+        assert do(it, "show")["id"] == late.id
+
+
+@pytest.mark.matrix
+def test_no_steps_are_given_up_unasked_for_a_node_that_is_only_away(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job(world=2), spares=0) as it:
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        taken(it, "memory")
+        it.release()
+        do(it, "start", "--memory-each", "0", *YES)
+        newest = taken(it, more=22)
+        requeue(it, first=3)
+        fleet.node(2).end(signal.SIGKILL)
+        assert "n2 does not answer" in refused(it, "verify", code=Exit.NOT_VERIFIED)
+        assert "n2 does not answer" in refused(it, "restore", *YES, code=Exit.UNKNOWN)
+        fleet.node(2).start()
+        assert do(it, "restore", *YES)[-1]["checkpoint"] == newest.id
+
+
+@pytest.mark.matrix
+def test_a_rollback_to_a_snapshot_abandons_later_checkpoints(fleet: CheckpointFleet) -> None:
+    with drill(fleet, Job("fsdp"), spares=0) as it:
+        it.do(runbook="replicate", cadence=Cadence(5, 5, keep=1000))
+        do(it, "start", "--every", "10", "--keep", "50", *YES)
+        step = taken(it, more=22).step - 5
+        it.release()
+        it.do(runbook=ROLLBACK, step=step)
+        its = taken(it)
+        assert [c.abandoned for c in listed(it)] == [not c.epoch and c.step > step for c in listed(it)]
+        requeue(it)
+        do(it, "restore", *YES)
+        is_identical(it, its.step)

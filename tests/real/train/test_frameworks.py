@@ -1,0 +1,136 @@
+"""The scripts of docs/examples lose a rank in every way, and write what they write without gridctl."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from gridagent.wire import Cadence
+from gridctl.model.plans import Plan
+from support.fleets.forkserver import JOBS
+from support.fleets.scripts import EXAMPLES, Script, ScriptFleet, script
+
+ROWS = {
+    "Plain loop, stock DataLoader": Script(EXAMPLES / "train_plain.py"),
+    "transformers.Trainer": Script(EXAMPLES / "train_trainer.py", auto=True),
+    "Lightning": Script(EXAMPLES / "train_lightning.py", auto=True),
+    "Accelerate": Script(EXAMPLES / "train_accelerate.py"),
+}
+rows = pytest.mark.parametrize("row", ROWS)
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    made = ScriptFleet()
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def supports(record_property, row):
+    """Note a cell of the docs' table; it counts if the test passes."""
+
+    def note(*columns):
+        for column in columns:
+            cell = {"row": row, "column": column, "lines": ROWS[row].lines_changed(), "note": ""}
+            record_property("support", json.dumps(cell))
+
+    return note
+
+
+@rows
+def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
+    supports("swap", "kill")
+    with script(fleet, ROWS[row]) as it:
+        it.swap(rank=0, phase=3)
+        it.recover(rank=2, phase=0, node=4)  # the first step of an epoch: its end is repeated
+        it.assert_identical()
+
+
+@rows
+@pytest.mark.matrix
+def test_a_rank_leaves_at_an_epochs_end_and_rank_0_is_killed(fleet, row):
+    with script(fleet, ROWS[row]) as it:
+        it.swap(rank=1, phase=0)
+        it.recover(rank=0, phase=0, node=4)
+        it.assert_identical()
+
+
+@rows
+@pytest.mark.matrix
+def test_a_standby_takes_over(fleet, row, supports):
+    supports("standby")
+    with script(fleet, ROWS[row]) as it:
+        it.fail_over(rank=0, phase=6)
+        it.assert_identical()
+
+
+@rows
+@pytest.mark.matrix
+def test_the_job_goes_on_from_a_checkpoint(fleet, row, supports):
+    supports("checkpoint")
+    with script(fleet, ROWS[row]) as it:
+        it.restore()
+        it.assert_continued()
+
+
+@pytest.mark.parametrize("row", [row for row in ROWS if "Plain" not in row])
+@pytest.mark.parametrize("moment", ["collective", "ended"])
+@pytest.mark.matrix
+def test_a_rank_is_killed_while_the_job_logs_or_evaluates(fleet, row, moment):
+    with script(fleet, ROWS[row]) as it:
+        it.recover(rank=0, moment=moment, phase=6)
+        it.assert_identical(repeats=True)
+
+
+BUSY = [
+    Script(JOBS / "busy_trainer.py", auto=True),
+    Script(JOBS / "busy_lightning.py", auto=True),
+    Script(JOBS / "busy_trainer.py", ("stream",), auto=True),
+    Script(JOBS / "busy_lightning.py", ("manual",), auto=True),
+]
+
+
+@pytest.mark.parametrize("busy", BUSY, ids=str)
+@pytest.mark.parametrize(("swap_phase", "kill_phase"), [(3, 0), (0, 6)])
+@pytest.mark.matrix
+def test_callbacks_means_and_schedules_move(fleet, busy, swap_phase, kill_phase):
+    with script(fleet, busy) as it:
+        it.swap(rank=0, phase=swap_phase)
+        it.recover(rank=0, phase=kill_phase, node=4)
+        # Lightning has called its callbacks for the aborted step's first micro-batch.
+        it.assert_identical(repeats=busy is BUSY[1])
+
+
+@pytest.mark.matrix
+def test_a_global_that_changes_and_cannot_move_is_unverified(fleet):
+    with script(fleet, Script(JOBS / "busy_trainer.py", ("unmoved",), auto=True)) as it:
+        it.spare()
+        plan = it.plan(node=it.node_of(0))
+        assert plan.identity == "unverified"
+        assert [text.partition(" ")[0] for text in plan.unverified] == ["`unmoved`"]
+
+
+@rows
+@pytest.mark.matrix
+def test_the_job_goes_back_to_a_snapshot(fleet, row):
+    with script(fleet, ROWS[row]) as it:
+        it.spare()
+        it.do(runbook="replicate", cadence=Cadence(4))
+        it.strike(1, phase=1)
+        it.stands()
+        assert it.do(runbook="recover-rank", source="memory").cost.steps_lost
+        it.assert_identical(repeats=True)
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(3600)
+def test_distilgpt2_loses_three_processes_and_no_step():
+    """About 1 GB of state, in processes that are started as a user starts them."""
+    which = Script(EXAMPLES / "train_trainer.py", ("distilbert/distilgpt2",), auto=True, world=2)
+    with closing(ScriptFleet(modules=())) as fleet, script(fleet, which) as it:
+        copied = it.swap(rank=0, shadow=False)
+        assert it.cut(it.client.one("plan", copied.plan, Plan))["state_bytes"] > 950e6
+        it.swap(rank=1, phase=0, node=4, shadow=True)
+        it.recover(rank=0, node=3)
+        it.assert_identical()

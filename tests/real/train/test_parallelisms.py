@@ -1,0 +1,121 @@
+"""Every parallelism under a swap, a kill, a standby and a checkpoint: all losses and digests are compared.
+
+Each test records one cell of the documentation's support table.
+"""
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from gridctl.cli.exits import Exit
+from support.fleets.checkpoint_commands import do, is_identical, refused, requeue, taken
+from support.fleets.checkpoint_fleet import CheckpointFleet, checkpoint_fleet
+from support.fleets.command_line import gridctl
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import drill
+from support.fleets.fleet import Job
+from support.fleets.forkserver import JOBS
+from support.fleets.standbys import EVERY, YES, chosen
+from support.marks import in_full
+
+#: Kind in jobs/parallel.py -> row of the table, ranks.
+ROWS = {
+    "ddp": ("DDP", 3),
+    "zero": ("DDP + ZeroRedundancyOptimizer", 3),
+    "fsdp": ("FSDP2", 3),
+    "hsdp": ("HSDP", 4),
+    "tensor": ("Tensor parallel", 3),
+    "tensor-fsdp": ("Tensor parallel + FSDP2", 4),
+    "pipeline": ("Pipeline parallel (1F1B, inferred shapes)", 3),
+    "pipeline-static": ("Pipeline parallel (1F1B, static shapes)", 3),
+    "pipeline-interleaved": ("Pipeline parallel (interleaved 1F1B)", 2),
+    "pipeline-fsdp": ("Pipeline parallel + FSDP2", 4),
+    "expert": ("Expert parallel (all_to_all) + DDP", 3),
+    "expert-fsdp": ("Expert parallel + FSDP2", 4),
+}
+REPLICATED = ("ddp", "hsdp")
+Record = Callable[..., None]
+
+
+def kinds(*default: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("kind", [*default, *in_full(*(its for its in ROWS if its not in default))])
+
+
+def job_of(kind: str) -> Job:
+    return Job(kind, world=ROWS[kind][1], script="parallel.py")
+
+
+@pytest.fixture
+def cell(record_property: Callable[[str, Any], None], kind: str) -> Record:
+    """Call it first: a cell that fails must be in the results too."""
+
+    def record(column: str, note: str = "") -> None:
+        script = (JOBS / "parallel.py").read_text()
+        lines = script.count("  # gridctl\n") + (column in ("kill", "standby"))
+        support = {"row": ROWS[kind][0], "column": column, "lines": lines, "note": note}
+        record_property("support", json.dumps(support))
+
+    return record
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[CheckpointFleet]:
+    with checkpoint_fleet() as made:
+        yield made
+
+
+@kinds("zero")
+def test_swap(crashing: CrashFleet, kind: str, cell: Record) -> None:
+    cell("swap")
+    with drill(crashing, job_of(kind), attempts=False, spares=2) as it:
+        plans = [it.do(node="n2"), it.do(node="n1")]
+        assert [(plan.blockers, plan.unverified) for plan in plans] == [([], [])] * 2
+        assert it.finish() == 0
+
+
+@kinds("pipeline")
+def test_kill(crashing: CrashFleet, kind: str, cell: Record) -> None:
+    cell("kill", "" if kind in REPLICATED else "from a snapshot")
+    with drill(crashing, job_of(kind), "late:1") as it:
+        if kind not in REPLICATED:
+            gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
+        it.strike(1, more=EVERY + 2)
+        it.stands()
+        plan = it.do(runbook="recover-rank")
+        assert chosen(plan) == ["replica" if kind in REPLICATED else "memory"]
+        assert it.finish() == plan.cost.steps_lost <= EVERY
+
+
+def test_a_rank_of_fsdp_dies_in_the_step_after_an_evaluation(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("fsdp-eval", script="parallel.py"), "late:0") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike(0)
+        assert (it.goes_on().cost.steps_lost, it.finish()) == (0, 0)
+
+
+@kinds()
+def test_standby(crashing: CrashFleet, kind: str, cell: Record) -> None:
+    cell("standby")
+    with drill(crashing, job_of(kind), "late:0") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike(0)
+        plan = it.goes_on()
+        assert (chosen(plan), plan.cost.steps_lost, it.finish()) == (["standby"], 0, 0)
+
+
+@kinds()
+def test_checkpoint(fleet: CheckpointFleet, kind: str, cell: Record) -> None:
+    inferred = kind.startswith("pipeline") and "static" not in kind  # a lone stage cannot infer its shapes
+    cell("checkpoint", "no `verify`" if inferred else "")
+    with drill(fleet, job_of(kind), spares=0, attempts=False) as it:
+        do(it, "start", "--every", "10", *YES)
+        its = taken(it)
+        if inferred:
+            assert "PipeliningMetadataError" in refused(it, "verify", code=Exit.NOT_VERIFIED)
+        else:
+            assert [trial["outcome"] for trial in do(it, "verify")] == ["verified"]
+        requeue(it)
+        assert [(t["checkpoint"], t["outcome"]) for t in do(it, "restore", *YES)] == [(its.id, "restored")]
+        is_identical(it, its.step)

@@ -1,0 +1,77 @@
+"""Ordinary loops lose a rank in a later epoch than the first, mid-epoch and at an epoch's end."""
+
+import pytest
+
+from gridagent.wire import Cadence
+from gridctl.errors import Refused
+from support.fleets.forkserver import JOBS, TRAINING
+from support.fleets.scripts import Script, ScriptFleet, script
+from support.fleets.swap_fleet import wait_for
+
+matrix = pytest.mark.matrix
+
+
+def loop(*args):
+    return Script(JOBS / "plain_loops.py", args)
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    made = ScriptFleet(TRAINING)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
+def test_a_stateful_loader_goes_on_in_the_ranks_epoch(fleet, kind):
+    with script(fleet, loop(kind)) as it:
+        assert it.swap(rank=1, phase=3).verified
+        it.swap(rank=2, phase=0, node=4)
+        it.assert_identical()
+
+
+@pytest.mark.parametrize(
+    ("which", "moment", "phase"),
+    [
+        (loop("ema"), "step", 0),
+        (loop("steps"), "step", 0),
+        pytest.param(loop("ema", "buffers"), "step", 3, marks=matrix),
+        pytest.param(loop("ema"), "ended", 6, marks=matrix),
+        pytest.param(loop("steps"), "ended", 6, marks=matrix),
+        pytest.param(loop("steps"), "step", 6, marks=matrix),
+        pytest.param(loop("stateful"), "step", 3, marks=matrix),
+    ],
+    ids=str,
+)
+def test_a_killed_rank_comes_back(fleet, which, moment, phase):
+    with script(fleet, which) as it:
+        it.recover(rank=1, moment=moment, phase=phase)
+        it.assert_identical()
+
+
+def test_where_no_replica_can_serve_the_plan_says_so_and_takes_a_snapshot(fleet):
+    with script(fleet, loop("ema")) as it:
+        it.spare()
+        it.do(runbook="replicate", cadence=Cadence(2))
+        it.strike(1, "tail")
+        it.stands()
+        with pytest.raises(Refused, match="running_mean is rank-local and changed after the vote"):
+            it.plan(runbook="recover-rank", source="replica")
+        plan = it.do(runbook="recover-rank")
+        assert [source.name for source in plan.sources if source.chosen] == ["memory"]
+        it.assert_identical(repeats=True)
+
+
+@pytest.mark.parametrize("killed", [False, pytest.param(True, marks=matrix)])
+def test_a_loader_that_forgets_its_epoch_is_found_before_the_commit(fleet, killed):
+    with script(fleet, loop("forgetful")) as it:
+        it.spare()
+        if killed:
+            it.strike(1)
+            it.stands()
+        turned_back = it.apply(it.plan(node="n2"))
+        assert (turned_back.state, "gives another batch" in turned_back.text) == ("aborted", True)
+        it.spares_anew(1)
+        plan = wait_for("a spare is known", lambda: it.plan(node="n2"))
+        assert (plan.bit_identical, [blocker.code for blocker in plan.blockers]) == (False, ["next-batch"])
+        assert it.apply(plan).state == "done"

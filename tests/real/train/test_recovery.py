@@ -1,0 +1,68 @@
+"""A rank dies without warning, or connections break: all stand, and a plan brings a new process in."""
+
+import signal
+
+import pytest
+
+from gridctl.model.runs import Incident
+from gridctl.model.runs import Run as OperatorRun
+from support.fleets.agents import DEADLINE_S
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.fleet import Job, assert_same
+from support.fleets.recoveries import apply, ended_run, stands, watched
+from support.fleets.swap_fleet import wait_for
+
+CASES = [
+    (Job("ddp", steps=24), "kill:late:9:1"),
+    (Job("attributes", steps=24), "kill:backward:9:1"),  # an optimizer of one's own, numpy's numbers
+    (Job("ddp", world=4, steps=24), "kill:tail:9:0"),  # rank 0, the host of the first store
+]
+MORE_CASES = [
+    (Job("mixed", steps=24), "kill:backward:9:1"),
+    (Job("ddp", steps=24), "kill:vote:9:2"),
+    (Job("ddp", world=4, steps=24), "kill:start:9:1"),
+    (Job("ddp", world=4, steps=24), "kill:tail:9:3"),
+    (Job("ema", ("plain",), steps=24), "kill:forward:9:0"),
+    (Job("ddp", ("torchdata",), steps=24), "kill:memory:9:2"),
+]
+CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
+
+
+@pytest.mark.parametrize(("job", "fault"), CASES, ids=lambda case: getattr(case, "kind", case))
+def test_a_rank_that_dies_costs_no_step(crashing: CrashFleet, job: Job, fault: str) -> None:
+    rank = int(fault.rpartition(":")[2])
+    with watched(crashing, job, fault) as (client, run):
+        assert run.ranks.pop(rank).process.wait(DEADLINE_S) == -signal.SIGKILL
+        assert stands(client, run) == sorted(run.ranks)
+        plan = apply(client, run, f"n{rank + 1}")
+        assert [move.dead for move in plan.moves] == [True]
+        run.ranks[rank], run.left = run.left[0], []
+        trace, control = run.finish(), crashing.control(job)
+        if ":tail:" in fault:  # the step was done, and its line died with the process
+            assert trace.losses[rank][8:10] == control.losses[rank][8:11:2]
+            trace.losses[rank].insert(9, control.losses[rank][9])
+        assert_same(run, trace, control)
+        incident = client.one("incident", plan.incident, Incident)
+        assert any("gridctl swap plan" in line for found in incident.findings for line in found["why"])
+
+
+def test_where_a_site_has_armed_it_nobody_is_needed(crashing: CrashFleet) -> None:
+    job = Job("ddp", steps=24)
+    with watched(crashing, job, "kill:backward:9:1", "auto = true\n") as (client, run):
+        assert run.ranks.pop(1).process.wait(DEADLINE_S) == -signal.SIGKILL
+        run.ranks[1], run.left = run.left[0], []
+        assert_same(run, run.finish(), crashing.control(job))
+        (begun,) = client.view("runs", OperatorRun)
+        found = wait_for("the run ends", lambda: ended_run(client, begun.id))
+        assert (found.state, found.who) == ("done", "policy"), found
+
+
+def test_connections_that_break_cost_no_step(crashing: CrashFleet) -> None:
+    """Nobody died: the rank on the node that is left gives its state itself."""
+    job = Job("ddp", steps=24)
+    with watched(crashing, job, "drop:backward:9:2") as (client, run):
+        assert stands(client, run) == [0, 1, 2]
+        plan = apply(client, run, "n2")
+        assert [move.dead for move in plan.moves] == [False]
+        run.ranks[1], run.left = run.left[0], [run.ranks[1]]
+        assert_same(run, run.finish(), crashing.control(job))

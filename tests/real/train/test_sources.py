@@ -1,0 +1,199 @@
+"""Where a dead rank's state comes from without a standby, and that a job loses what the plan has said."""
+
+import shutil
+import signal
+
+import pytest
+
+from gridagent.journal import Tail
+from gridagent.wire import Cadence
+from gridctl.errors import Refused
+from gridctl.model.plans import ROLLBACK, Gate, Plan
+from support.fleets import agents
+from support.fleets.command_line import data, gridctl
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import Drill, drill
+from support.fleets.fleet import Job
+from support.fleets.journal_records import records, until
+from support.fleets.standbys import EVERY, MOMENTS, YES, chosen, named
+from support.fleets.swap_fleet import controller_of, kill_controller, wait_for
+from support.marks import in_full
+
+EVERYWHERE = Cadence(EVERY, EVERY, EVERY, keep=1000)
+
+
+def planned(it: Drill, *words: str) -> Plan:
+    return it.client.one("plan", data(it.home.state, "recover", *words)["id"], Plan)
+
+
+def stored(it: Drill) -> None:
+    """Until all ranks have one step on their disks and in the remote store."""
+
+    def look() -> bool:
+        names = [
+            path.name
+            for path in it.fleet.root.glob(f"**/{series}/*.snapshot")
+            if "gridagent-" not in str(path)
+        ]
+        moments = [name.partition("-")[2] for name in names]
+        return any(moments.count(its) == 2 * it.job.world for its in moments)
+
+    series = wait_for("it takes snapshots", lambda: (job := it.told()) and job.replication).series
+    wait_for("snapshots are stored", look)
+
+
+@pytest.mark.parametrize("moment", ["backward", *in_full(*(its for its in MOMENTS if its != "backward"))])
+def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
+    with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:
+        it.strike(1)
+        it.stands()
+        plan = it.do(runbook="recover-rank")
+        assert (chosen(plan), plan.moves[0].source.node) == (["replica"], "n4")
+        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+
+
+@pytest.mark.parametrize("moment", ["late", *in_full(*(its for its in MOMENTS if its != "late"))])
+def test_fsdp_goes_back_to_the_buddys_memory_twice(crashing: CrashFleet, moment: str) -> None:
+    """The first time a node is gone, with all that it had. The second time the site has armed it."""
+    with drill(crashing, Job("fsdp"), f"{moment}:0", spares=2) as it:
+        gridctl(it.home.state, "replicate", it.run.name, "--every", str(EVERY), *YES)
+        it.strike(0, more=EVERY + 2)
+        it.stands()
+        crashing.agents["n1"].end(signal.SIGKILL)
+        first = planned(it, "node", "n1", "--assume-dead")
+        assert it.apply(first).state == "done"
+        it.home.policy_file.write_text(f"auto = true\nauto_steps_lost_max = {EVERY}\n")
+        it.told()  # a view makes the controller read its files
+        it.hold(EVERY + 2)
+        it.kill(2)
+        it.release()
+        second = it.goes_on(epoch=2)
+        assert chosen(first) == chosen(second) == ["memory"]
+        assert max(first.cost.steps_lost, second.cost.steps_lost) <= EVERY
+        assert it.finish() == first.cost.steps_lost + second.cost.steps_lost
+
+
+def test_without_any_source_nothing_is_made_up_and_the_job_is_handed_back(crashing: CrashFleet) -> None:
+    with drill(
+        crashing, Job("fsdp", env=(("GRIDAGENT_HOLD_S", "3"),)), "late:1", policy="auto = true\n"
+    ) as it:
+        it.strike(1)
+        assert [holder.process.wait(60) for holder in it.run.ranks.values()] == [75, 75]
+        assert data(it.home.state, "run", "list") == []
+
+
+def test_a_rank_and_its_buddy_die_and_a_copy_is_damaged(crashing: CrashFleet) -> None:
+    """Both nodes have lost their memory. The disk's copy is found out; the remote one serves."""
+    with drill(crashing, Job("ddp", ("wrapped",), world=4), spares=2) as it:
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        stored(it)
+        it.hold()
+        it.kill(1, 2)
+        it.release()
+        it.stands()
+        for folder in crashing.root.glob("n[23]/gridagent-*/*"):
+            shutil.rmtree(folder)
+        for path in crashing.root.glob("n2/snapshots/*/1-*.snapshot"):
+            content = bytearray(path.read_bytes())
+            content[len(content) // 2] ^= 1
+            path.write_bytes(content)
+        found = it.apply(planned(it, "rank", it.run.name, "--from", "disk"))
+        assert (found.state, "has not the digests" in found.text) == ("aborted", True), found.text
+        it.spares_anew(2)
+        plan = it.do(runbook="recover-rank", source="remote")
+        assert (chosen(plan), it.finish()) == (["remote"], plan.cost.steps_lost)
+
+
+@pytest.mark.parametrize(
+    "job", [Job("mixed"), *in_full(Job("fsdp"), Job("ddp", ("torchdata",)), Job("held"))], ids=named
+)
+def test_a_job_that_trains_is_rolled_back_and_keeps_its_processes(crashing: CrashFleet, job: Job) -> None:
+    with drill(crashing, job, spares=0) as it:
+        with pytest.raises(Refused, match="was not set up"):
+            it.plan(runbook=ROLLBACK)
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        stored(it)
+        with pytest.raises(Refused, match="none of step 1, but of"):
+            it.plan(runbook=ROLLBACK, step=1)
+        assert f"disk every {EVERY} steps" in gridctl(it.home.state, "jobs", it.run.name).stdout
+        plan = planned(it, "rollback", it.run.name)
+        gridctl(it.home.state, "recover", "apply", plan.id, *YES)
+        back = next(step for step in plan.steps if step.name == "join").calls[0].args["back_to"]["step"]
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        assert wait_for("it is told", lambda: (job := it.told()) and job.replication).rewinds == [[0, back]]
+        disk = next(crashing.root.glob(f"n2/snapshots/{it.told().replication.series}"))
+        wait_for(
+            "a file is in the folder's place",
+            lambda: shutil.rmtree(disk, True) or disk.touch() or disk.is_file(),
+        )
+        wait_for("it is said", lambda: "FAILED" in gridctl(it.home.state, "jobs", it.run.name).stdout)
+        it.do(runbook="replicate", cadence=Cadence())
+        it.hold(it.cut(plan)["boundary_step"] - back)
+        assert (chosen(plan), it.finish()) == (["disk"], it.cut(plan)["boundary_step"] - back)
+
+
+@pytest.mark.parametrize(
+    ("job", "rank"), [(Job("accumulate", world=4), 0), *in_full((Job("unused"), 1))], ids=named
+)
+def test_without_a_spare_a_job_shrinks_and_keeps_its_global_batch(
+    crashing: CrashFleet, job: Job, rank: int
+) -> None:
+    with drill(crashing, job, f"late:{rank}", spares=0) as it:
+        step = it.strike(rank)
+        it.stands()
+        with pytest.raises(Refused) as refused:
+            it.plan(runbook="recover-rank")
+        assert any("--shrink" in blocker.text for blocker in refused.value.blockers)
+        assert not it.do(runbook="recover-rank", shrink=True).bit_identical
+        with pytest.raises(Refused, match="has shrunk"):
+            it.plan(node="n3")
+        assert (told := it.told())
+        assert (told.state, told.absent) == ("training", [rank])
+        trace, control = it.traces()
+        for left in it.run.ranks:
+            ours, theirs = (
+                [float.fromhex(line.split()[1]) for line in its.losses[left]] for its in (trace, control)
+            )
+            assert len(ours) == len(theirs)
+            assert ours[: step + 12] == pytest.approx(theirs[: step + 12], rel=1e-4)
+
+
+def test_an_agent_keeps_only_whole_snapshots_of_nodes_that_it_was_told_of() -> None:
+    def put(who: str, series: str = "0badcafe", body: bytes = b"four") -> None:
+        buddy.client(who).request(
+            "PUT", f"/v1/snapshot/kept?series={series}&rank=0&epoch=0&step=5&bytes=4", body
+        )
+
+    with agents.fleet() as fleet:
+        buddy = fleet.agent("n1", f'snapshot_memory = "{fleet.root}"\n').start()
+        for name in ("n2", "n3"):
+            fleet.agent(name)
+        buddy.client().lease()
+        buddy.client().op("snapshot.expect", {"series": "0badcafe", "senders": ["n2"]})
+        for wrong in (["n3"], ["viewer"], ["n2", "0badf00d"], ["n2", "../../x"], ["n2", "0badcafe", b"fo"]):
+            with pytest.raises(agents.Refused, match=r"^40[03]"):
+                put(*wrong)
+        assert not list(fleet.root.glob("**/*.snapshot"))
+        put("n2")
+        assert [path.read_bytes() for path in fleet.root.glob("**/*.snapshot")] == [b"four"]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("runbook", ["recover-rank", "recover-node", ROLLBACK])
+def test_a_recovery_outlives_its_controller_twice(crashing: CrashFleet, runbook: str) -> None:
+    with drill(crashing, Job("fsdp"), "backward:1") as it:
+        it.do(runbook="replicate", cadence=EVERYWHERE)
+        stored(it)
+        if runbook != ROLLBACK:
+            it.strike(1)
+            it.stands()
+        plan = it.plan(runbook=runbook, node="n2" * (runbook == "recover-node"))
+        health, gate = it.client.health(), Gate(digest=plan.digest, who="ann", reason="drill", yes=True)
+        journal, run = records(Tail(it.home.journal, health["journal_seq"])), it.client.apply(plan.id, gate)
+        for step in ("join", "cut"):
+            until(journal, step)
+            kill_controller(it.home)
+            it.client = controller_of(it.home)
+            it.client.resume(run.id, gate)
+        assert it.ended(run.id).state == "done"
+        assert it.finish() <= plan.cost.steps_lost or runbook == ROLLBACK

@@ -1,0 +1,209 @@
+"""A spare follows a rank to the bit: for a swap with no state in its pause, and to take over at a death."""
+
+import signal
+
+import pytest
+
+from gridagent.journal import read
+from gridctl.cli.exits import Exit
+from gridctl.cli.output import Format
+from gridctl.model.plans import Gate
+from gridctl.model.runs import ENDS, Run
+from support.fleets.agents import DEADLINE_S, connections
+from support.fleets.command_line import data, gridctl
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import drill
+from support.fleets.fleet import Job
+from support.fleets.standbys import MOMENTS, YES, named
+from support.fleets.swap_fleet import wait_for
+from support.marks import in_full
+
+MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
+
+
+@pytest.mark.parametrize(
+    "job",
+    [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],
+    ids=named,
+)
+def test_no_state_moves_in_the_pause_of_a_swap_by_a_shadow(crashing: CrashFleet, job: Job) -> None:
+    with drill(crashing, job, attempts=False) as it:
+        plan = it.do(node="n2", shadow=True)
+        assert 0 < plan.cost.shadow_bytes_per_step < plan.cost.state_bytes < plan.cost.shadow_memory_bytes
+        assert it.cut(plan)["digests"]["1"]
+        assert not it.cut(plan).get("state_bytes")
+        assert it.finish() == 0
+
+
+SAMPLE = [(Job("mixed", world=4), "tail"), (Job("fsdp"), "backward"), (Job("fsdp"), "tail")]
+ALL = [
+    (job, moment) for job in (Job("ddp", world=4), Job("fsdp"), Job("hsdp", world=4)) for moment in MOMENTS
+]
+
+
+@pytest.mark.parametrize(
+    ("job", "moment"), [*SAMPLE, *in_full(*(c for c in ALL if c not in SAMPLE))], ids=named
+)
+def test_a_standby_takes_over_by_itself(crashing: CrashFleet, job: Job, moment: str) -> None:
+    with drill(crashing, job, f"{moment}:0") as it:
+        it.do(runbook="standby-add", rank=0)
+        it.strike(0)
+        plan = it.goes_on()
+        assert [source.name for source in plan.sources if source.chosen] == ["standby"]
+        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+
+
+def test_the_nodes_of_a_take_over_are_connected_before_anybody_dies(crashing: CrashFleet) -> None:
+    agents = crashing.agents
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        spare = it.run.left[0].agent.name
+        pairs = [("n1", "n3"), (spare, "n3"), ("n3", spare)]
+        wait_for("they are", lambda: all(connections(agents[one], agents[other]) for one, other in pairs))
+        it.strike(1)
+        plan = it.goes_on()
+        assert [call.node for step in plan.steps if step.name == "open" for call in step.calls] == ["n3"]
+        assert it.finish() == 0
+
+
+def test_it_outlasts_another_swap_and_takes_over_from_a_node_that_is_gone(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("fsdp"), spares=2) as it:
+        it.do(runbook="standby-add", rank=1)
+        it.do(node="n3")
+        it.hold()
+        crashing.agents["n2"].end(signal.SIGKILL)
+        it.kill(1)
+        it.release()
+        assert it.goes_on(epoch=2).assume_dead
+        assert it.finish() == 0
+
+
+def test_from_the_command_line_and_a_standby_that_dies_costs_nothing(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), spares=2) as it:
+        home, job = it.home.state, it.run.name
+        assert "each step sends it" in gridctl(home, "standby", "add", job, "1", "--dry-run").stdout
+        gridctl(home, "standby", "add", job, "1", expect=Exit.REFUSED)
+        assert "has no rank 7" in gridctl(home, "standby", "add", job, "7", *YES, expect=Exit.REFUSED).stderr
+        for rank in "12":
+            gridctl(home, "standby", "add", job, rank, *YES)
+        assert "has a standby" in gridctl(home, "standby", "add", job, "1", *YES, expect=Exit.REFUSED).stderr
+        for form in Format:
+            assert "hot" in gridctl(home, "standby", "list", "-o", form.value).stdout
+        listed = {its["session"]: its["following"] for its in data(home, "standby", "list")}
+        assert {(its["rank"], its["state"]) for its in listed.values()} == {(1, "hot"), (2, "hot")}
+        first, second = sorted(it.run.left, key=lambda spare: listed[spare.session]["rank"])
+        first.process.kill()
+        gridctl(home, "standby", "drop", job, "2", *YES)
+        assert second.process.wait(DEADLINE_S) == 0
+        wait_for("none is listed", lambda: not data(home, "standby", "list"))
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
+def test_a_standby_that_is_frozen_is_given_up(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), policy="auto = true\n") as it:
+        it.do(runbook="standby-add", rank=1)
+        it.run.left[0].process.send_signal(signal.SIGSTOP)
+        wait_for("it is said", lambda: "given it up" in data(it.home.state, "standby", "list")[0]["why"])
+        it.park()
+        it.hold()
+        it.kill(1)
+        it.release()
+        assert [source.name for source in it.goes_on().sources if source.chosen] == ["replica"]
+        assert it.finish() == 0
+        assert "rank 1 has no shadow any more" in it.run.logs()
+
+
+@pytest.mark.matrix
+def test_a_survivors_agent_that_is_silent_at_the_death_only_delays_it(crashing: CrashFleet) -> None:
+    def refused() -> bool:
+        return any(record.data.get("code") == "node-unreachable" for record in read(it.home.journal))
+
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        it.run.write("strikes", str(it.hold()))
+        chair = crashing.agents["n3"].process
+        assert chair is not None
+        chair.send_signal(signal.SIGSTOP)
+        try:
+            it.release()
+            it.bury(1)
+            wait_for("no plan can be made", refused)
+        finally:
+            chair.send_signal(signal.SIGCONT)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize(
+    "job", [Job("seldom", script="reducers.py"), *in_full(Job("compiled", script="reducers.py"))], ids=named
+)
+def test_what_is_in_no_state_dict_follows_too(crashing: CrashFleet, job: Job) -> None:
+    with drill(crashing, job, "late:1") as it:
+        it.run.wait_step(8)
+        it.do(runbook="standby-add", rank=1)
+        step = it.hold()
+        it.run.write("strikes", str(step + (6 - step) % 50))  # one that uses the seldom used layer
+        it.run.pace(0.02)
+        it.release()
+        it.bury(1)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+def test_a_freeze_holds_a_take_over_back(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp"), "late:1") as it:
+        it.do(runbook="standby-add", rank=1)
+        gridctl(it.home.state, "freeze", it.run.name, *YES)
+        it.strike(1)
+        wait_for("it is refused", lambda: any(r.data.get("code") == "frozen" for r in read(it.home.journal)))
+        it.stands()
+        gridctl(it.home.state, "thaw", it.run.name, *YES)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.matrix
+def test_a_death_while_another_standby_is_added_is_not_held_up_by_it(crashing: CrashFleet) -> None:
+    def copies() -> bool:
+        return any(
+            (r.data.get("run"), r.data.get("step")) == (adding.id, "shadow") for r in read(it.home.journal)
+        )
+
+    with drill(crashing, Job("wide"), spares=2) as it:
+        it.do(runbook="standby-add", rank=1)
+        plan = it.plan(runbook="standby-add", rank=2)
+        it.run.pace(1.0)
+        adding = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
+        wait_for("it copies", copies)
+        it.kill(1)
+        it.run.pace(0.02)
+        it.goes_on()
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize("job", [Job("ddp", world=4), *in_full(Job("fsdp", world=4))], ids=named)
+def test_a_second_death_before_the_cut_does_not_use_the_first_standby_up(
+    crashing: CrashFleet, job: Job
+) -> None:
+    def ends() -> list[str]:
+        return [its.state for its in it.client.view("runs", Run) if its.who == "policy" and its.state in ENDS]
+
+    with drill(crashing, job, spares=2) as it:
+        first = it.do(runbook="standby-add", rank=1).moves[0].target.session
+        it.do(runbook="standby-add", rank=3)
+        standbys = sorted(it.run.left, key=lambda its: its.session != first)
+        gridctl(it.home.state, "freeze", it.run.name, *YES)
+        it.hold()
+        it.kill(1)
+        it.release()
+        it.stands()
+        it.run.ranks[3].process.send_signal(signal.SIGSTOP)
+        gridctl(it.home.state, "thaw", it.run.name, *YES)
+        wait_for("the standby joins", lambda: ".join" in standbys[0].agent.client().status().running_op)
+        it.kill(3)
+        wait_for("the second take-over", lambda: "done" in ends())
+        assert len(ends()) == 2
+        it.run.ranks |= dict(zip((1, 3), standbys, strict=True))
+        it.run.left.clear()
+        assert it.finish() == 0

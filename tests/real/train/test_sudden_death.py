@@ -1,0 +1,128 @@
+"""kill -9 at any moment, several deaths, a frozen process, a partition: no step lost, no hang, no split."""
+
+import random
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gridctl.model.plans import Gate
+from support.fleets.agents import DEADLINE_S
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.drill import drill, hangs
+from support.fleets.fleet import Job
+from support.fleets.forkserver import JOBS
+from support.fleets.swap_fleet import ended, wait_for
+from support.marks import in_full
+
+FOUR = Job("ddp", world=4)
+
+
+@pytest.mark.parametrize("seed", [0, 1, *in_full(*range(2, 50))])
+def test_any_rank_is_killed_at_any_point_of_a_step(crashing: CrashFleet, seed: int) -> None:
+    """A timer of the kernel's kills it, so and so far into a step."""
+    rank, share = seed % FOUR.world, random.Random(seed).random()
+    with drill(crashing, FOUR, f"{share:.4f}:{rank}") as it:
+        it.run.pace(0.0)
+        it.strike(rank, more=6)
+        it.stands()
+        it.run.pace(0.02)
+        plan = it.do(runbook="recover-rank")
+        assert (plan.cost.steps_lost, it.finish()) == (0, 0)
+
+
+@pytest.mark.parametrize("how", ["wait", "future"])
+def test_a_death_in_the_middle_of_a_message_holds_nobody(how: str) -> None:
+    script = JOBS.parent / "fleets/half_sent.py"
+    done = subprocess.run([sys.executable, script, how], capture_output=True, text=True, timeout=DEADLINE_S)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_two_die_at_once_and_then_the_host_of_the_new_store(crashing: CrashFleet) -> None:
+    with drill(crashing, FOUR, "start:0", "start:2", spares=3) as it:
+        it.strike(0, 2)
+        it.stands()
+        chair = it.do(runbook="recover-rank").chair
+        assert chair is not None
+        it.hold()
+        it.kill(chair.rank)
+        it.release()
+        it.stands()
+        it.do(runbook="recover-rank")
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize(
+    "party",
+    [
+        "survivor:3@PREPARED",
+        *in_full("target:1@PREPARED", "target:1@COMMITTED", "survivor:3@ARMED", "survivor:3@COMMITTED"),
+    ],
+)
+def test_a_death_during_the_recovery_costs_another_try(crashing: CrashFleet, party: str) -> None:
+    job = Job("ddp", world=4, env=(("GRIDAGENT_DAMAGE", f"hold:{party}"),))
+    with drill(crashing, job, "late:1") as it:
+        it.strike(1)
+        it.stands()
+        plan = it.plan(runbook="recover-rank")
+        run = it.client.apply(plan.id, Gate(digest=plan.digest, who="ann", reason="drill", yes=True))
+        victim = it.run.left[0] if party.startswith("target") else it.run.ranks[3]
+        stat = Path(f"/proc/{victim.process.pid}/stat")
+        wait_for("it is held there", lambda: stat.read_text().rpartition(")")[2].split()[0] == "T")
+        victim.process.kill()
+        it.bury(*[3] * party.startswith("survivor"))
+        found = ended(it.client, run.id)
+        assert found.state != "done"
+        # Whether there is a way back hangs on what the chair hears first: the death, or a peer's failure.
+        if party == "survivor:3@COMMITTED" and "still stand" not in found.text:
+            assert [holder.process.wait(DEADLINE_S) for holder in it.run.ranks.values()] == [75, 75]
+            return
+        it.run.job = FOUR  # new spares are held nowhere
+        it.spares_anew(len(it.dead))
+        it.stands()
+        it.do(runbook="recover-rank")
+        assert it.finish() == 0
+
+
+def test_a_frozen_process_is_fenced_and_its_rank_stays_on_the_node(crashing: CrashFleet) -> None:
+    with drill(crashing, FOUR, spares=0) as it:
+        it.park(2)
+        it.hold()
+        it.run.ranks[1].process.send_signal(signal.SIGSTOP)
+        it.release()
+        assert it.apply(hangs(it, "n2")).state == "done"
+        it.bury(1)
+        it.stands()
+        assert it.do(runbook="recover-rank").moves[0].target.node == "n2"
+        assert it.finish() == 0
+
+
+def test_ranks_whose_connections_broke_need_no_spare(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("fsdp", ("fault=drop:backward:9:1",)), spares=0) as it:
+        it.stands()
+        assert not it.do(runbook="recover-rank").moves
+        assert it.finish() == 0
+
+
+def test_a_device_is_evacuated_within_its_node(crashing: CrashFleet) -> None:
+    with drill(crashing, Job("ddp", env=(("CUDA_VISIBLE_DEVICES", "0"),)), spares=0) as it:
+        for gpu in "01":
+            it.run.job = Job("ddp", env=(("CUDA_VISIBLE_DEVICES", gpu),))
+            it.park(2)
+        it.do(runbook="evacuate-device", node="n2", devices=["gpu:0"])
+        it.do(runbook="evacuate-device", node="n2", devices=["gpu:1"])  # how it was started is still known
+        assert not crashing.agents["n2"].client().status().cordoned
+        assert it.finish() == 0
+
+
+@pytest.mark.parametrize("who", ["person", *in_full("standby")])
+def test_a_partition_makes_no_second_brain(who: str) -> None:
+    apart = ["unshare", "--map-root-user", "--net"]
+    if not shutil.which("ip") or subprocess.run([*apart, "true"], capture_output=True).returncode:
+        pytest.skip("needs iproute2, and the right to make network namespaces")
+    command = [*apart, sys.executable, "-m", "support.fleets.partition", who]
+    done = subprocess.run(command, cwd=JOBS.parents[1], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,0 +1,121 @@
+"""The console on a terminal of its own, with a real controller and real agents."""
+
+import os
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from gridctl.cli.exits import Exit
+from gridctl.control import connect
+from gridctl.home import Home
+from support.fleets.command_line import OnTerminal, data, gridctl
+from support.fleets.swap_fleet import SwapFleet, swap_fleet
+
+RESTORED = "\x1b[?1049l"
+
+
+@pytest.fixture(scope="module")
+def fleet() -> Iterator[SwapFleet]:
+    with swap_fleet() as made:
+        made.nodes("n1", "n2")
+        yield made
+
+
+def console(fleet: SwapFleet, *arguments: str) -> OnTerminal:
+    return OnTerminal(fleet.root, "tui", *arguments, TERM="xterm-256color", COLORTERM="")
+
+
+def test_gridctl_alone_on_a_terminal_is_the_console(fleet: SwapFleet) -> None:
+    terminal = OnTerminal(fleet.root, TERM="xterm-256color", COLORTERM="")
+    terminal.sees(r"2 nodes")
+    terminal.presses("q")
+    assert terminal.ends() == 0
+    dumb = OnTerminal(fleet.root, TERM="dumb")
+    dumb.sees(r"Usage: gridctl")
+    assert dumb.ends() == Exit.USAGE
+
+
+def test_it_shows_the_fleet_and_its_keys_lead_to_a_node(fleet: SwapFleet) -> None:
+    terminal = console(fleet)
+    terminal.sees(r"2 nodes")
+    terminal.presses("2")
+    terminal.sees(r"gridctl nodes")
+    terminal.presses("\r")
+    terminal.sees(r"verdict:")
+    terminal.presses("q")
+    assert terminal.ends() == 0
+    assert RESTORED in terminal.screen
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGHUP, 129), (signal.SIGTERM, 143)])
+def test_a_signal_leaves_a_whole_terminal(fleet: SwapFleet, number: int, code: int) -> None:
+    terminal = console(fleet, "--theme", "mono")
+    terminal.sees(r"2 nodes")
+    terminal.signals(number)
+    assert terminal.ends() == code
+    assert RESTORED in terminal.screen
+
+
+def test_a_controller_that_is_gone_is_said_to_be_and_another_is_heard(fleet: SwapFleet) -> None:
+    terminal = console(fleet)
+    terminal.sees(r"2 nodes")
+    with connect(Home.at(fleet.root)) as client:
+        pid = client.health()["pid"]
+    os.kill(pid, signal.SIGSTOP)
+    terminal.sees(r"STALE")
+    os.kill(pid, signal.SIGKILL)
+    terminal.screen = ""
+    terminal.sees(r" 0 s old| 1 s old")
+    with connect(Home.at(fleet.root)) as client:
+        assert client.health()["pid"] != pid
+    terminal.presses("q")
+    assert terminal.ends() == 0
+
+
+def test_the_first_line_is_whole_and_others_have_what_changed(fleet: SwapFleet) -> None:
+    data(fleet.root, "nodes")
+    with connect(Home.at(fleet.root)) as client:
+        lines = client.live()
+        first = next(lines)
+        assert first.whole
+        assert {row.name for row in first.nodes} == {"n1", "n2"}
+        assert all(row.state == "ready" for row in first.nodes)
+        fleet.agents["n1"].end(signal.SIGKILL)
+        for line in lines:
+            assert not line.whole
+            if gone := [row for row in line.nodes if row.name == "n1" and row.state == "unreachable"]:
+                break
+        assert gone[0].silent_since_unix_s > 0
+        assert gone[0].why
+
+
+def test_without_a_terminal_it_says_what_to_use(fleet: SwapFleet) -> None:
+    refused = gridctl(fleet.root, "tui", expect=Exit.USAGE)
+    assert "gridctl tui --plain" in refused.stderr
+    dumb = OnTerminal(fleet.root, "tui")
+    assert dumb.ends() == Exit.USAGE
+    assert "gridctl tui --plain" in dumb.screen
+    unknown = OnTerminal(fleet.root, "tui", "--theme", "no[such", TERM="xterm")
+    assert unknown.ends() == Exit.USAGE
+
+
+def test_a_recording_is_replayed_without_anything_else(fleet: SwapFleet) -> None:
+    recording = str(Path(__file__).parents[3] / "recordings/ecc-storm.jsonl.gz")
+    terminal = console(fleet, "--replay", recording)
+    terminal.sees(r"REPLAY 2026-11-01")
+    terminal.presses(":seek end\r")
+    terminal.sees(r"1 FAULTY")
+    terminal.presses("q")
+    assert terminal.ends() == 0
+    none = console(fleet, "--replay", "/nonexistent")
+    none.sees(r"No such file")
+    assert none.ends() == Exit.USAGE
+
+
+def test_a_console_ends_with_its_terminal(fleet: SwapFleet) -> None:
+    terminal = console(fleet)
+    terminal.sees(r"2 nodes")
+    terminal.presses("12" * 50)  # it has much to paint yet
+    assert terminal.hangs_up() == 128 + signal.SIGHUP

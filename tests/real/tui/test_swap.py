@@ -1,0 +1,123 @@
+"""A guided swap in the console, with keys alone: real agents, a real job, a real controller."""
+
+import signal
+
+from gridctl.model.runs import Incident, Run
+from support.fleets.command_line import OnTerminal, data
+from support.fleets.console_person import Person, sit
+from support.fleets.swap_fleet import parked, swap_fleet, training, wait_for
+
+
+async def recoveries_are_refused(person: Person, job: str) -> None:
+    for line in (f"recover {job}", f"rewind {job}", "fence n1"):  # of a job that needs none
+        await person.presses("colon")
+        await person.types(line)
+        await person.presses("enter")
+        await person.sees("why not", lambda: "Nothing was done. R" in person.page())
+        assert "gridctl recover " in person.foot()
+        await person.presses("escape")
+
+
+def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
+    async def play(person: Person) -> None:
+        assert "read-only" in person.top()
+        await person.presses("2", "j", "a", "s")
+        await person.sees("a plan", lambda: "To carry it out" in person.page())
+        plan = person.page()
+        for words in (
+            "rank 1: n2 -> n4",
+            "0 steps lost",
+            "identical: yes",
+            "POINT OF NO RETURN",
+            "undone by",
+        ):
+            assert words in plan, plan
+        assert "gridctl swap apply p-" in person.foot()
+        await person.presses("a", "a")
+        await person.question()  # to arm
+        await person.presses("enter")
+        await person.sees("no", lambda: "nothing was done" in person.foot())
+        await person.presses("a", "a")
+        await person.question()
+        await person.presses("tab", "enter")
+        asked = await person.question()
+        assert "ARMED" in person.top()
+        await person.presses("tab")
+        await person.types("n3")
+        await person.presses("enter")
+        await person.types("ECC errors")
+        await person.presses("enter")
+        assert asked.query_one("#do").disabled, "another node's name is no consent"
+        await person.presses("shift+tab")  # all that stands there is selected
+        await person.types("n2")
+        await person.presses("enter", "enter", "tab", "enter")
+        await person.sees("a run", lambda: "run:" in person.page())
+        await person.sees("its end", lambda: "DONE" in person.page())
+        for words in ("hand-over: commit", "capture", "rank 1: ", "parameters"):
+            assert words in person.page(), person.page()
+        assert "gridctl run attach r-" in person.foot()
+        await person.presses("a", "b")
+        await person.sees(
+            "why not", lambda: "nothing of it goes on" in str(person.app.screen.query_one("#said").render())
+        )
+        await person.presses("escape", "escape")
+        await recoveries_are_refused(person, job.name)
+
+    with swap_fleet() as fleet:
+        fleet.nodes("n1", "n2", "n3", "n4")
+        client = fleet.controller()
+        fleet.train("n1", "n2", "n3")
+        fleet.park("n4")
+        job = training(client)
+        parked(client)
+        sit(fleet, play)
+        job = training(client, step=job.step + 5)
+        assert (job.epoch, job.ranks[1].node) == (1, "n4")
+        (run,) = client.view("runs", Run)
+        assert (run.state, run.who) == ("done", "ann@here")
+        incident = client.one("incident", run.incident, Incident)
+        assert [m.what for m in incident.timeline if m.kind == "gate" and "ECC errors" in m.what]
+        fleet.finish_job()
+
+
+def test_the_terminal_dies_in_the_middle_and_the_run_goes_on() -> None:
+    with swap_fleet() as fleet:
+        fleet.nodes("n1", "n2", "n3", "n4")
+        client = fleet.controller()
+        fleet.train("n1", "n2", "n3")
+        fleet.park("n4")
+        job = training(client)
+        parked(client)
+        first = OnTerminal(fleet.root, "tui", TERM="xterm-256color", COLORTERM="")
+        first.sees(r"4 nodes")
+        first.presses(":swap n2\r")
+        first.sees(r"To carry it out")
+        first.presses("a")
+        first.sees(r"what is to be done")
+        first.presses("a")
+        first.sees(r"Tab to the button")
+        first.presses("\t\r")
+        first.sees(r"not said yet")
+        # A key that is typed before the one in front of it has had its effect belongs to nothing.
+        for keys, seen in (
+            ("\t", "Cancel"),
+            ("n2", "reason: not said yet"),
+            ("\rwhy", "Tab to the button"),
+            ("\t", "Apply"),
+        ):
+            first.screen = ""
+            first.presses(keys)
+            first.sees(seen)
+        first.presses("\r")
+        (run,) = wait_for("a run", lambda: client.view("runs", Run))
+        first.signals(signal.SIGHUP)
+        assert first.ends() == 128 + signal.SIGHUP
+        other = OnTerminal(fleet.root, "tui", TERM="xterm-256color", COLORTERM="")
+        other.sees(r"4 nodes")
+        other.presses(f":runbook {run.id}\r")
+        other.sees(r"DONE")
+        other.presses("q")
+        assert other.ends() == 0
+        assert data(fleet.root, "run", "attach", run.id)["state"] == "done"
+        assert training(client, step=job.step + 5).epoch == 1
+        fleet.finish_job()

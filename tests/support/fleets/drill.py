@@ -1,0 +1,235 @@
+"""A job that trains for as long as a test needs it, under a real controller, and is compared afterwards.
+
+with drill(crashing, Job("fsdp"), "late:1") as it:     # rank 1 will kill itself in its backward pass
+    it.do(runbook="standby-add", rank=1)
+    it.strike(1)
+    it.goes_on()
+    assert it.finish() == 0                            # steps done twice; every loss and digest is compared
+"""
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from gridagent.journal import read, verify
+from gridctl.errors import Refused
+from gridctl.model import fleet as model
+from gridctl.model.plans import Gate, Plan, Request
+from gridctl.model.runs import ENDS
+from gridctl.model.runs import Run as OperatorRun
+from support.fleets.agents import DEADLINE_S
+from support.fleets.crash_fleet import CrashFleet, no_spare
+from support.fleets.fleet import Holder, Job, Run, Trace
+from support.fleets.swap_fleet import controller_of, ended, wait_for
+
+ENDLESS = 100_000
+PACE_S = 0.05
+#: Jobs end at a multiple of this, so that many share one undisturbed run.
+ROUND_STEPS = 50
+
+_controls: dict[tuple[Job, int], Trace] = {}
+
+
+class Drill:
+    """Rank r is on node r+1, spares are on the last one."""
+
+    def __init__(self, fleet: CrashFleet, job: Job, words: list[str], policy: str) -> None:
+        self.fleet, self.job = fleet, replace(job, steps=ENDLESS)
+        self.home = fleet.home()
+        self.home.policy_file.write_text(policy)
+        self.client = controller_of(self.home)
+        self.run: Run = fleet.start(replace(self.job, args=(*job.args, *words)), hold=4)
+        self.run.pace(PACE_S)
+        self.dead: list[Holder] = []
+
+    def park(self, node: int = 0) -> Holder:
+        self.run.left.append(self.fleet.park(self.run, node))
+        return self.run.left[-1]
+
+    def spares_anew(self, count: int) -> None:
+        """Ours in the place of those that a run which was turned back has had the agent park."""
+        client = self.fleet.node(len(self.fleet.agents)).client()
+        wait_for("no spare is left", lambda: no_spare(client))
+        for _ in range(count):
+            self.park()
+
+    def told(self) -> model.Job | None:
+        """As the controller has it."""
+        return next((its for its in self.client.view("jobs", model.Job) if its.name == self.run.name), None)
+
+    def plan(self, **wish: Any) -> Plan:
+        return self.client.plan(Request(job=self.run.name, who="ann", **wish))
+
+    def apply(self, plan: Plan) -> OperatorRun:
+        """The run, once it has ended."""
+        begun = self.client.apply(
+            plan.id, Gate(digest=plan.digest, who="ann", reason="drill", typed=plan.name)
+        )
+        return self.ended(begun.id)
+
+    def do(self, **wish: Any) -> Plan:
+        """Plans and applies; the run must be done."""
+        plan = self.plan(**wish)
+        found = self.apply(plan)
+        assert found.state == "done", found.text
+        return plan
+
+    def goes_on(self, epoch: int = 1) -> Plan:
+        """Nobody does anything, and a run of gridctl's own brings the job into that epoch."""
+
+        def look() -> OperatorRun | None:
+            runs = [its for its in self.client.view("runs", OperatorRun) if its.who == "policy"]
+            return next((r for r in runs if self.client.one("plan", r.plan, Plan).epoch_to == epoch), None)
+
+        found = self.ended(wait_for("gridctl acts by itself", look).id)
+        assert found.state == "done", found.text
+        return self.client.one("plan", found.plan, Plan)
+
+    def cut(self, plan: Plan) -> dict[str, Any]:
+        """The `CutReport` of a plan's run."""
+        (found,) = [its for its in self.client.view("runs", OperatorRun) if its.plan == plan.id]
+        return next(step.values[0] for step in ended(self.client, found.id).steps if step.name == "cut")
+
+    def ended(self, run: str) -> OperatorRun:
+        found = ended(self.client, run)
+        if found.code == "out-of-band":  # a job that overflows on purpose
+            self.client.resume(run, Gate(who="ann", reason="drill", yes=True))
+            found = ended(self.client, run)
+        plan = self.client.one("plan", found.plan, Plan)
+        for move in plan.moves if plan.cuts and found.state == "done" else []:
+            (new,) = [its for its in self.run.left if its.session == move.target.session]
+            self.run.left.remove(new)
+            self.run.left += filter(None, [self.run.ranks.get(move.rank)])
+            self.run.ranks[move.rank] = new
+        return found
+
+    # ------------------------------------------------------------------------------------- the job
+
+    def step(self, rank: int) -> int:
+        """The one that it is in, or before."""
+        lines = (self.run.folder / f"rank-{rank}.txt").read_text().split("\n")
+        return int(lines[-2].split()[0]) + 1
+
+    def hold(self, more: int = 3) -> int:
+        """All do some more steps and wait before the one that is returned."""
+        self.run.limit(0)
+        step = max(map(self.step, self.run.ranks)) + more
+        waits = [self.run.folder / f"waits-{rank}-{step}" for rank in self.run.ranks]
+        for path in waits:  # of an earlier time, where the job has gone back
+            path.unlink(missing_ok=True)
+        self.run.limit(step)
+        wait_for(f"all come to step {step}", lambda: self.run.alive() and all(its.exists() for its in waits))
+        return step
+
+    def release(self) -> None:
+        self.run.limit(ENDLESS)
+
+    def strike(self, *ranks: int, more: int = 3) -> int:
+        """The faults that the job was started with happen in the step that is returned."""
+        step = self.hold(more)
+        self.run.write("strikes", str(step))
+        self.release()
+        self.bury(*ranks)
+        return step
+
+    def kill(self, *ranks: int) -> None:
+        """kill -9, wherever they are."""
+        for rank in ranks:
+            self.run.ranks[rank].process.kill()
+        self.bury(*ranks)
+
+    def bury(self, *ranks: int) -> None:
+        for rank in ranks:
+            self.dead.append(self.run.ranks.pop(rank))
+            assert self.dead[-1].process.wait(DEADLINE_S) == -signal.SIGKILL
+
+    def stands(self) -> None:
+        """Until the controller knows that all who live do."""
+
+        def look() -> bool:
+            job = self.told()
+            standing = [rank.rank for rank in job.ranks if rank.state == "standing"] if job else []
+            return bool(job and job.state == "standing" and standing == sorted(self.run.ranks))
+
+        wait_for("the job stands", lambda: self.run.alive() and look())
+
+    def traces(self) -> tuple[Trace, Trace]:
+        """Lets it end: what it has written, and what the undisturbed run does."""
+        last = -(-(self.hold() + 1) // ROUND_STEPS) * ROUND_STEPS
+        self.run.write("stop", str(last))
+        self.run.let_run()
+        for holder in self.run.ranks.values():
+            assert holder.process.wait(DEADLINE_S) == 0
+        if (self.job, last) not in _controls:
+            _controls[self.job, last] = self.fleet.start_alone(self.job, stop=last).finish()
+        return self.run.trace(), _controls[self.job, last]
+
+    def finish(self) -> int:
+        """Every loss and final digest must be the undisturbed run's. Returns the steps done twice."""
+        trace, control = self.traces()
+        for rank, lines in trace.losses.items():
+            assert not (wrong := set(lines) - set(control.losses[rank])), (rank, sorted(wrong)[:3])
+            # A process that dies after its vote takes the line of a step that was done with it.
+            assert len(set(control.losses[rank]) - set(lines)) <= len(self.dead)
+        assert all(control.digests.values())
+        assert trace.digests == control.digests
+        return max(len(lines) - len(set(lines)) for lines in trace.losses.values())
+
+
+@contextmanager
+def drill(
+    fleet: CrashFleet, job: Job, *faults: str, spares: int = 1, policy: str = "", attempts: bool = True
+) -> Iterator[Drill]:
+    """`faults`: MOMENT:RANK, where a rank kills itself once `strike` says so (jobs/faults.py)."""
+    words = [*["attempt"] * attempts, *(f"fault=kill:{its.replace(':', ':told:')}" for its in faults)]
+    with supervised(Drill(fleet, job, words, policy)) as it:
+        for _ in range(spares):
+            it.park()
+        it.run.wait_step(4)
+        it.run.wait_sessions()
+        it.release()
+        yield it
+
+
+@contextmanager
+def supervised(it: Drill) -> Iterator[Drill]:
+    """Show the logs if the test fails, and leave the fleet as it was."""
+    fleet = it.fleet
+    try:
+        yield it
+        assert verify(it.home.journal).ok
+    except BaseException:
+        told = [
+            (r.kind, why) for r in read(it.home.journal) if (why := r.data.get("text") or r.data.get("why"))
+        ]
+        print(*told, it.home.log.read_text(errors="replace")[-2000:], it.run.logs(), sep="\n")
+        raise
+    finally:
+        left = next((r.id for r in it.client.view("runs", OperatorRun) if r.state not in ENDS), "")
+        it.client.stop()
+        it.client.close()
+        for process in it.run.processes():
+            process.kill()
+        for agent in fleet.agents.values():
+            if agent.process is None or agent.process.poll() is not None:
+                agent.start("--allow-damage")
+        fleet.let_go(left)
+        for process in it.run.processes():
+            process.wait(DEADLINE_S)
+        fleet.check_and_clear()
+
+
+def hangs(it: Drill, node: str) -> Plan:
+    """The plan to fence a node, once the job has hung for long enough."""
+
+    def look() -> Plan | None:
+        try:
+            return it.plan(runbook="fence", node=node)
+        except Refused as refused:
+            if refused.code != "not-now":
+                raise
+            return None
+
+    return wait_for("the job hangs", look)

@@ -1,0 +1,124 @@
+"""Nodes in racks that have a site's commands, under a controller, for the tests of maintenance.
+
+What renews, reboots or loads a node is one script: it writes "WHAT NODE" into `called`, waits while the file
+`hold.WHAT` is there, and runs `WHAT.NODE` where a test has written one. Firmware begins behind it.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from gridagent.journal import read, verify
+from gridctl.model.maintenance import Maintenance, UpkeepWish
+from support.fleets.agents import Agent
+from support.fleets.command_line import data, gridctl
+from support.fleets.crash_fleet import CrashFleet
+from support.fleets.swap_fleet import controller_of, kill_controller, wait_for
+
+YES = ("--yes", "--reason", "a test")
+BRIEF = ("--takes", "1s", "--soak", "1s", "--checkpoint-age", "0s")
+SCRIPT = """cd "$(dirname "$0")"
+echo "$1 $2" >> called
+while [ -e "hold.$1" ]; do sleep 0.05; done
+[ ! -e "$1.$2" ] || . "./$1.$2"
+"""
+
+
+class SiteFleet(CrashFleet):
+    """Two nodes a rack, as in services/slurm.py."""
+
+    def agent(self, name: str = "n1", config: str = "") -> Agent:
+        (self.root / "site.sh").write_text(SCRIPT)
+        commands = "".join(
+            f'{what} = ["sh", "{self.root}/site.sh", "{what}", "{name}"]\n'
+            for what in ("renew", "reboot", "load")
+        )
+        return super().agent(name, f'rack = "r{(int(name[1:]) - 1) // 2}"\n{commands}{config}')
+
+
+class Site:
+    """`fleet_toml` is appended to that file."""
+
+    def __init__(self, nodes: int, fleet_toml: str = "") -> None:
+        self.fleet = SiteFleet(nodes)
+        self.root, self.home = self.fleet.root, self.fleet.home()
+        self.home.fleet_file.write_text(self.home.fleet_file.read_text() + fleet_toml)
+        self.client = controller_of(self.home)
+
+    def do(self, *words: str, expect: int = 0) -> str:
+        """A command that passes its gate: all that it prints."""
+        done = gridctl(self.home.state, *words, *YES, expect=expect)
+        return done.stdout + done.stderr
+
+    def data(self, *words: str) -> Any:
+        return data(self.home.state, *words)
+
+    def begin(self, nodes: str, *options: str, window: str = "now+1h") -> str:
+        """Plans and applies a maintenance."""
+        name: str = self.data("maintain", "plan", "--nodes", nodes, "--window", window, *BRIEF, *options)[
+            "id"
+        ]
+        self.do("maintain", "apply", name, "--detach")
+        return name
+
+    def show(self, name: str) -> Maintenance:
+        return self.client.upkeep("maintain/show", UpkeepWish(id=name), Maintenance)
+
+    def until(self, name: str, state: str) -> dict[str, str]:
+        """Each node's phase, once the maintenance is in that state."""
+        wait_for(f"{name} is {state}", lambda: self.show(name).state in (state, "done", "ended"))
+        its = self.show(name)
+        assert its.state == state, its
+        return {visit.node: visit.phase for visit in its.visits}
+
+    def says(self, name: str, node: str, part: str) -> None:
+        """Until that is in the phase of its visit, or in what it waits for."""
+        wait_for(
+            f"{node}: {part}",
+            lambda: any(its.node == node and part in its.phase + its.why for its in self.show(name).visits),
+        )
+
+    def called(self, what: str) -> list[str]:
+        """The nodes on which it was, in order."""
+        path = self.root / "called"
+        lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+        return [node for its, node in lines if its == what]
+
+    @contextmanager
+    def holding(self, what: str) -> Iterator[None]:
+        (self.root / f"hold.{what}").touch()
+        yield
+        (self.root / f"hold.{what}").unlink()
+
+    def reconfigure(self, node: str, old: str, new: str) -> None:
+        """Another agent, at the same address, with that changed in agent.toml."""
+        agent = self.fleet.agents[node]
+        config, address = agent.home / "agent.toml", agent.url.removeprefix("https://")
+        agent.end()
+        config.write_text(config.read_text().replace(old, new).replace(f"{agent.address}:0", address))
+        agent.start(execute=True)
+
+    def kill_controller(self) -> None:
+        """kill -9, and its successor."""
+        self.client.close()
+        kill_controller(self.home)
+        self.client = controller_of(self.home)
+
+    def close(self) -> None:
+        for record in read(self.home.journal):  # pytest shows it of a test that has failed
+            about = [record.data.get(key) for key in ("what", "node", "step", "state", "text", "title")]
+            print(f"{record.t_unix_s % 1000:.1f}", record.kind, *filter(None, about))
+        print(self.client.upkeep("maintain/list", UpkeepWish(), Any), self.home.log.read_text()[-4000:])
+        self.client.stop()
+        self.client.close()
+        for process in (its for run in self.fleet.runs for its in run.processes()):
+            process.kill()
+            process.wait(60)
+        self.fleet.close()
+
+
+@contextmanager
+def site_of(nodes: int, fleet_toml: str = "") -> Iterator[Site]:
+    with closing(Site(nodes, fleet_toml)) as site:
+        yield site
+        assert verify(site.home.journal).ok

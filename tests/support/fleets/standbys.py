@@ -1,0 +1,20 @@
+"""Moments, flags and questions that the tests of standbys and recovery sources share."""
+
+from gridctl.model.plans import Plan
+from support.fleets.fleet import Job
+
+YES = ("--yes", "--reason", "a drill")
+
+
+def named(case: object) -> object:
+    return "-".join((case.kind, *case.args)) if isinstance(case, Job) else case
+
+
+MOMENTS = ("start", "forward", "backward", "late", "memory", "vote", "voted", "tail")
+
+
+EVERY = 5
+
+
+def chosen(plan: Plan) -> list[str]:
+    return [source.name for source in plan.sources if source.chosen]

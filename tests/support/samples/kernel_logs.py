@@ -1,0 +1,15 @@
+"""Write and diagnose kernel logs."""
+
+from gridctl.diagnose.hardware import devices
+from gridctl.model.diagnosis import Diagnosis, Material
+
+
+def diagnosed(*texts: str) -> list[Diagnosis]:
+    return list(devices([Material(f"input.{index}", text) for index, text in enumerate(texts)]))
+
+
+def log(*lines: str) -> list[Diagnosis]:
+    return diagnosed("\n".join(lines))
+
+
+RESET, REBOOT = "evacuate_and_reset_gpu", "evacuate_and_reboot"

@@ -1,0 +1,54 @@
+"""Transfer a state between two objects of one process."""
+
+import socket
+import threading
+from typing import Any
+
+from gridagent.train.state.inventory import RankState
+from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.fault_injection import Damage
+from gridagent.train.transport.transfer import TransferError, receive_state, send_state
+
+KEY = bytes(range(39))
+
+
+OTHER = bytes(range(1, 40))
+
+
+def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, Any]:
+    """Transfers over a socket pair; (what the source returned or raised, what the target did)."""
+    ends = socket.socketpair(socket.AF_UNIX)
+    near, far = SealedSocket(_tcp(ends[0]), KEY, OTHER, "ho"), SealedSocket(_tcp(ends[1]), OTHER, KEY, "ho")
+    spoil = Damage(damage)
+    sent: list[Any] = []
+    state = source.rng_entries()
+
+    def send() -> None:
+        try:
+            sent.append(send_state(near, spoil.entries(source.inventory()), lambda: state, spoil.sending))
+        except SealedError as error:
+            sent.append(error)
+
+    thread = threading.Thread(target=send)
+    # One process has one set of global generators: the source must have read its own first.
+    thread.start()
+    try:
+        received: Any = receive_state(far, target)
+    except (TransferError, SealedError) as error:
+        received = error
+        far.close()
+    thread.join()
+    near.close()
+    far.close()
+    return sent[0], received
+
+
+def _tcp(sock: socket.socket) -> Any:
+    """A socket pair is no TCP: the one option that is set does not exist there."""
+
+    class Quiet:
+        def setsockopt(self, *_: Any) -> None: ...
+        def __getattr__(self, name: str) -> Any:
+            return getattr(sock, name)
+
+    return Quiet()

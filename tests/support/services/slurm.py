@@ -1,0 +1,146 @@
+"""A real Slurm in a folder of its own: munge, slurmctld, a slurmd for each of n1..nN, slurmrestd."""
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from support.fleets.agents import DEADLINE_S, free_port, wait_for
+
+PACKAGES = "slurmctld slurmd slurm-client slurmrestd slurm-wlm-jwt-plugin munge"
+CONFIG = """ClusterName=test
+SlurmctldHost={host}(127.0.0.1)
+SlurmctldPort={port}
+AuthInfo=socket={root}/munge.sock
+AuthAltTypes=auth/jwt
+AuthAltParameters=jwt_key={root}/key
+StateSaveLocation={root}/state
+SlurmdSpoolDir={root}/spool-%n
+SlurmctldPidFile={root}/slurmctld.pid
+SlurmdPidFile={root}/%n.pid
+SlurmdParameters=config_overrides
+ProctrackType=proctrack/linuxproc
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SchedulerParameters=sched_interval=1,batch_sched_delay=0
+TopologyPlugin=topology/tree
+GresTypes=gpu
+KillWait=1
+MailProg=/bin/true
+RebootProgram={root}/reboot
+Prolog={root}/prolog
+Epilog={root}/epilog
+{nodes}
+PartitionName=train Nodes=ALL Default=YES State=UP
+"""
+
+
+def missing() -> str:
+    """Why it cannot run here; "" if it can."""
+    ready = os.getuid() == 0 and all(map(shutil.which, ("slurmctld", "slurmd", "slurmrestd", "munged")))
+    return "" if ready else f"a real Slurm takes root, and apt-get install {PACKAGES}"
+
+
+class Cluster:
+    """Two nodes a rack, two GPUs a node. `environment` leads Slurm's commands here."""
+
+    def __init__(self, count: int = 4) -> None:
+        self.root = root = Path(tempfile.mkdtemp(prefix="s"))
+        root.chmod(0o755)
+        self.names = [f"n{number + 1}" for number in range(count)]
+        self.environment = {**os.environ, "SLURM_CONF": f"{root}/slurm.conf"}
+        self.rest_port = free_port()
+        self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+        host = socket.gethostname().partition(".")[0]
+        alike = f"NodeHostname={host} NodeAddr=127.0.0.1 CPUs=4 Gres=gpu:h200:2 Feature=h200,ib"
+        nodes = "\n".join(f"NodeName={name} Port={free_port()} {alike}" for name in self.names)
+        (root / "slurm.conf").write_text(CONFIG.format(host=host, port=free_port(), root=root, nodes=nodes))
+        (root / "gres.conf").write_text(
+            "Name=gpu Type=h200 File=/dev/null\nName=gpu Type=h200 File=/dev/zero\n"
+        )
+        racks = [
+            f"SwitchName=r{at // 2} Nodes={','.join(self.names[at : at + 2])}\n" for at in range(0, count, 2)
+        ]
+        (root / "topology.conf").write_text(
+            f"{''.join(racks)}SwitchName=spine Switches=r[0-{len(racks) - 1}]\n"
+        )
+        (root / "key").touch(0o600)
+        (root / "key").write_bytes(os.urandom(64))
+        for name in ("reboot", "prolog", "epilog"):
+            self.hook(name, f"touch {root}/{name}.ran")
+
+    def hook(self, name: str, command: str) -> None:
+        (self.root / name).write_text(f"#!/bin/sh\n{command}\n")
+        (self.root / name).chmod(0o755)
+
+    def up(self) -> None:
+        self.start("munged")
+        wait_for("munge listens", (self.root / "munge.sock").exists)
+        for name in ("slurmctld", *self.names, "slurmrestd"):
+            self.start(name)
+        self.idle()
+
+    def start(self, name: str, *options: str) -> None:
+        root, how = self.root, {"env": self.environment}
+        command = {
+            "munged": f"munged -fF -S {root}/munge.sock --key-file {root}/key --pid-file {root}/munge.pid"
+            f" --seed-file {root}/seed",
+            "slurmctld": "slurmctld -D",
+            "slurmrestd": f"slurmrestd -a rest_auth/jwt -s openapi/v0.0.38 127.0.0.1:{self.rest_port}",
+        }.get(name, f"slurmd -D -N {name}")
+        if name == "slurmrestd":  # which refuses to be root
+            how = {
+                "env": {**self.environment, "SLURM_JWT": "daemon"},
+                "user": 65534,
+                "group": 65534,
+                "extra_groups": [],
+            }
+        with (root / f"{name}.log").open("ab") as log:
+            self.daemons[name] = subprocess.Popen(
+                [*command.split(), *options],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=root,
+                **how,
+            )
+        if name == "slurmrestd":
+            wait_for(
+                "slurmrestd listens",
+                lambda: not socket.create_connection(("127.0.0.1", self.rest_port)).close(),
+            )
+
+    def kill(self, name: str) -> None:
+        daemon = self.daemons.pop(name)
+        daemon.kill()
+        daemon.wait(DEADLINE_S)
+
+    def __call__(self, *words: str) -> str:
+        """What one of Slurm's commands prints."""
+        done = subprocess.run(
+            words, env=self.environment, cwd=self.root, capture_output=True, text=True, timeout=DEADLINE_S
+        )
+        if done.returncode:
+            raise OSError(f"{words}: {done.stdout} {done.stderr}")
+        return done.stdout.strip()
+
+    def token(self, life_s: int = 3600) -> str:
+        return self("scontrol", "token", f"lifespan={life_s}").partition("=")[2]
+
+    def idle(self) -> None:
+        wait_for("all nodes are idle", lambda: set(self("sinfo", "-hNo", "%T").split()) == {"idle"})
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self("scancel", "--signal=KILL", "--user=root")
+            wait_for("no job is left", lambda: not self("squeue", "-h"))
+        for name in list(self.daemons):
+            self.kill(name)
+        shutil.rmtree(self.root, ignore_errors=True)
+
+
+def state(cluster: Cluster, node: str) -> str:
+    return cluster("sinfo", "-hn", node, "-o", "%T %E")

@@ -1,0 +1,181 @@
+"""The menu of acts and the question before one, without a controller: nothing here is ever done."""
+
+import pytest
+from textual.pilot import Pilot
+from textual.widgets import Button, Input
+
+from gridctl.model.live import Health, IncidentRow, Live, NodeRow
+from gridctl.model.plans import Call, Plan, Step
+from gridctl.model.runs import Run, StepRun
+from gridctl.tui.actions.confirm import Confirm
+from gridctl.tui.actions.menu import Menu
+from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Said
+from gridctl.tui.app import ConsoleApp
+from gridctl.tui.views.plan import plan_lines, run_lines
+from support.console.asked_world import asked, painted
+from support.console.console_world import HOSTILE, T0, WHOLE, World, play
+
+
+def many(count: int) -> Live:
+    incidents = [
+        IncidentRow(id=f"i-{n}", state="open", kind="ecc", node="n1", title="t") for n in range(count)
+    ]
+    return Live(t_unix_s=T0, whole=True, health=WHOLE.health, nodes=WHOLE.nodes, incidents=incidents)
+
+
+def test_what_was_typed_before_the_question_stood_there_is_no_answer() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.acting.arm()
+        await pilot.press("4", "a", "a")
+        question = asked(world)
+        if not question.listens:
+            assert all(widget.disabled for widget in question.query("Input, Button"))
+            assert "one moment" in painted(world)
+        await world.until(pilot, lambda: question.listens)
+        assert question.focused is question.query_one("#cancel", Button)
+        await pilot.press("enter")
+        assert not isinstance(world.app.screen, Confirm)
+        assert "nothing was done" in world.text("foot")
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (300, 100), (40, 10)])
+def test_a_question_is_answered_at_any_size(size: tuple[int, int]) -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.acting.arm()
+        await pilot.press("1", "a", "t")
+        question = asked(world)
+        await world.until(pilot, lambda: question.listens)
+        for name, text in (("phrase", "thaw 3 nodes"), ("second", "bob"), ("reason", "because")):
+            assert question.query_one("#do").disabled
+            question.query_one(f"#field-{name}", Input).value = text
+            await pilot.pause()
+        assert not question.query_one("#do").disabled
+        question.query_one("#do").focus()
+        await world.until(pilot, lambda: "Thaw" in painted(world))
+        await pilot.press("enter")
+        await world.until(pilot, lambda: "no controller answers" in world.text("foot"))
+
+    play(world, test, size)
+
+
+def test_what_cannot_be_done_says_why() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "j", "a")
+        assert isinstance(world.app.screen, Menu)
+        assert "not now: n2 is ready, not cordoned" in painted(world)
+        await pilot.press("u")
+        assert "uncordon: n2 is ready, not cordoned" in painted(world)
+        await pilot.press("q", "1", "escape")
+        assert world.app.seen.name == "nodes", "the console's keys do nothing under a menu"
+        await pilot.press("5", "a")
+        assert "nothing here that can be acted on" in world.text("foot")
+
+    play(world, test)
+
+
+def test_many_at_once_need_a_second_person_and_too_many_are_refused() -> None:
+    world = World(many(BULK_MAX + 1))
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.acting.arm()
+        await pilot.press("4", *["space", "j"] * BLAST_FROM, "a", "a")
+        question = asked(world)
+        fields = [field.name for field in question.question.fields]
+        assert fields == ["phrase", "second", "reason"]
+        assert question.question.fields[0].wanted == (f"ack {BLAST_FROM} incidents",)
+        assert f"and so on, {BLAST_FROM} times" in painted(world)
+        await world.until(pilot, lambda: question.listens)
+        await pilot.press("escape", "g", "ctrl+@", "G", "ctrl+@", "a")
+        assert f"at most {BULK_MAX} are acted on at once" in painted(world)
+
+    play(world, test)
+
+
+def test_a_replay_is_not_acted_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ConsoleApp, "replaying", "power-brake")
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("A")
+        assert "this is a replay" in world.text("foot")
+        await pilot.press("4", "a")
+        assert "this is a replay" in painted(world)
+        await pilot.press("a", "escape")
+        assert not world.app.acting.arming.left_s
+
+    play(world, test)
+
+
+def test_armed_is_so_for_a_while_only() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        assert "read-only" in world.text("top")
+        await pilot.press("A")
+        assert "ARMED 10:00" in world.text("top")
+        world.now_s += 599
+        world.app.show_age()
+        assert "ARMED 0:01" in world.text("top")
+        world.now_s += 1
+        world.app.show_age()
+        assert "read-only" in world.text("top")
+        await pilot.press("A", "A")
+        assert "read-only" in world.text("top")
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10)])
+def test_text_from_outside_in_a_question_shows_and_does_nothing(size: tuple[int, int]) -> None:
+    node = NodeRow(name=HOSTILE, rack=HOSTILE, state="cordoned", verdict=HOSTILE, ranks=[HOSTILE])
+    incident = IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)
+    health = Health(fleet="prod", pid=1, version="0", mode="acting")
+    world = World(Live(t_unix_s=T0, whole=True, health=health, nodes=[node], incidents=[incident]))
+
+    async def test(pilot: Pilot[None]) -> None:
+        world.app.acting.arm()
+        for keys in (("2", "a", "u"), ("4", "a", "a")):
+            await pilot.press(*keys)
+            question = asked(world)
+            await world.until(pilot, lambda question=question: question.listens)
+            assert not {"\x1b", "\u202e", "\x07"} & set(painted(world))
+            await pilot.press("escape")
+
+    play(world, test, size)
+
+
+def test_every_verb_has_a_key_of_its_own_and_a_command() -> None:
+    for kind in {verb.on for verb in VERBS}:
+        keys = [verb.key for verb in VERBS if verb.on == kind]
+        assert len(keys) == len(set(keys)), kind
+    assert not {v.key for v in VERBS if v.on == "node"} & {v.key for v in VERBS if v.on == "fleet"}
+    for verb in VERBS:
+        twin = verb.twin("a b; rm -rf", Said(who="ann", reason="it's", value="$x" if verb.value else ""))
+        assert twin.startswith("gridctl ")
+        assert "'a b; rm -rf'" in twin
+        assert verb.level == "looks" or verb.name == "collect" or "'it'\"'\"'s'" in twin
+        assert not verb.value or "'$x'" in twin, twin
+
+
+def test_a_plan_and_a_run_in_words_survive_what_others_wrote() -> None:
+    call = Call(node="n1", url="https://n1", kind=HOSTILE)
+    step = Step(name=HOSTILE, text=HOSTILE, calls=[call], inverse=[call], commits=True, stays_after=HOSTILE)
+    plan = Plan(id=HOSTILE, runbook="hot-swap", incident=HOSTILE, who=HOSTILE, node=HOSTILE, job=HOSTILE,
+                devices=[], created_unix_s=T0, expires_unix_s=T0 + 300, steps=[step], relied_on={},
+                notes=[HOSTILE])  # fmt: skip
+    steps = [StepRun(name=HOSTILE, text=HOSTILE, state=state, error=HOSTILE, code=HOSTILE, started_unix_s=T0)
+             for state in ("planned", "started", "done", "failed", "undoing", "undone", HOSTILE)]  # fmt: skip
+    run = Run(id=HOSTILE, plan=HOSTILE, incident=HOSTILE, node=HOSTILE, job=HOSTILE, who=HOSTILE,
+              state=HOSTILE, text=HOSTILE, steps=steps)  # fmt: skip
+    for line in (*plan_lines(plan, T0, 80), *run_lines(run, T0, 80)):
+        assert not {"\x1b", "\u202e", "\x07", "\n"} & set(line)
+    assert any("expires in 300 s" in line for line in plan_lines(plan, T0, 80))
+    assert any("EXPIRED" in line for line in plan_lines(plan, T0 + 301, 80))

@@ -1,0 +1,199 @@
+"""An incident in words: what is shown, when the controller is asked, and what it says when nobody answers."""
+
+import time
+
+import pytest
+from msgspec.structs import replace
+from textual.pilot import Pilot
+
+from gridctl.errors import Refused
+from gridctl.model.live import IncidentRow, Live
+from gridctl.model.live_state import Picture
+from gridctl.model.runs import Incident, Moment, Run, StepRun
+from gridctl.tui.views.detail import Page
+from gridctl.tui.views.incident import MOMENTS_MAX, incident_lines
+from gridctl.tui.widgets.text import short
+from support.console.asked_world import NOBODY, AskedWorld
+from support.console.console_world import (
+    FINDING,
+    HEALTH,
+    HOSTILE,
+    INCIDENT,
+    NODES,
+    T0,
+    WHOLE,
+    play,
+)
+
+RUN = Run(id="r-1", plan="p-1", incident="i-1", node="n2", job="llm", who="ann", state="held", text="stuck",
+          steps=[StepRun(name="cut", text="", state="failed", error="no answer")])  # fmt: skip
+ROW = IncidentRow(id="i-1", state="open", kind="ecc", node="n2", job="llm", title="ecc on n2")
+ASKS = "incident/i-1"
+
+
+def opened(**known: object) -> AskedWorld:
+    world = AskedWorld(WHOLE, Live(t_unix_s=T0, runs=[RUN], incidents=[ROW]))
+    world.answers.known[ASKS] = known.get("incident", INCIDENT)
+    return world
+
+
+def test_all_of_an_incident_is_there_and_in_order() -> None:
+    text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0, runs=[RUN])))
+    said = (
+        "state:       OPEN", "severity:    FATAL", "in hand:     ann", "assigned to: bob", "90 s ago",
+        "What ought to be done", "decided: swap_now, by xid.48", "swap_now (wanted: evacuate_device)",
+        "a close call", "  watch              3.1 GPU-h, 7.75 USD", "REFUSED: no spare for one GPU",
+        "> swap_now           0.0125 GPU-h",
+        "Findings", "gpu:1: ecc: FATAL, decisive, told 2 times", "| NVRM: Xid (PCI:0000:9b:00): 48",
+        "Plans and runs", "plan p-1", "run r-1: HELD, by ann", "failed   cut no answer", "run r-0",
+        "Evidence", "COLLECTED  n2", "/e/n2.tar.gz", f"4096 bytes, sha256 {'c' * 64}",
+        "Notes and links", "link by bob", "https://tickets/1", "note by ann", "      was loud",
+        "Timeline", "-- 1970-01-12 UTC --", "moment 0", "moment 1", "moment 2",
+    )  # fmt: skip
+    at = 0
+    for words in said:
+        at = text.find(words, at)
+        assert at >= 0, (words, text)
+
+
+def test_times_are_by_utc_and_by_the_clock_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TZ", "XYZ-05:30")
+    time.tzset()
+    try:
+        text = "\n".join(incident_lines(INCIDENT, Picture(t_unix_s=T0)))
+    finally:
+        monkeypatch.undo()
+        time.tzset()
+    assert "13:46:40Z (19:16:40 +0530)  finding" in text
+    assert "1970-01-12 13:45:10 UTC (19:15:10 +0530)" in text
+
+
+def test_what_is_lacking_is_said() -> None:
+    bare = Incident(id="i-2", kind="manual", state="open", title="t", node="n2", opened_unix_s=float("inf"))
+    text = "\n".join(incident_lines(bare, Picture()))
+    for words in (
+        "nobody has it in hand",
+        "nothing was decided",
+        "a person opened it",
+        "gridctl collect i-2",
+    ):
+        assert words in text
+    due = Incident(
+        **{**{name: getattr(bare, name) for name in bare.__struct_fields__}, "findings": [FINDING]}
+    )
+    text = "\n".join(incident_lines(due, Picture()))
+    assert "takes away the GPU's error counters" in text
+    assert "gridctl reset plan n2 --gpu 1" in text
+
+
+def test_what_cannot_be_read_is_counted_and_what_is_long_is_cut() -> None:
+    moments = [Moment(t_unix_s=T0, kind=HOSTILE, what=HOSTILE) for _ in range(MOMENTS_MAX + 5)]
+    worst = Incident(
+        id=HOSTILE, kind=HOSTILE, state=HOSTILE, title=HOSTILE, node=HOSTILE, job=HOSTILE, acked_by=HOSTILE,
+        findings=[{"why": 7}, {"kind": HOSTILE, "device": HOSTILE, "severity": HOSTILE, "why": [HOSTILE],
+                   "raw": [HOSTILE], "rule": HOSTILE, "type": HOSTILE}],
+        choice={"action": 7}, decision={"decision": HOSTILE, "rules": 7, "why": [HOSTILE]},
+        plans=[HOSTILE], runs=[HOSTILE], evidence=[{"state": HOSTILE, "node": HOSTILE, "text": HOSTILE}],
+        notes=[{"reason": HOSTILE, "t_unix_s": "x"}], links=[{"value": HOSTILE}], timeline=moments,
+    )  # fmt: skip
+    lines = incident_lines(worst, Picture(t_unix_s=T0))
+    assert not {"\x1b", "\u202e", "\x07"} & set("".join(lines))
+    assert max(map(len, lines)) < 2500
+    assert "what was weighed cannot be read" in "\n".join(lines)
+    assert "1 more cannot be read" in "\n".join(lines)
+    assert "  5 older moments are left out" in "\n".join(lines)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
+def test_from_the_list_to_the_incident_through_its_sections_and_on_to_its_node(size: tuple[int, int]) -> None:
+    world = opened()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4", "enter")
+        assert "gridctl incident show i-1" in world.text("foot") or size[0] == 40
+        await world.until(pilot, lambda: "moment 2" in world.page("incident"))
+        page = world.app.views["incident"].query_one(Page)
+        tops = [page.scroll_y]
+        for _ in range(6):
+            await pilot.press("right_curly_bracket")
+            tops.append(page.scroll_y)
+        assert tops == sorted(tops)
+        assert (tops[-1] == page.max_scroll_y > 0) or size[1] == 100
+        for _ in range(6):
+            await pilot.press("left_curly_bracket")
+        assert page.scroll_y == 0
+        await pilot.press("o", "1")
+        assert world.app.seen.name == "node"
+        await pilot.press("o", "1")
+        assert world.app.seen.name == "incident"
+        await pilot.press("o", "2")
+        assert world.app.seen.name == "job"
+        await pilot.press("escape", "o", "escape", "escape")
+        assert world.app.seen.name == "node"
+
+    play(world, test, size)
+
+
+def test_it_is_asked_for_when_its_row_changes_and_not_each_second() -> None:
+    world = opened()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4", "enter")
+        await world.until(pilot, lambda: "moment 2" in world.page("incident"))
+        for second in range(1, 5):
+            world.lines.put(Live(t_unix_s=T0 + second, health=HEALTH, nodes=NODES))
+            await world.until(pilot, lambda second=second: world.app.picture.t_unix_s == T0 + second)
+        assert world.answers.asked == [ASKS]
+        world.answers.known[ASKS] = Refused("unknown-incident", "there is no incident i-1")
+        world.lines.put(Live(t_unix_s=T0 + 5, incidents=[replace(ROW, state="closed")]))
+        await world.until(pilot, lambda: "OLD: there is no incident i-1" in world.page("incident"))
+        assert "moment 2" in world.page("incident"), "the last answer stays"
+        assert world.app.seen.has_class("old")
+        assert world.answers.asked == [ASKS] * 2
+        world.answers.known[ASKS] = INCIDENT
+        world.lines.put(Live(t_unix_s=T0 + 20))
+        await world.until(pilot, lambda: "OLD" not in world.page("incident"))
+        assert not world.app.seen.has_class("old")
+
+    play(world, test)
+
+
+def test_without_a_controller_the_last_answer_stays_and_says_how_old_it_is() -> None:
+    world = opened()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4", "enter")
+        await world.until(pilot, lambda: "moment 2" in world.page("incident"))
+        world.lines.put(None)
+        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("incident"))
+        assert "this was said at 13:46:40Z" in world.page("incident")
+        assert "moment 2" in world.page("incident")
+        world.lines.put(Live(t_unix_s=T0 + 9, whole=True, health=HEALTH, nodes=NODES))
+        await world.until(pilot, lambda: "OLD" not in world.page("incident"))
+        await world.until(pilot, lambda: world.answers.asked == [ASKS] * 2)
+
+    play(world, test)
+
+
+def test_what_the_list_knows_is_shown_while_nobody_answers() -> None:
+    world = opened(incident=NOBODY)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4", "enter")
+        await world.until(pilot, lambda: "the controller does not say" in world.page("incident"))
+        assert "ecc on n2" in world.page("incident")
+
+    play(world, test)
+
+
+def test_a_name_of_ten_thousand_letters_is_one_like_others() -> None:
+    world = AskedWorld(WHOLE, Live(t_unix_s=T0, incidents=[
+        IncidentRow(id=HOSTILE, state="open", kind="ecc", node=HOSTILE, title=HOSTILE)]))  # fmt: skip
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("4", "enter", "o", "escape")
+        assert short(HOSTILE, 20)[:10] in world.page("incident")
+        top, foot = (world.app.query_one(f"#{name}").region for name in ("top", "foot"))
+        assert (top.height, foot.height) == (1, 1)
+
+    play(world, test, (80, 24))

@@ -1,0 +1,201 @@
+"""A job in words and plots: what was told of it, since when, and what is asked for."""
+
+import math
+
+import pytest
+from msgspec.structs import replace
+from textual.pilot import Pilot
+
+from gridagent.wire import StepEntry
+from gridctl.errors import Refused
+from gridctl.model.fleet import Job, Rank
+from gridctl.model.live import JobRow, Live
+from gridctl.model.runs import Run, StepRun
+from gridctl.tui.data.series import JobPoints
+from gridctl.tui.views.chooser import Chooser
+from gridctl.tui.views.job import drawn
+from gridctl.tui.views.lists import ListView
+from support.console.asked_world import AskedWorld
+from support.console.console_world import HEALTH, HOSTILE, NODES, T0, WHOLE, play
+
+ROW = JobRow(name="llm", state="training", world_size=2, ranks=2, epoch=1, step=7, loss=2.5, step_s=0.25,
+             nodes=["n1", "n2"])  # fmt: skip
+RANK = Rank(job="llm", rank=0, node="n1", session="s", pid=1, epoch=1, step=7, state="training",
+            step_s_median=0.25, loss=2.5, t_step_unix_s=T0 - 3)  # fmt: skip
+LOST = replace(RANK, rank=1, node="n2", state="lost", loss=None, step_s_median=0.0)
+JOB = Job(name="llm", world_size=2, epoch=1, step=7, state="training", ranks=[RANK, LOST])
+STEPS = [StepEntry(step, T0 - 10 + step, 0.2, 3.0 - step / 10) for step in range(5)]
+CUT = {"cut_ms": 125.0, "epoch": 1, "boundary_step": 60, "outcome": "commit"}
+STEP = StepRun(name="cut", text="", state="done", values=["no", CUT, {"cut_ms": "x"}])
+RUN = Run(id="r-1", plan="p-1", incident="i-1", node="n2", job="llm", who="ann", state="done", steps=[STEP])
+
+
+def world_with(row: JobRow = ROW) -> AskedWorld:
+    world = AskedWorld(replace(WHOLE, jobs=[row], runs=[RUN]))
+    world.answers.known |= {"jobs": [JOB], "steps/llm": STEPS}
+    return world
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
+def test_plots_ranks_and_hand_overs_and_the_way_to_its_nodes(size: tuple[int, int]) -> None:
+    world = world_with()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "n2" in world.page("job") and "LOST" in world.page("job"))
+        world.lines.put(Live(t_unix_s=T0 + 1, jobs=[replace(ROW, step=8, loss=2.25, epoch=2)]))
+        await world.until(pilot, lambda: "lowest 2.25, highest 3" in world.page("job"))
+        text = world.page("job")
+        for words in (
+            "ranks:       2 of 2 at work",
+            "heard here since 1970-01-12 13:46:40 UTC",
+            "from step 0 on",
+            "4 s ago",
+            "0.250 s",
+            "epoch 1 -> 2, at step 8",
+            "r-1: DONE, from n2, by ann",
+            "commit: epoch 1 from step 60 on, pause 0.125 s",
+            "checkpoint:  not known",
+        ):
+            assert words in text, (words, text)
+        assert text.index("LOST") < text.index("training     "), "what does not train comes first"
+        plot = [line for line in text.splitlines() if "─" in line or any("⠀" < c <= "⣿" for c in line)]
+        assert len(plot) >= 8
+        assert max(map(len, plot)) <= size[0]
+        await pilot.press("enter")
+        nodes = world.app.views["nodes"]
+        assert isinstance(nodes, ListView)
+        assert str(nodes.where) == 'ranks~="^llm/"'
+
+    play(world, test, size)
+
+
+def test_letters_alone_where_the_app_says_so() -> None:
+    world = world_with()
+    world.app.views["job"].ascii = True
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "LOST" in world.page("job"))
+        assert world.page("job").isascii()
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("loss", [None, math.nan, math.inf, -math.inf, 1e308])
+def test_a_loss_that_is_no_number_breaks_nothing(loss: float | None) -> None:
+    world = world_with(replace(ROW, loss=loss))
+    world.answers.known["steps/llm"] = [*STEPS, StepEntry(5, T0 - 4, math.inf, loss)]
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "LOST" in world.page("job"))
+        world.lines.put(Live(t_unix_s=T0 + 1, jobs=[replace(ROW, step=8, loss=-1.0)]))
+        await world.until(pilot, lambda: "lowest -1" in world.page("job"))
+        if loss != 1e308:
+            assert "points have none, or what is no number" in world.page("job")
+
+    play(world, test)
+
+
+def test_before_a_loss_was_told_there_is_no_plot_of_it() -> None:
+    world = world_with(replace(ROW, loss=None, step_s=0.0))
+    world.answers.known["steps/llm"] = []
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "LOST" in world.page("job"))
+        assert "loss: no figure was told yet" in world.page("job")
+        assert "what was before is not known here" in world.page("job")
+
+    play(world, test)
+
+
+def test_ranks_are_asked_for_now_and_then_and_stay_when_nobody_answers() -> None:
+    world = world_with()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "LOST" in world.page("job"))
+        for second in range(1, 5):
+            world.lines.put(Live(t_unix_s=T0 + second, jobs=[replace(ROW, step=7 + second)]))
+            await world.until(pilot, lambda second=second: world.app.picture.t_unix_s == T0 + second)
+        assert world.answers.asked == ["jobs", "steps/llm"]
+        world.answers.known["jobs"] = Refused("unknown-job", "nobody trains")
+        world.lines.put(Live(t_unix_s=T0 + 5))
+        await world.until(pilot, lambda: "OLD: nobody trains" in world.page("job"))
+        assert "LOST" in world.page("job")
+        assert not world.app.seen.has_class("old"), "its row is told as ever"
+        world.lines.put(None)
+        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("job"))
+        assert world.app.seen.has_class("old")
+        assert "LOST" in world.page("job")
+        world.lines.put(Live(t_unix_s=T0 + 6, jobs=[]))
+        await world.until(pilot, lambda: "There is no job llm (any more)" in world.page("job"))
+
+    play(world, test)
+
+
+def test_a_name_from_outside_is_a_name_in_its_filter_too() -> None:
+    name = 'a"b.c/(d'
+    nodes = [replace(NODES[0], ranks=[f"{name}/0"]), NODES[1]]
+    world = AskedWorld(
+        Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=nodes, jobs=[replace(ROW, name=name)])
+    )
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter", "enter")
+        assert "1 of 2" in world.text("foot")
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10)])
+def test_text_from_outside_breaks_no_job(size: tuple[int, int]) -> None:
+    row = JobRow(name=HOSTILE, state=HOSTILE, world_size=1, ranks=1, epoch=1, step=1, nodes=[HOSTILE],
+                 missing=[HOSTILE])  # fmt: skip
+    rank = replace(RANK, node=HOSTILE, state=HOSTILE)
+    world = AskedWorld(replace(WHOLE, jobs=[row], runs=[replace(RUN, id=HOSTILE, job=HOSTILE, text=HOSTILE)]))
+    world.answers.known |= {"jobs": [replace(JOB, name=HOSTILE, ranks=[rank])], f"steps/{HOSTILE}": []}
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter")
+        await world.until(pilot, lambda: "RANK" in world.page("job"))
+        assert not {"\x1b", "\u202e", "\x07"} & set(world.page("job") + world.text("foot"))
+        assert max(map(len, world.page("job").splitlines())) < 1000
+        await pilot.press("o", "escape")
+
+    play(world, test, size)
+
+
+def test_points_of_the_console_stand_before_and_after_those_of_the_controller() -> None:
+    points = JobPoints(T0)
+    for at in (-20, -8, 5):
+        points.take(replace(ROW, step=at), T0 + at)
+    assert [point.t_unix_s - T0 for point in drawn(points, STEPS)] == [-20, -10, -9, -8, -7, -6, 5]
+    assert drawn(points, []) == points.points
+
+
+def test_what_belongs_to_it_has_keys_as_far_as_there_are_any() -> None:
+    nodes = [replace(NODES[0], name=f"m{at:02}") for at in range(40)]
+    nodes[33] = replace(nodes[33], verdict="faulty")
+    row = replace(ROW, nodes=[node.name for node in nodes])
+    world = AskedWorld(Live(t_unix_s=T0, whole=True, health=HEALTH, nodes=nodes, jobs=[row]))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("3", "enter", "o")
+        chooser = world.app.views["job"].query_one(Chooser)
+        assert chooser.has_class("open")
+        assert "1  node      m33" in chooser.text, "what is not well comes first"
+        assert "and 9 more: the lists have them" in chooser.text
+        await pilot.press("j", "k", "escape")
+        assert not chooser.has_class("open")
+        assert world.app.seen.name == "job", "Esc only closed it"
+        await pilot.press("o", "1")
+        assert "gridctl nodes m33" in world.text("foot")
+        await pilot.press("o", "9")
+        assert "gridctl nodes m33" in world.text("foot"), "a key without a thing does nothing"
+        await pilot.press("escape", "escape")
+        assert world.app.seen.name == "job"
+
+    play(world, test)

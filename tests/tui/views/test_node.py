@@ -1,0 +1,162 @@
+"""A node in words: its GPUs of late, why its verdict, and what holds no more."""
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+from textual.pilot import Pilot
+
+from gridctl.assess.decide import Choice
+from gridctl.assess.forecast import Forecast, Hazard, NodeHistory
+from gridctl.assess.outlook import NodeRisk
+from gridctl.assess.risk import Index, Part
+from gridctl.errors import Refused
+from gridctl.model.live import IncidentRow, Live, NodeRow
+from gridctl.tui.views.decision import Seen
+from support.console.asked_world import AskedWorld
+from support.console.console_world import CHOICE, FINDING, HEALTH, HOSTILE, INCIDENT, NODES, T0, play
+
+ROW = replace(NODES[1], power_w=[600, None], util_pct=[99, 0])
+FORECAST = Forecast(p_1h=0.1, p_6h=0.2, p_24h=0.91, p_24h_range=(0.5, 0.99), base_24h=0.01, remaining_h=2.0,
+                    basis="its own record", classes=[], hazard=Hazard(tail=0.1))  # fmt: skip
+RISK = NodeRisk(
+    node="n2", verdict="faulty", forecast=FORECAST, history=NodeHistory(), faults_30d=2,
+    choice=msgspec.convert(CHOICE, Choice),
+    indices=[Index(device="node", index=97, parts=[
+        Part(device="gpu:1", weight=0.95, what="ecc (fatal, decisive)", rule="xid.48")])],
+)  # fmt: skip
+FOUND = [
+    msgspec.convert(FINDING, Seen),
+    Seen(
+        device="ib:mlx5_0", kind="link_flap", severity="warning", why=["went down 3 times"], rule="port.flap"
+    ),
+]
+WHOLE = Live(
+    t_unix_s=T0, whole=True, health=HEALTH, nodes=[NODES[0], ROW, NODES[2]],
+    incidents=[
+        IncidentRow(id="i-1", state="open", kind="ecc", node="n2", title="ecc on n2", severity="fatal"),
+        IncidentRow(id="i-0", state="closed", kind="heat", node="n2", title="too hot", opened_unix_s=T0 - 99),
+        IncidentRow(id="i-9", state="closed", kind="heat", node="n1", title="another node"),
+    ],
+)  # fmt: skip
+
+
+def asked(whole: Live = WHOLE) -> AskedWorld:
+    world = AskedWorld(whole)
+    world.answers.known |= {"incident/i-1": INCIDENT, "risk/n2": RISK, "findings/n2": FOUND}
+    return world
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10), (300, 100)])
+def test_why_this_verdict_and_what_led_there(size: tuple[int, int]) -> None:
+    world = asked()
+
+    async def test(pilot: Pilot[None]) -> None:
+        for at in range(1, 8):  # before anybody opens it
+            row = replace(ROW, temp_c=[50, 20 + 10 * at], power_w=[100 * at, None])
+            world.lines.put(Live(t_unix_s=T0 + 10 * at, nodes=[row]))
+        await pilot.press("2", "j", "enter")
+        await world.until(pilot, lambda: "link_flap" in world.page("node"))
+        text = world.page("node")
+        for words in (
+            "verdict:  faulty", "f fatal", "90 °C", "GPUs, the last 10 min as far as this console has heard",
+            "| NVRM: Xid (PCI:0000:9b:00): 48", "ib:mlx5_0: link_flap: WARNING", "went down 3 times",
+            "node: 97 of 100", "takes 95%: ecc (fatal, decisive) (xid.48)", "base rate 0.01",
+            "REFUSED: no spare for one GPU", "i-1: ecc on n2", "in hand: ann", "sha256",
+            "i-0  closed", "too hot",
+        ):  # fmt: skip
+            assert words in text, (words, text)
+        assert "another node" not in text
+        assert text.index("NVRM") < text.index("Ports, and") < text.index("link_flap")
+        assert "▂▃▄▅▆▇█" in text, text
+        top, foot = (world.app.query_one(f"#{name}").region for name in ("top", "foot"))
+        assert (top.height, foot.height) == (1, 1)
+
+    play(world, test, size)
+
+
+def test_letters_alone_where_the_app_says_so() -> None:
+    world = asked()
+    world.app.views["node"].ascii = True
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "j", "enter")
+        await world.until(pilot, lambda: "link_flap" in world.page("node"))
+        assert world.page("node").replace("°", "").isascii()
+
+    play(world, test)
+
+
+def test_a_node_that_does_not_answer_is_marked_and_dimmed() -> None:
+    silent = replace(ROW, state="unreachable", verdict="blind", silent_since_unix_s=T0 - 60)
+    world = asked(replace(WHOLE, nodes=[silent]))
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "enter")
+        await world.until(pilot, lambda: "link_flap" in world.page("node"))
+        assert "OLD: the node does not answer, for 60 s" in world.page("node")
+        assert "OLD, nothing is heard, for 60 s" in world.page("node")
+        assert world.app.seen.has_class("old")
+        world.lines.put(Live(t_unix_s=T0 + 1, nodes=[replace(ROW, stale_since_unix_s=T0 - 100)]))
+        await world.until(pilot, lambda: "samples:  none, for 101 s" in world.page("node"))
+        assert "OLD, nothing is heard, for 101 s" in world.page("node")
+        assert not world.app.seen.has_class("old")
+
+    play(world, test)
+
+
+def test_it_is_asked_for_when_something_is_found_and_else_each_half_minute() -> None:
+    world = asked()
+    each = ["incident/i-1", "findings/n2", "risk/n2"]
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "j", "enter")
+        await world.until(pilot, lambda: "link_flap" in world.page("node"))
+        for second in range(1, 9):
+            world.lines.put(Live(t_unix_s=T0 + second, nodes=[replace(ROW, temp_c=[second, 90])]))
+            await world.until(pilot, lambda second=second: world.app.picture.t_unix_s == T0 + second)
+        assert world.answers.asked == each
+        world.lines.put(Live(t_unix_s=T0 + 9, nodes=[replace(ROW, devices="ff")]))
+        await world.until(pilot, lambda: world.answers.asked == each * 2)
+        world.lines.put(Live(t_unix_s=T0 + 40))
+        await world.until(pilot, lambda: world.answers.asked == each * 3)
+        world.answers.known["findings/n2"] = Refused("no", "not now")
+        world.lines.put(Live(t_unix_s=T0 + 70))
+        await world.until(pilot, lambda: "OLD: not now" in world.page("node"))
+        assert "link_flap" in world.page("node")
+        assert not world.app.seen.has_class("old"), "its row is told as ever"
+        world.lines.put(None)
+        await world.until(pilot, lambda: "OLD: no controller answers" in world.page("node"))
+        assert "link_flap" in world.page("node")
+
+    play(world, test)
+
+
+def test_a_fleet_without_the_node_any_more() -> None:
+    world = asked()
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "j", "enter")
+        world.lines.put(Live(t_unix_s=T0 + 1, gone=["n2"]))
+        await world.until(pilot, lambda: "There is no node n2 (any more)" in world.page("node"))
+        await pilot.press("o")
+        assert "nothing is known to belong" in world.text("foot")
+
+    play(world, test)
+
+
+@pytest.mark.parametrize("size", [(80, 24), (40, 10), (1, 1)])
+def test_text_from_outside_breaks_no_node(size: tuple[int, int]) -> None:
+    row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,
+                  devices="\x1b\u202e.", ranks=[HOSTILE], driver=HOSTILE)  # fmt: skip
+    world = asked(replace(WHOLE, nodes=[row], incidents=[]))
+    seen = Seen(device=HOSTILE, kind=HOSTILE, severity=HOSTILE, why=[HOSTILE], raw=[HOSTILE], rule=HOSTILE)
+    world.answers.known |= {f"risk/{HOSTILE}": RISK, f"findings/{HOSTILE}": [seen]}
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("2", "enter")
+        await world.until(pilot, lambda: "takes 95%" in world.page("node"))
+        assert not {"\x1b", "\u202e", "\x07"} & set(world.page("node") + world.text("foot"))
+        assert max(map(len, world.page("node").splitlines())) < 2500
+        await pilot.press("o", "1", "escape", "right_curly_bracket")
+
+    play(world, test, size)

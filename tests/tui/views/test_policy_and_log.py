@@ -1,0 +1,101 @@
+"""The views of policy and journal, without a controller."""
+
+from textual.pilot import Pilot
+from textual.widgets import Input
+
+from gridagent.journal import Record
+from gridctl.errors import ConfigError
+from gridctl.model.policy import Policy, XidOverride
+from gridctl.tui.views.log import LINES_MAX, LogView, Written, line_of
+from gridctl.tui.views.policy import SITE, rows
+from support.console.console_world import HOSTILE, WHOLE, World, play
+
+
+def record(seq: int, kind: str = "audit", **data: object) -> Record:
+    return Record(seq=seq, t_unix_s=1_000_000.0 + seq, kind=kind, actor="", data=dict(data), prev="", hash="")
+
+
+def log(world: World) -> LogView:
+    view = world.app.views["log"]
+    assert isinstance(view, LogView)
+    return view
+
+
+def test_what_the_site_says_stands_first_and_is_marked() -> None:
+    site = Policy(auto=True, xid={79: XidOverride(reason="our racks", severity="critical")})
+    first = list(rows(site))[:2]
+    assert [(row.rule, row.table) for row in first] == [("auto", SITE), ("xid.79", SITE)]
+    assert first[0].meaning == "yes (delivered: no)"
+    assert "our racks]" in first[1].meaning
+    plain = list(rows(Policy()))
+    assert not [row for row in plain if row.table == SITE]
+    assert {"caps.node_day", "slo.pause_ms", "xid.79", "xid.48"} <= {row.rule for row in plain}
+    keys = [f"{row.table} {row.rule} {row.kind}" for row in plain]
+    assert len(keys) == len(set(keys))
+
+
+def test_the_policy_is_a_list_with_a_filter_and_a_broken_file_is_said() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("7", "slash")
+        world.app.query_one("#line", Input).value = "/kind=setting & rule~=caps"
+        await pilot.press("enter")
+        assert "7 of " in world.text("foot")
+        assert "caps.node_day" in world.lines_of("policy")
+        await pilot.press("enter")
+        assert "caps.node_day: 1" in world.text("foot")
+
+        def broken() -> Policy:
+            raise ConfigError("policy.toml: caps is no table")
+
+        object.__setattr__(world.app.seat, "policy", broken)
+        await pilot.press("1", "7")
+        assert "caps is no table" in world.text("foot")
+        assert "caps.node_day" in world.lines_of("policy"), "what was read before stays"
+
+    play(world, test)
+
+
+def test_the_log_follows_its_end_and_says_what_is_missing() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("8")
+        await world.until(pilot, lambda: "not known from here on" in world.lines_of("log"))
+        log(world).on_written(Written([record(1, what="freeze", scope="fleet", who="ann", reason="stop")]))
+        log(world).on_written(Written([record(5, what="thaw", scope="fleet", who="ann", reason="go on")]))
+        await pilot.pause()
+        shown = world.lines_of("log")
+        assert "ann freeze fleet: stop" in shown
+        assert "3 records are not shown here" in shown
+        assert log(world).table.cursor == log(world).table.order[-1]
+        await pilot.press("k")
+        at = log(world).table.cursor
+        log(world).on_written(Written([record(6, what="freeze", who="bob")]))
+        assert log(world).table.cursor == at, "who reads is not dragged on"
+        log(world).on_written(Written([record(n) for n in range(7, 7 + LINES_MAX)]))
+        assert len(log(world).table.order) == LINES_MAX
+
+    play(world, test)
+
+
+def test_records_of_any_kind_and_version_are_lines() -> None:
+    odd = {"what": 7, "state": None, "type": "choice", "plan": 3, "why": HOSTILE, "reason": HOSTILE}
+    for kind in (*"finding decision plan gate run step incident notice lease note".split(), HOSTILE):
+        for data in ({}, odd):
+            line = line_of(record(1, kind, **data), 0)
+            assert line.text
+            assert len(line.text) <= 1_000
+
+
+def test_hostile_records_show_and_do_nothing() -> None:
+    world = World(WHOLE)
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("8")
+        log(world).on_written(Written([record(1, HOSTILE, node=HOSTILE, incident=HOSTILE, reason=HOSTILE)]))
+        await pilot.pause()
+        assert not {"\x1b", "\u202e", "\x07"} & set(world.lines_of("log"))
+
+    play(world, test)

@@ -1,0 +1,211 @@
+"""A recording in the place of the fleet: what the watchdog says of it then, however one came there."""
+
+import gzip
+import json
+import queue
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from textual.pilot import Pilot
+from textual.widgets import Input
+
+from gridctl.config import detect_policy
+from gridctl.errors import ConfigError, UsageError
+from gridctl.model.live_state import Picture
+from gridctl.model.policy import Policy
+from gridctl.ports.recording.reader import Recording, job_members
+from gridctl.replay.playback import Playback
+from gridctl.replay.player import Story
+from gridctl.tui.data.replay import END_S, Player, moment
+from support.console.console_world import WHOLE, World, play
+
+ECC = Path(__file__).parents[3] / "recordings/ecc-storm.jsonl.gz"
+POLICY = detect_policy(Policy())
+
+
+@pytest.fixture(autouse=True)
+def _closed() -> Iterator[None]:
+    yield
+    while OPEN:
+        OPEN.pop().close()
+
+
+OPEN: list[Story] = []
+
+
+def story(path: Path = ECC) -> Story:
+    OPEN.append(Story(path, POLICY))
+    return OPEN[-1]
+
+
+@pytest.mark.parametrize(
+    ("text", "to_s"),
+    [("start", 0), ("end", END_S), ("+10m", 700), ("-30s", 70), ("-1h", 0), ("90", 90), ("2:14", 134),
+     ("1:02:14", 3734), (" +1.5m ", 190)],
+)  # fmt: skip
+def test_moments(text: str, to_s: float) -> None:
+    assert moment(text, 100.0) == to_s
+
+
+@pytest.mark.parametrize("text", ["", "x", "1:2", "+", "10 m", "\u0661", "1e9"])
+def test_no_moments(text: str) -> None:
+    with pytest.raises(UsageError):
+        moment(text, 100.0)
+
+
+def test_at_the_end_it_says_what_replay_says() -> None:
+    recording = Recording(ECC)
+    header = recording.header
+    playback = Playback(POLICY, header.nodes, job_members(header.jobs))
+    lines = [line for record in recording.records() for line in playback.feed(record)]
+    recording.close()
+    told = story()
+    told.to(END_S)
+    assert told.ended
+    found = told.picture()
+    verdicts = {line["node"]: line["kind"] for line in lines if line["type"] == "verdict"}
+    assert {name: row.verdict for name, row in found.nodes.items()} == verdicts
+    incidents = [(line["node"], line["kind"]) for line in lines if line["type"] == "incident"]
+    assert [(row.node, row.kind) for row in found.incidents] == incidents
+    decided = [line["action"] for line in lines if line["type"] == "decision"]
+    assert found.incidents[-1].decision == decided[-1]
+    assert found.nodes["n2"].devices == "...c...."
+    assert found.jobs[0].step == 78
+    assert [spare.node for spare in found.spares] == ["n4"]
+
+
+@settings(max_examples=15, deadline=None)
+@given(st.lists(st.sampled_from([0.0, 1.0, 3.5, 8.4, 12.1, 20.0, 39.0, END_S]), min_size=1, max_size=5))
+def test_forth_and_back_is_the_same_as_straight_there(moments: list[float]) -> None:
+    jumping, straight = story(), story()
+    for to_s in moments:
+        jumping.to(to_s)
+    straight.to(moments[-1])
+    assert jumping.picture() == straight.picture()
+    assert list(jumping.events) == list(straight.events)
+
+
+def test_from_event_to_event() -> None:
+    told = story()
+    seen = []
+    while not told.ended:
+        told.to_next()
+        seen.append(round(told.t_s, 1))
+    assert seen[:3] == [3.3, 8.3, 10.3]
+    assert told.before() == pytest.approx(12.3)
+
+
+def damaged(tmp_path: Path, content: bytes) -> Path:
+    path = tmp_path / "damaged.jsonl"
+    path.write_bytes(content)
+    return path
+
+
+@pytest.mark.parametrize("content", [b"", b"\x00" * 100, b"{}\n", b'{"recording": "x"}\n', b"\x1f\x8bxx"])
+def test_what_is_no_recording_is_refused(tmp_path: Path, content: bytes) -> None:
+    with pytest.raises(ConfigError, match=r"damaged\.jsonl is no recording"):
+        story(damaged(tmp_path, content))
+
+
+def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
+    head, *rest = gzip.decompress(ECC.read_bytes()).splitlines()
+    odd = [
+        {
+            "t": 1.0,
+            "node": "n1",
+            "kind": "progress",
+            "job": 7,
+            "rank": 0,
+            "step": 1,
+            "loss": "x",
+            "epoch": [],
+        },
+        {"t": 1.0, "node": "n9", "kind": "note", "action": "drain", "text": "[red]"},
+        {"t": 1.0, "node": "n1", "kind": "sample", "device": 7, "v": 7},
+        {"t": 1.0, "node": "n1", "kind": "new"},
+    ]
+    lines = [head, *(json.dumps(each).encode() for each in odd), *rest, rest[-1][:20]]
+    told = story(damaged(tmp_path, b"\n".join(lines)))
+    told.to(END_S)
+    assert told.picture().nodes["n9"].state == "unreachable", "it has told nothing for long"
+    assert told.picture().nodes["n2"].verdict == "faulty"
+
+
+def test_the_same_twice_is_the_same_line_by_line() -> None:
+    def lines() -> list[object]:
+        now_s = [0.0]
+        player = Player(story(), "x", clock=lambda: now_s[0])
+        player.speed = 600
+        found: list[object] = []
+        for line in player.listen():
+            found.append(line)
+            now_s[0] += 0.01
+            if player._story.ended:
+                break
+            player._orders.put(player._on)  # a tick that does not wait
+        return found
+
+    first = lines()
+    assert first == lines()
+    assert len(first) > 3
+
+
+def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
+    orders: queue.Queue[str] = queue.Queue()
+
+    def player(what: str) -> Player:
+        orders.put(what)
+        if what == "none":
+            raise ConfigError("none is no recording")
+        return Player(story(), "ecc-storm")
+
+    world = World(WHOLE)
+    object.__setattr__(world.app.seat, "play", player)
+
+    async def types(pilot: Pilot[None], text: str) -> None:
+        await pilot.press("colon")
+        world.app.query_one("#line", Input).value = text
+        await pilot.press("enter")
+
+    async def test(pilot: Pilot[None]) -> None:
+        await pilot.press("p")
+        assert "nothing is replayed" in world.text("foot")
+        await types(pilot, ":seek +1m")
+        assert "nothing is replayed" in world.text("foot")
+        await types(pilot, ":replay none")
+        await world.until(pilot, lambda: "none is no recording" in world.text("foot"))
+        assert "prod" in world.text("top"), "the console is as it was"
+        await pilot.press("A")
+        await types(pilot, ":replay ecc-storm")
+        await world.until(pilot, lambda: "REPLAY 2026-11-01 03:12" in world.text("top"))
+        assert not world.app.acting.arming.left_s
+        await pilot.press("p")
+        await world.until(pilot, lambda: "PAUSED" in world.text("top"))
+        await types(pilot, ":seek end")
+        await world.until(pilot, lambda: "1 FAULTY" in world.text("top") and "ENDED" in world.text("top"))
+        await pilot.press("2")
+        assert "gpu:3: ecc_" in world.lines_of("nodes")
+        assert "n3" in world.lines_of("nodes")
+        await pilot.press("j", "a")
+        await pilot.press("escape", "A")
+        assert "this is a replay" in world.text("foot")
+        await types(pilot, ":seek 0:05")
+        await world.until(pilot, lambda: "1 SUSPECT" in world.text("top"))
+        await pilot.press("n")
+        await world.until(pilot, lambda: "+0:08 " in world.text("top"))
+        await pilot.press("N")
+        await world.until(pilot, lambda: "+0:03 " in world.text("top"))
+        await pilot.press("greater_than_sign", "p")
+        assert "x10" in world.text("top")
+        await types(pilot, ":live")
+        for _ in range(2):  # the thread that listened before may take one with it
+            world.lines.put(WHOLE)
+        await world.until(pilot, lambda: "prod" in world.text("top"))
+        assert set(world.app.picture.nodes) == {"n1", "n2", "n3"}
+        assert world.app.picture.nodes["n3"].verdict == "blind", "nothing of the replay is left"
+
+    play(world, test)
+    assert isinstance(world.app.picture, Picture)

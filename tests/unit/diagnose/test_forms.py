@@ -1,0 +1,110 @@
+"""Most lines of a large log are passed over: what is said of it is the same, and it is read once."""
+
+from collections.abc import Iterator
+from itertools import cycle
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from gridctl.diagnose import diagnose
+from gridctl.diagnose.hardware import Reader
+from gridctl.diagnose.input import text as sifting
+from gridctl.diagnose.input.prefilter import Sieve, form_of, holding
+from gridctl.diagnose.input.text import lines_with
+from gridctl.model.diagnosis import Material
+from gridctl.rules.tables import builtin
+from support.samples.hardware_lines import lines as hardware_lines
+from support.samples.log_lines import LITERALS, in_pieces
+from support.samples.log_lines import lines as any_lines
+
+DULL = (
+    "Feb 22 16:24:{n:02} n7 systemd[1]: Started Session {n} of user root.",
+    'Feb 22 16:24:{n:02} n7 kubelet[22]: level=info msg="SyncLoop" pod="web-{n:x}" event={{"ID":"{n:x}"}}',
+    "Feb 22 16:24:{n:02} n7 kernel: [ {n}.5] eth{n}: link becomes ready, {n} queues, {n} rings",
+)
+#: What stands in real logs and hardly in tests: long lines, NULs, carriage returns, colours, blank lines.
+HOSTILE = (
+    "x" * 9000,
+    "a, " * 3000,
+    " " * 500,
+    "\0",
+    "\r",
+    "\x1b[31m",
+    "\ufeff",
+    "é\u2028",
+    "[" * 50,
+    "0, 1, 2",
+)
+lines = st.one_of(
+    any_lines,
+    hardware_lines(),
+    st.sampled_from(HOSTILE),
+    st.builds(lambda line, n: line.format(n=n), st.sampled_from(DULL), st.integers(0, 59)),
+)
+texts = st.builds(
+    lambda lines, end, last: end.join(lines) + last,
+    st.lists(lines, max_size=40),
+    st.sampled_from(("\n", "\n", "\r\n")),
+    st.sampled_from(("", "\n")),
+)
+
+
+def said(given: list[Material]) -> bytes:
+    return msgspec.json.encode(diagnose(given))
+
+
+def said_of_every_line(given: list[Material]) -> bytes:
+    """The same where no line is passed over."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Sieve, "numbers", lambda _, piece: [range(piece.count("\n") + 1)] * 2)
+        return said(given)
+
+
+@settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
+@given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
+def test_what_is_passed_over_changes_nothing(inputs: list[tuple[str, set[int]]]) -> None:
+    given = [Material(f"m{n}", in_pieces(text, cuts)) for n, (text, cuts) in enumerate(inputs)]
+    assert said(given) == said_of_every_line(given)
+
+
+def test_every_line_that_means_something_is_found_in_a_large_log() -> None:
+    """One by one, so that none hides behind another."""
+    dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)
+    for line, wrapper in zip(LITERALS, cycle(("{}", "[ 17.25] {}", "{}\r"))):
+        given = [Material("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
+        assert said(given) == said_of_every_line(given), line
+
+
+@given(st.text(), st.text(alphabet=st.characters(exclude_characters="\n")), st.text())
+def test_the_form_of_a_line_holds_the_forms_of_its_words(before: str, word: str, after: str) -> None:
+    sieve = Sieve([holding(word)])
+    text = f"{before}{word}{after}"
+    for _ in range(2):  # the second time forms are known
+        assert before.count("\n") in sieve.numbers(text)[0]
+    assert form_of(text).count("\n") == text.count("\n")
+
+
+@pytest.mark.parametrize("word", ["Got ", "nobody has declared this"])
+def test_where_more_is_telling_than_is_held_the_rest_is_read(
+    word: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sifting, "_HELD_CHARS", 100)
+    pieces = [f"{n} {word}\n{n}\n" for n in range(50)]
+    sifted = Reader(builtin()).read(Material("m", lambda: iter(pieces)))
+    assert list(lines_with(sifted, word)) == [f"{n} {word}" for n in range(50)]
+
+
+def test_a_log_without_faults_is_read_once() -> None:
+    """A layer that reads all of it by itself takes as long as all others together: see `texts.sought`."""
+    ends = 0
+
+    def pieces() -> Iterator[str]:
+        nonlocal ends
+        yield "".join(f"{line.format(n=n)}\n" for n in range(60) for line in DULL)
+        ends += 1
+        yield DULL[0]
+
+    diagnose([Material("m", pieces)])
+    assert ends == 1

@@ -1,0 +1,184 @@
+"""A log that is larger than memory: read in pieces it means what it means as a whole."""
+
+import io
+import json
+import sys
+import tracemalloc
+from pathlib import Path
+
+import msgspec
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from gridctl.diagnose import LAYERS, diagnose
+from gridctl.diagnose.input import json_docs
+from gridctl.diagnose.input.text import all_lines, lines_of, lines_with
+from gridctl.errors import ConfigError
+from gridctl.model import diagnosis
+from gridctl.model.diagnosis import Material
+from gridctl.ports import inputs as opened
+from gridctl.ports.inputs import materials, whole_lines
+from support.samples.log_lines import (
+    LITERALS,
+    NOISE,
+    in_pieces,
+    lines,
+)
+
+MARKS = {b"\xff\xfe\0\0": "utf-32", b"\0\0\xfe\xff": "utf-32", b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16"}
+
+
+texts = st.lists(lines, max_size=40).map("\n".join)
+
+
+@settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
+@given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
+def test_in_pieces_every_layer_says_what_it_says_of_the_whole(inputs: list[tuple[str, set[int]]]) -> None:
+    whole = [Material(f"rank_{n}.quarantine", text) for n, (text, _) in enumerate(inputs)]
+    cut = [msgspec.structs.replace(m, text=in_pieces(t, c)) for m, (t, c) in zip(whole, inputs, strict=True)]
+    assert msgspec.json.encode(diagnose(cut)) == msgspec.json.encode(diagnose(whole))
+
+
+def test_the_lines_above_wake_every_layer_that_reads_lines() -> None:
+    """What no line wakes would be compared for nothing."""
+    texts = ["\n".join(LITERALS), *LITERALS]
+    awake = {layer.__name__ for layer in LAYERS for text in texts if list(layer([Material("m", text)]))}
+    assert awake >= {"nccl", "nic", "rdma", "torch_log", "flight_recorder", "slurm", "slurmstepd"}
+    assert awake >= {"progress", "checkpoint_files", "checkpoint_facts"}
+
+
+@given(st.text(alphabet="ab\n\r\ufeff{é"), st.sets(st.integers(0, 20)))
+def test_the_lines_are_those_of_the_whole(text: str, cuts: set[int]) -> None:
+    material = Material("m", in_pieces(text, cuts))
+    assert list(all_lines(material)) == list(lines_of(text))
+    assert list(lines_with(material, "a", "é")) == [n for n in lines_of(text) if "a" in n or "é" in n]
+    assert material.head(5) == text[:5]
+    assert material.whole() == text
+
+
+@given(st.binary(max_size=200) | st.text(alphabet="aé€😀\n\ufeff").map(str.encode), st.integers(1, 40))
+def test_blocks_of_bytes_are_the_text_of_them_all(raw: bytes, size: int) -> None:
+    pieces = list(whole_lines(raw[at : at + size] for at in range(0, len(raw), size)))
+    marked = next((name for mark, name in MARKS.items() if raw.startswith(mark)), "utf-8-sig")
+    assert "".join(pieces) == raw.decode(marked, errors="replace").replace("\0", "")
+    assert all(piece.endswith("\n") for piece in pieces[:-1])
+    assert all(pieces)
+
+
+@pytest.mark.parametrize("large", [False, True])
+@pytest.mark.parametrize(
+    ("begin", "encoding"),
+    [
+        ("", "utf-16"),
+        ("\ufeff", "utf-16-be"),
+        ("", "utf-16-le"),  # no mark: what is left without its NULs is ASCII
+        ("", "utf-32"),
+        ("", "utf-8-sig"),
+        ("\0" * 512, "utf-8"),  # what a crash leaves in a file
+        ("\x1b[32m", "utf-8"),
+        ("\x1b[m", "utf-16"),
+    ],
+)
+def test_a_loss_is_seen_in_any_encoding_and_colour(
+    begin: str, encoding: str, large: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if large:
+        monkeypatch.setattr(opened, "HELD_BYTES", 10)
+        monkeypatch.setattr(opened, "_BLOCK_BYTES", 64)
+    lost = "\x1b[0m\x1b[33mNVRM: \x1b[0mXid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."
+    path = tmp_path / "dmesg.txt"
+    path.write_bytes(f"{begin}[  1.0] {lost}\r\n[  2.0] usb 1-1: new device\r\n".encode(encoding))
+    with materials([path]) as given:
+        (found,) = diagnose(given)
+    assert (found.kind, found.xid, found.pci, found.raw_lines) == ("gpu_lost", 79, "0000:3b:00.0", 1)
+
+
+class Inputs:
+    """Files and a standard input, with hardly any room to hold them whole."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._folder = folder
+        monkeypatch.setattr(opened, "HELD_BYTES", 10)
+        monkeypatch.setattr(opened, "_BLOCK_BYTES", 64)
+
+    def file(self, text: str) -> Path:
+        path = self._folder / "large.log"
+        path.write_text(text, encoding="utf-8")
+        return path
+
+
+@pytest.fixture
+def inputs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Inputs:
+    return Inputs(tmp_path, monkeypatch)
+
+
+STORM = "\n".join(f"[ {n}.5] NVRM: Xid (PCI:0000:41:00): 31, pid={n}, name=é, Ch {n}" for n in range(40))
+
+
+def test_large_files_and_pipes_are_read_as_often_as_asked(
+    inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = inputs.file(STORM)
+    with path.open("rb") as redirected:
+        for stdin in (io.BytesIO(STORM.encode()), redirected):
+            monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(stdin))
+            with materials([path, Path("-")]) as given:
+                for material in given:
+                    both = zip(material.pieces(), material.pieces(), strict=True)
+                    assert "".join(one for one, other in both if one == other) == STORM
+                assert len(list(given[1].pieces())) > 10
+                assert diagnose(given[:1])[0].event_count == 40
+            sys.stdin.detach()
+
+
+def test_a_file_that_grows_is_read_as_far_as_it_went(inputs: Inputs) -> None:
+    path = inputs.file(STORM)
+    with materials([path]) as given, path.open("a") as file:
+        file.write("\nmore")
+        file.flush()
+        assert "".join(given[0].pieces()) == STORM
+
+
+def test_a_pipe_that_finds_no_room_is_refused_with_what_to_do(
+    inputs: Inputs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(**_: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(opened.tempfile, "TemporaryFile", full)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(STORM.encode())))
+    with pytest.raises(ConfigError, match="TMPDIR"), materials([Path("-")]):
+        pass
+
+
+@pytest.mark.parametrize("indent", [None, 1])
+def test_a_document_that_cannot_be_cut_is_refused_with_what_to_do(
+    indent: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (diagnosis, json_docs, opened):
+        monkeypatch.setattr(module, "WHOLE_CHARS_MAX", 2000)
+    rows = [{"t": n, "step": n, "loss": 1.5} for n in range(300)]
+    text = json.dumps(rows, indent=indent)
+    for form in (text, lambda: whole_lines([text.encode()])):
+        (said,) = diagnose([Material("rows.json", form)])
+        assert (said.kind, said.why.rule) == ("missing_data", "reading.too-large")
+        assert "one a line" in said.why.evidence[-1]
+    lines = "\n".join(json.dumps(row) for row in rows)
+    assert [one.why.rule for one in diagnose([Material("rows.jsonl", lines)])] == ["progress.well"]
+
+
+@pytest.mark.parametrize("noise", [*NOISE[:2], LITERALS[-1], *STORM.split("\n")[:1]])
+def test_memory_does_not_grow_with_the_log(noise: str) -> None:
+    """Of a log four times as long the peak is the same: nothing but counts and examples is kept."""
+
+    def peak_bytes(lines: int) -> int:
+        piece = f"{noise}\n" * 500
+        tracemalloc.start()
+        diagnose([Material("m", lambda: (piece for _ in range(lines // 500)))])
+        peak = tracemalloc.get_traced_memory()[1]
+        tracemalloc.stop()
+        return peak
+
+    peak_bytes(500)  # tables are loaded once
+    assert peak_bytes(20_000) < peak_bytes(5_000) + 500_000

@@ -1,0 +1,247 @@
+"""Windows, timetables, plans of maintenances, the acceptance test and serials."""
+
+import random
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from gridagent.wire import LoadReport
+from gridctl.assess import acceptance
+from gridctl.assess.timetable import Stop, order, rounds
+from gridctl.errors import Refused
+from gridctl.model.live import Saved
+from gridctl.model.maintenance import Case, Maintenance, Terms, Visit
+from gridctl.model.policy import Policy
+from gridctl.model.runs import Incident
+from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
+from gridctl.model.slurm_states import State
+from gridctl.runbook.maintenance import Scene, holds_again, plan
+from gridctl.runbook.maintenance_window import window
+from gridctl.runbook.quarantine import not_replaced, renamed
+from gridctl.runbook.slurm.drains import Seen, reason_of
+from support.samples.runbook_world import NOW, fleet
+
+NAMES = ("n1", "n2", "n3", "n4")
+
+
+def utc(text: str) -> float:
+    return datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp()
+
+
+@pytest.mark.parametrize(
+    ("text", "now", "start", "hours"),
+    [
+        ("Sat 02:00-06:00 Europe/Berlin", "2027-01-06 12:00", "2027-01-09 01:00", 4),
+        ("saturday 02:00-06:00 Europe/Berlin", "2027-07-07 12:00", "2027-07-10 00:00", 4),
+        ("Sat 02:00-06:00 Europe/Berlin", "2027-01-09 03:00", "2027-01-09 01:00", 4),  # it is open
+        ("Sat 02:00-06:00 Europe/Berlin", "2027-01-09 05:00", "2027-01-16 01:00", 4),  # just over
+        ("Fri 22:00-04:00 Asia/Kolkata", "2027-01-08 20:00", "2027-01-08 16:30", 6),  # Saturday there
+        ("Sun 01:00-05:00 Europe/Berlin", "2027-03-27 12:00", "2027-03-28 00:00", 3),  # an hour is skipped
+        ("Sun 02:30-05:00 Europe/Berlin", "2027-03-27 12:00", "2027-03-28 01:00", 2),  # its begin is
+        ("Sun 01:00-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-30 23:00", 5),  # one comes twice
+        ("Sun 02:30-05:00 Europe/Berlin", "2027-10-30 12:00", "2027-10-31 01:30", 2.5),  # its begin does
+        ("Sun 02:10-02:50 Europe/Berlin", "2027-03-27 12:00", "2027-04-04 00:10", 2 / 3),  # all of it is
+        ("2027-01-09 20:00-24:00 UTC", "2027-01-01 00:00", "2027-01-09 20:00", 4),
+        ("now+90m", "2027-01-01 00:00", "2027-01-01 00:00", 1.5),
+    ],
+)
+def test_windows_by_hand(text: str, now: str, start: str, hours: float) -> None:
+    assert window(text, utc(now)) == (utc(start), utc(start) + hours * 3600)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("", "Sat 02:00-06:00", "Sat 02:00-25:00 UTC", "Caturday 02:00-06:00 UTC", "now+0h"),
+        *(f"Sat 02:00-06:00 {zone}" for zone in ("Mars/Base", "../../etc/passwd", "Europe")),
+        *(f"{day} 23:00-06:00 UTC" for day in ("2020-01-01", "9999-12-31")),
+    ],
+)
+def test_what_is_no_window(text: str) -> None:
+    with pytest.raises(Refused, match="window"):
+        window(text, NOW)
+
+
+STOPS = st.lists(
+    st.builds(
+        Stop,
+        node=st.integers(0, 99).map(str),
+        rack=st.sampled_from("abc"),
+        kind=st.sampled_from("xy"),
+        ranks=st.integers(0, 3),
+        spares=st.integers(0, 1),
+        priority=st.integers(0, 2),
+    ),
+    unique_by=lambda its: its.node,
+)
+
+
+@given(STOPS, st.integers(0, 5), st.integers(1, 4), st.integers(1, 3), st.randoms(use_true_random=False))
+def test_rounds_against_a_slow_twin(
+    stops: list[Stop], spares: int, parallel: int, per_rack: int, chance: random.Random
+) -> None:
+    def fits(together: list[Stop]) -> bool:
+        taken = [sum(its.ranks + its.spares for its in together if its.kind == kind) for kind in "xy"]
+        racks = Counter(its.rack for its in together)
+        return len(together) <= parallel and max(racks.values()) <= per_rack and max(taken) <= spares
+
+    slowly: dict[Stop, int | None] = {}
+    for stop in sorted(stops, key=order):
+        rooms = (at for at in range(len(stops)) if fits([stop, *(s for s in slowly if slowly[s] == at)]))
+        slowly[stop] = next(rooms, None)
+    shuffled = chance.sample(stops, len(stops))
+    assert dict(rounds(shuffled, {"x": spares, "y": spares}, parallel, per_rack)) == slowly
+
+
+def scene(changes: dict[str, dict[str, Any]] | None = None, **more: Any) -> Scene:
+    told = {name: {"resets": ["renew", "reboot"], **(changes or {}).get(name, {})} for name in NAMES}
+    return Scene(NOW, fleet(**told), **{"policy": Policy(), **more})
+
+
+def planned(there: Scene, *others: Maintenance, **terms: Any) -> Maintenance:
+    wanted = {"nodes": "n[1-4]", "window": "now+4h", "checkpoint_age_s": 0, **terms}
+    return plan("m-1", Terms(**wanted), there, list(others))
+
+
+def whys(made: Maintenance) -> dict[str, str]:
+    return {visit.node: visit.why for visit in made.visits if visit.why}
+
+
+def minutes(made: Maintenance) -> list[tuple[str, float | None]]:
+    return [(its.node, (its.at_unix_s - NOW) / 60 if its.at_unix_s else None) for its in made.visits]
+
+
+def test_the_spare_goes_first_and_one_spare_allows_one_at_a_time() -> None:
+    made = planned(scene(), max_parallel=4, per_rack=4)
+    assert (minutes(made), whys(made)) == ([("n4", 0), ("n1", 25), ("n2", 50), ("n3", 75)], {})
+
+
+def test_what_does_not_fit_into_the_window_is_said() -> None:
+    made = planned(scene(), window="now+1h")
+    assert whys(made) == dict.fromkeys(("n2", "n3"), "no time is left for it")
+    assert "2 of 4 nodes" in made.notes[0]
+    with pytest.raises(Refused, match="no time is left"):
+        planned(scene(), window="now+20m")
+
+
+def test_no_spare_in_the_rack() -> None:
+    apart = {"n4": {"rack": "r2"}}
+    assert "may go to another" in whys(planned(scene(apart)))["n1"]
+    strict = planned(scene(apart, policy=Policy(require_same_rack=True)))
+    assert whys(strict) == dict.fromkeys(NAMES[:3], "too few spares in its rack")
+
+
+def test_a_job_needs_a_fresh_checkpoint() -> None:
+    def waits(age_s: float, state: str) -> bool:
+        last = Saved(job="lm", step=1, t_unix_s=NOW - age_s, path="p", state=state)
+        return "no checkpoint" in whys(planned(scene(saved={"lm": last}), checkpoint_age_s=600)).get("n1", "")
+
+    assert [waits(60, "written"), waits(601, "written"), waits(60, "rejected")] == [False, True, True]
+
+
+def test_what_people_have_and_what_cannot_be_moved_is_left_alone() -> None:
+    theirs = Reservation(name="bo", nodes=["n3"], start_unix_s=int(NOW), end_unix_s=int(NOW) + 86400)
+    drained = SlurmNode(name="n1", state=State("IDLE", ("DRAIN",)), reason="bad cable", reason_by="bo")
+    job = SlurmJob(id=7, name="x", user="bo", state="RUNNING", nodes=["n4"], priority=1, end_unix_s=None)
+    cordon = {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": "fan"}
+    said = whys(planned(scene({"n2": cordon}, slurm=Seen([drained], [theirs]), slurm_jobs=[job])))
+    for name, part in zip(NAMES, ("bad cable", "nhc has", "reservation bo", "job 7"), strict=True):
+        assert part in said[name]
+
+
+def test_a_drain_by_our_own_command_is_somebodys_too() -> None:
+    def drained(name: str, why: str) -> SlurmNode:
+        return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
+
+    there = scene(slurm=Seen([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
+    assert list(whys(planned(there))) == ["n1"]
+
+
+def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
+    visit = Visit(node="n2", jobs=["lm"], allocations=["7"])
+    over = scene({name: {"ranks": []} for name in NAMES}, holds=True)
+    assert holds_again(scene(holds=True), visit)
+    assert not holds_again(over, visit)
+    assert holds_again(over, replace(visit, pooled=True))
+
+
+def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
+    ways = [{"action": a, "cost": {"gpu_h": h}} for a, h in (("watch", saved_gpu_h + 1), ("swap_now", 1))]
+    about = {"id": f"i-{node}", "kind": "ecc", "state": "open", "title": "ecc", "opened_unix_s": NOW}
+    choice = {"action": "swap_in_window", "alternatives": ways}
+    return Incident(**about, node=node, job="lm", choice=choice, findings=[{"action": asked}])
+
+
+def test_what_was_put_off_lands_in_the_next_window_by_cost_for_each_gpu_hour_saved() -> None:
+    there = scene(
+        incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n3", 50, "reset_gpu_before_reuse")]
+    )
+    made = planned(there, nodes="n4")
+    assert [(its.node, its.work) for its in made.visits] == [
+        ("n3", "reboot"),
+        ("n1", "reboot"),
+        ("n4", "command"),
+    ]
+    assert [its.node for its in planned(there, nodes="n4", deferred=False).visits] == ["n4"]
+    later = planned(there, replace(made, state="scheduled"), nodes="n2", window="2030-01-01 02:00-06:00 UTC")
+    assert [its.node for its in later.visits] == ["n2"]
+
+
+def test_a_renewal_does_not_stand_in_for_what_was_put_off() -> None:
+    there = scene(incidents=[put_off("n1", 2, "reset_gpu_before_reuse"), put_off("n2", 1, "inspect_cable")])
+    works = [(its.node, its.work, its.renews) for its in planned(there, nodes="n[1-2]").visits]
+    assert works == [("n1", "reboot", True), ("n2", "evict", False)]
+    assert {its.work for its in planned(there, nodes="n[1-2]", work="repair").visits} == {"repair"}
+
+
+def test_windows_that_overlap_share_no_node() -> None:
+    first = replace(planned(scene(), nodes="n[1-2]"), state="running")
+    with pytest.raises(Refused, match="m-1 has n2 at that time"):
+        planned(scene(), first, nodes="n[2-3]")
+    assert "count against the limits of each" in planned(scene(), first, nodes="n3").notes[-1]
+    assert planned(scene(), first, nodes="n2", window="2030-01-01 02:00-06:00 UTC").visits
+
+
+@given(st.floats(0, 100_000))
+def test_the_tiers_add_up_to_the_soak(soak_s: float) -> None:
+    loads_s = [seconds for _, seconds in acceptance.tiers(soak_s)]
+    assert (loads_s[0], sum(loads_s)) == (0, pytest.approx(soak_s))
+    assert max(loads_s) <= acceptance.LOAD_S_MAX
+
+
+@pytest.mark.parametrize(
+    ("after", "fault"),
+    [
+        ({"ecc_dbe_total": 4, "ecc_sbe_total": 15}, ""),
+        ({"ecc_dbe_total": 5, "ecc_sbe_total": 5}, "ecc_dbe went from 4 to 5"),
+        ({"ecc_dbe_total": 4, "ecc_sbe_total": 16}, "ecc_sbe went from 5 to 16"),
+        ({"ecc_dbe_total": 0, "ecc_sbe_total": 5}, "ecc_dbe went from 4 to 0"),
+        ({"ecc_sbe_total": 5}, "ecc_dbe is not told any more"),
+        ({"ecc_dbe_total": 4, "ecc_sbe_total": 5, "remap_pending": 1}, "remap_pending is 1"),
+    ],
+)
+def test_counters_under_load(after: dict[str, float], fault: str) -> None:
+    report = LoadReport(0, "", {"gpu:0": {"ecc_dbe_total": 4, "ecc_sbe_total": 5}}, {"gpu:0": after})
+    assert list(acceptance.faults(report, 1)) == [f"gpu:0: {fault}"] * bool(fault)
+
+
+def test_blind_has_not_passed() -> None:
+    silent = LoadReport(0, "", {"gpu:0": {"temp_c": 40}}, {})
+    assert list(acceptance.faults(silent, 1)) == ["0 of 1 GPUs tell of themselves", "gpu:0 has fallen silent"]
+
+
+def test_a_replacement_is_known_by_its_serials() -> None:
+    before = {"chassis": "SN1", "gpu:0": "A", "gpu:1": "B"}
+    hardware = {"chassis": "SN4", "gpu:0": "Z"}
+    case = Case(node="n9", reason="", since_unix_s=0, due_unix_s=0, hardware=hardware, incidents=[])
+    assert not not_replaced("n1", before, {**before, "gpu:1": "C"}, [case])
+    assert "same machine" in not_replaced("n1", before, {**before, "gpu:0": "B", "gpu:1": "A"}, [case])
+    assert "comes from n9" in not_replaced("n1", before, {**before, "gpu:1": "Z"}, [case])
+    assert "no serial" in not_replaced("n1", {}, {}, [])
+    assert list(renamed([case], fleet())) == ["n4"]
+    assert not renamed([case], fleet(n3={"serial": "SN4"})), "a maker's placeholder"

@@ -1,0 +1,112 @@
+"""Which source a plan takes, who is whose buddy, when a job may be fenced: on a fleet that is plain data."""
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from gridagent.wire import Cadence, Following, Protection, Replication, Snapshot
+from gridctl.errors import Refused
+from gridctl.model.fleet import Node, jobs
+from gridctl.model.plans import Request
+from gridctl.model.policy import Policy
+from gridctl.runbook import fence
+from gridctl.runbook.replication import buddies
+from gridctl.runbook.standby import to_ask
+from gridctl.runbook.swap.selection import Selection, select
+from gridctl.runbook.swap.sources import Copy, Shelves
+from support.samples.runbook_world import JOB, NOW, fleet, node, rank, spare, status
+
+
+def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:
+    """Rank 1 has died in step 50."""
+    its = Protection(
+        attempts=True, sharded=sharded, replication=Replication("0123abcd", Cadence(5), rewinds=[[0, 40]])
+    )
+    following = Following("h", JOB, 1, "s1", True, "orphaned", **standby) if standby else None
+    return fleet(
+        n1={"ranks": [rank(0, state="standing", ward=2, protection=its)]},
+        n2={"ranks": [rank(1, state="lost", connected=False, protection=its)]},
+        n3={"ranks": [rank(2, state="standing", ward=1, protection=its)]},
+        n4={"spares": [spare(following=following)]},
+    )
+
+
+def recovery(nodes: dict[str, Node], shelves: Shelves | None = None, **wish: Any) -> Selection:
+    return select(Request(runbook="recover-rank", job=JOB, **wish), nodes, Policy(), shelves=shelves)
+
+
+@pytest.mark.parametrize(
+    ("sharded", "standby", "source", "proven"),
+    [
+        (True, {"step": 50}, "standby", True),
+        (True, {"step": 49, "tail": True}, "standby", False),
+        (False, {"step": 49}, "standby", False),
+        (False, {"step": 12}, "replica", False),
+    ],
+)
+def test_a_standby_serves_as_far_as_it_has_come(
+    sharded: bool, standby: dict[str, Any], source: str, proven: bool
+) -> None:
+    found = recovery(stands(sharded=sharded, **standby))
+    assert (found.way.live, not found.blockers) == ({1: source}, proven)
+
+
+def test_before_a_take_over_only_those_are_spared_a_question_who_have_just_told_that_the_job_stands() -> None:
+    nodes = stands(sharded=False, step=50)
+    (job,) = jobs(nodes.values())
+    assert to_ask(job, nodes, NOW + 0.1) == {"n4"}
+    assert to_ask(job, nodes, NOW + 1) == to_ask(job, nodes, NOW - 1) == nodes.keys()
+    assert to_ask(replace(job, state="incomplete"), nodes, NOW) == nodes.keys()
+    assert to_ask(job, {**nodes, "n2": replace(nodes["n2"], reachable=False)}, NOW) == {"n2", "n4"}
+
+
+@pytest.mark.parametrize("standby", [{}, {"step": 49}, {"step": 48, "tail": True}])
+def test_no_other_shard_is_taken_for_a_dead_ranks(standby: dict[str, Any]) -> None:
+    with pytest.raises(Refused, match="no other rank has its shard"):
+        recovery(stands(sharded=True, **standby))
+
+
+TIER = st.sampled_from(["memory", "disk", "remote"])
+
+
+@example({(number, step, "disk") for number in range(3) for step in (40, 45)})
+@given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40, 45]), TIER), min_size=5))
+def test_all_go_back_to_the_newest_step_that_all_have(there: set[tuple[int, int, str]]) -> None:
+    """Step 45 was rolled back once."""
+    shelves = Shelves(
+        [Copy("n1", Snapshot("0123abcd", number, 0, step, tier)) for number, step, tier in there], ""
+    )
+    whole = [step for step in (20, 30, 40) if len({number for number, its, _ in there if its == step}) == 3]
+    if not whole:
+        with pytest.raises(Refused, match="requeue"):
+            recovery(stands(sharded=True), shelves)
+        return
+    way = recovery(stands(sharded=True), shelves).way
+    assert way.steps_lost == 50 - whole[-1]
+    for number, copy in way.back.items():
+        nearest = next(tier for tier in ("memory", "disk", "remote") if (number, whole[-1], tier) in there)
+        assert (copy.snapshot.rank, copy.snapshot.step, copy.snapshot.tier) == (number, whole[-1], nearest)
+
+
+@given(st.lists(st.sampled_from("abc"), min_size=2, max_size=12))
+def test_each_node_keeps_one_others_copies_and_of_another_rack_where_that_can_be(racks: list[str]) -> None:
+    nodes = {f"n{at}": node(status(f"n{at}", rack=rack)) for at, rack in enumerate(racks)}
+    found = buddies(nodes, nodes)
+    assert set(found.values()) == nodes.keys()
+    assert all(name != buddy for name, buddy in found.items())
+    near = sum(nodes[name].rack == nodes[buddy].rack for name, buddy in found.items())
+    assert near == max(0, 2 * max(Counter(racks).values()) - len(racks))
+
+
+@pytest.mark.parametrize(
+    ("quiet_s", "attempts", "why"), [(0.2, True, "does not hang"), (60, False, "would end")]
+)
+def test_a_job_that_trains_or_would_end_is_not_fenced(quiet_s: float, attempts: bool, why: str) -> None:
+    told = {"t_step_unix_s": NOW - quiet_s, "protection": Protection(attempts=attempts)}
+    nodes = fleet(**{f"n{at + 1}": {"ranks": [rank(at, **told)]} for at in range(3)})
+    with pytest.raises(Refused, match=why):
+        fence.build(Request(node="n2"), jobs(nodes.values())[0], nodes)
