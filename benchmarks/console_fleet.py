@@ -49,7 +49,7 @@ class Fleet:
         self.names = [f"r{at // RACK_NODES:03}-n{at % RACK_NODES:02}" for at in range(nodes)]
         self._chance = random.Random(5)
         self._begun_unix_s = time.time()
-        self._hear = self.controller.devices.feed  # what detection costs, benchmarks/ingest.py says
+        self._hear = self.controller.fleet.devices.feed  # what detection costs, benchmarks/ingest.py says
         self._seq = 0
         self._figures = [
             [[self._chance.gauss(62, 6), self._chance.gauss(640, 30), 97.0] for _ in range(GPUS)]
@@ -57,7 +57,7 @@ class Fleet:
         ]
         for at in range(nodes):
             self._tell_status(at)
-        self.controller.sentinel.nodes_changed(self.controller.nodes.values())
+        self.controller.sentinel.nodes_changed(self.controller.fleet.nodes.values())
         hear, self._hear = self._hear, self.controller._heard  # once detection hears of all of them
         for at in range(nodes):
             self._tell_samples(at)
@@ -111,7 +111,7 @@ class Fleet:
             ranks=[] if spare else self._ranks(at),
             spares=[SpareStatus(session=f"s-{at}", pid=7, connected=True, state="parked")] if spare else [],
         )
-        self.controller.poll.nodes[name] = Node(
+        self.controller.fleet.poll.nodes[name] = Node(
             name=name,
             url=url,
             rack=rack,

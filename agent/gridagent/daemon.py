@@ -36,11 +36,12 @@ from gridagent.ops.supervisors import SupervisorEnd
 from gridagent.peers import Meetings
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
-from gridagent.telemetry import Source, open_source
+from gridagent.telemetry import Source
 from gridagent.telemetry.gpu.source import Gpus
 from gridagent.telemetry.heartbeat import Beat
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
+from gridagent.telemetry.registry import open_source
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, NodeStatus
 

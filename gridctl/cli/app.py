@@ -16,56 +16,73 @@ from gridctl.cli.output import on_terminal, open_streams, say
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 
-#: Every command in the order of the help, and the function or group that it is.
-_COMMANDS = {
-    "init": "trust:init",
-    "enroll": "trust:enroll",
-    "grant": "trust:grant",
-    "revoke": "trust:revoke",
-    "fleet": "fleet:fleet",
-    "nodes": "fleet:nodes",
-    "jobs": "fleet:jobs",
-    "spares": "spares:app",
-    "topology": "topology:topology",
-    "latency": "topology:latency",
-    "freeze": "freeze:freeze",
-    "thaw": "freeze:thaw",
-    "uncordon": "cordons:uncordon",
-    "replicate": "standby:replicate",
-    "incidents": "incidents:incidents",
-    "ask": "ask:ask",
-    "sql": "ask:sql",
-    "diagnose": "diagnose:diagnose",
-    "risk": "risk:risk",
-    "review": "review:review",
-    "collect": "collect:collect",
-    "record": "record:record",
-    "replay": "replay:replay",
-    "simulate": "simulate:simulate",
-    "demo": "demo:demo",
-    "watch": "watch:watch",
-    "tui": "tui:tui",
-    "doctor": "doctor:doctor",
-    "version": "about:version",
-    "swap": "swap:app",
-    "recover": "recover:app",
-    "standby": "standby:app",
-    "checkpoint": "checkpoint:app",
-    "slurm": "slurm:app",
-    "maintain": "maintain:app",
-    "quarantine": "quarantine:app",
-    "degrade": "degrade:app",
-    "reset": "reset:app",
-    "run": "run:app",
-    "incident": "incident:app",
-    "journal": "journal:app",
-    "audit": "audit:app",
-    "notify": "notify:app",
-    "history": "history:app",
-    "policy": "policy:app",
-    "detect": "detect:app",
-    "help": "about:app",
+#: Task -> command -> (its file and name in commands/, summary). The summaries spare `--help` all imports.
+_TASKS = {
+    "Set up": {
+        "init": ("trust:init", "Create a fleet: a private CA and your certificate."),
+        "enroll": ("trust:enroll", "Add a node and print its one-time join token."),
+        "grant": ("trust:grant", "Give a colleague a certificate."),
+        "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
+        "watch": ("watch:watch", "Run the controller in this terminal."),
+        "doctor": ("doctor:doctor", "Check the set-up and say what to fix."),
+    },
+    "Monitor": {
+        "tui": ("tui:tui", "Open the console."),
+        "fleet": ("fleet:fleet", "Show the fleet at a glance."),
+        "nodes": ("fleet:nodes", "List nodes and what runs on them."),
+        "jobs": ("fleet:jobs", "List training jobs and their ranks."),
+        "risk": ("risk:risk", "Show each node's failure risk and the recommended action."),
+        "topology": ("topology:topology", "Show racks, switches and cooling zones."),
+        "latency": ("topology:latency", "Measure the latency between nodes."),
+    },
+    "Handle an incident": {
+        "incidents": ("incidents:incidents", "List open incidents."),
+        "incident": ("incident:app", "Show, acknowledge, close or report an incident."),
+        "diagnose": ("diagnose:diagnose", "Explain a log or a tool's output."),
+        "collect": ("collect:collect", "Collect evidence from a node."),
+        "swap": ("swap:app", "Move a node's ranks to spares while the job runs."),
+        "recover": ("recover:app", "Recover a job that lost a rank, hangs or diverged."),
+        "degrade": ("degrade:app", "Keep a slow or hot node in its job, with less load."),
+        "reset": ("reset:app", "Reset an idle GPU or reboot an idle node."),
+        "run": ("run:app", "Follow, abort, roll back or resume a run."),
+        "freeze": ("freeze:freeze", "Stop all actions on the fleet or on a job."),
+        "thaw": ("freeze:thaw", "End a freeze."),
+    },
+    "Protect a job": {
+        "spares": ("spares:app", "List spares, and hold them as Slurm jobs."),
+        "standby": ("standby:app", "Add, list or drop hot standbys."),
+        "replicate": ("standby:replicate", "Keep snapshots of a job in other nodes' memory."),
+        "checkpoint": ("checkpoint:app", "Take, verify and restore checkpoints."),
+    },
+    "Maintain nodes": {
+        "maintain": ("maintain:app", "Plan and run a maintenance window."),
+        "quarantine": ("quarantine:app", "Keep nodes out of service until they pass a test."),
+        "uncordon": ("cordons:uncordon", "Return a repaired node to service."),
+        "slurm": ("slurm:app", "Query and change Slurm's nodes, jobs and reservations."),
+    },
+    "Look back": {
+        "ask": ("ask:ask", "Run a saved query on the history."),
+        "sql": ("ask:sql", "Run SQL on the history."),
+        "review": ("review:review", "Write a weekly review."),
+        "audit": ("audit:app", "Verify the audit trail, and show who did what."),
+        "journal": ("journal:app", "Verify the journal's hash chain."),
+        "history": ("history:app", "Compact, export or import the history."),
+    },
+    "Tune alerts": {
+        "notify": ("notify:app", "Test, inspect or silence notifications."),
+        "policy": ("policy:app", "List the detection rules and explain one."),
+        "record": ("record:record", "Record the fleet's telemetry to a file."),
+        "replay": ("replay:replay", "Run the watchdog on a recording."),
+        "simulate": ("simulate:simulate", "Generate a recording of a simulated fleet."),
+        "detect": ("detect:app", "Score the watchdog on labelled recordings."),
+    },
+    "Learn": {
+        "demo": ("demo:demo", "Lose a node of a real training job on this machine."),
+        "help": ("about:app", "Explain exit codes."),
+        "version": ("about:version", "Print the version."),
+    },
 }
+_COMMANDS = {name: place for commands in _TASKS.values() for name, (place, _) in commands.items()}
 
 
 class _Commands(Mapping[str, Any]):
@@ -77,13 +94,13 @@ class _Commands(Mapping[str, Any]):
     def __getitem__(self, name: str) -> Any:
         if name not in self._made:
             module, _, member = _COMMANDS[name].partition(":")
-            room = import_module(f"gridctl.cli.commands.{module}")
-            found = getattr(room, member)
+            file = import_module(f"gridctl.cli.commands.{module}")
+            found = getattr(file, member)
             maker = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
             if isinstance(found, typer.Typer):
                 maker.add_typer(found, name=name)
             else:
-                maker.command(name, cls=getattr(room, "OwnParsing", None))(found)
+                maker.command(name, cls=getattr(file, "OwnParsing", None))(found)
             self._made[name] = typer.main.get_group(maker).commands[name]
         return self._made[name]
 
@@ -97,6 +114,12 @@ class _Commands(Mapping[str, Any]):
 class _Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes | {"commands": _Commands()})
+
+    def format_commands(self, _context: Any, formatter: Any) -> None:
+        width = max(map(len, _COMMANDS))
+        for task, commands in _TASKS.items():
+            with formatter.section(task):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
 
 
 root = typer.Typer(
@@ -129,6 +152,7 @@ def _root(
     ] = False,
 ) -> None:
     context.obj = Console(Home.find(), read_only=read_only)
+    context.meta["run"] = run  # for `tui --plain`
     context.call_on_close(context.obj.close)
     if context.invoked_subcommand is None:
         _alone(context)

@@ -103,8 +103,8 @@ async def _let_join(controller: "Controller", listen: str) -> Callable[[], Await
         raise ConfigError(f"--listen {listen}: HOST:PORT is needed, with a port up to 65535")
 
     def audit(data: dict[str, Any]) -> None:
-        controller.ledger.append("audit", {"what": "join", **data})
+        controller.fleet.ledger.append("audit", {"what": "join", **data})
 
-    url, stop = await serve_join(Authority(controller.home.trust), host.strip("[]"), int(port), audit)
+    url, stop = await serve_join(Authority(controller.fleet.home.trust), host.strip("[]"), int(port), audit)
     logging.getLogger("gridctl.control").info("nodes join at %s", url)
     return stop

@@ -20,8 +20,8 @@ from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Incident, Run
 from gridctl.notify.schedule import Past
 from gridctl.runbook.engine import progress
+from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.progress import Progress
-from gridctl.runbook.swap.spares import Claims
 
 #: Who confirms what a site has armed, and drives it.
 POLICY = "policy"
@@ -229,3 +229,11 @@ class Ledger:
     def unended(self) -> Iterator[str]:
         """Runs that have not come to an end."""
         return (run for run, (_, state) in self.runs.items() if state.state not in ENDS)
+
+
+def close_incident(ledger: Ledger, incident: str, why: str) -> None:
+    """The reason of an incident is gone. Raises `Refused` if the journal cannot be written."""
+    found = ledger.incidents.get(incident)
+    if found and found.state == "open":
+        data = {"incident": incident, "state": "closed", "kind": found.kind, "node": found.node}
+        ledger.append("incident", {**data, "title": why})

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 from textual import events
 from textual.app import ComposeResult
-from textual.binding import BindingType
+from textual.binding import Binding, BindingType
 from textual.command import Provider
 from textual.filter import LineFilter
 from textual.screen import ModalScreen
@@ -27,6 +27,7 @@ from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
 from gridctl.tui.data.feed import Feed, Lost, Lull, Told, in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
+from gridctl.tui.settings.keys import bindings
 from gridctl.tui.settings.preferences import Seat
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
@@ -35,13 +36,16 @@ from gridctl.tui.terminal.screen_diff import GlassApp
 from gridctl.tui.typeahead import at_once
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
+from gridctl.tui.views.detail import Page, PageView
 from gridctl.tui.views.fleet import FleetView
 from gridctl.tui.views.help import HelpView
 from gridctl.tui.views.lists import ListView, NodesView
 from gridctl.tui.views.registry import ABOUT, BY_NUMBER, OTHERS
+from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
 from gridctl.tui.widgets.status_bar import COUNTED, counted, hints, last_lines
+from gridctl.tui.widgets.table import Table
 from gridctl.tui.widgets.text import short
 from gridctl.visible import visible
 
@@ -87,8 +91,8 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self.player = player
         self.seat = seat or Seat()
         self.clock = clock
-        self.commands = Commands(self)
         self.acting = Acting(self, self.seat.who, self.seat.why_not)
+        self.commands = Commands(self, self.acting)
         self.client = client
         self._told_s, self._counted = 0.0, ""
         self._listen, self._lull = listen, Lull()
@@ -135,8 +139,9 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         for number in () if self.is_web else (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self.exit, return_code=128 + number))
         self.set_keymap(dict(self.seat.keys))
-        self._hints = {view.name: hints(self.seat.keys, view.hints) for view in self.views.values()}
-        self._hints["replay"] = hints(self.seat.keys, REPLAY_HINTS)
+        keys = {name: binding.key for name, binding in known_keys().items()} | dict(self.seat.keys)
+        self._hints = {view.name: hints(keys, view.hints) for view in self.views.values()}
+        self._hints["replay"] = hints(keys, REPLAY_HINTS)
         self.draw_ascii(self.seat.ascii)
         self.call_after_refresh(self._switcher.complete)
         self._feed.start()
@@ -394,6 +399,10 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
 
     # Acts
 
+    def offers(self, view: View) -> list[tuple[str, str, str]]:
+        """Return keys, text and obstacle of each action that fits what the view points at."""
+        return [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.acting.offers(view)]
+
     def action_acts(self) -> None:
         """What can be done to what is under the cursor, or marked."""
         self.acting.menu()
@@ -481,8 +490,17 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
             widget.refresh()  # nothing that was painted holds
         self.seen.open(self._trail.at[1])
 
+    def use_theme(self, name: str) -> None:
+        """Switch to one of `themes`."""
+        self.theme = name
+
     def colour_by(self, mode: str = "") -> None:
         fleet = self.views[FleetView.name]
         assert isinstance(fleet, FleetView)
         fleet.colour_by(mode)
         self.show_foot()
+
+
+def known_keys() -> dict[str, Binding]:
+    """Return every binding that keys.toml may change, by its id."""
+    return bindings((ConsoleApp, Table, Heat, Page, PageView, *ABOUT))

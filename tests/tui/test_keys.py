@@ -6,7 +6,8 @@ import pytest
 from textual.pilot import Pilot
 
 from gridctl.errors import ConfigError
-from gridctl.tui.settings.keys import TAKEN, keymap, known
+from gridctl.tui.app import known_keys
+from gridctl.tui.settings.keys import TAKEN, keymap
 from gridctl.tui.views.base import View
 from support.console.console_world import WHOLE, World, play
 
@@ -15,9 +16,9 @@ def test_keys_of_ones_own_take_the_place_of_the_usual_ones(tmp_path: Path) -> No
     file = tmp_path / "keys.toml"
     file.write_text('"view.nodes" = "n,f2"\n"table.down" = "n"\n"view.help" = "0"\n', encoding="utf-8")
     with pytest.raises(ConfigError, match="n would be both"):
-        keymap(file, known())
+        keymap(file, known_keys())
     file.write_text('"view.nodes" = "x, f2"\n"view.help" = "!"\n', encoding="utf-8")
-    world = World(WHOLE, keys=keymap(file, known()))
+    world = World(WHOLE, keys=keymap(file, known_keys()))
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -48,13 +49,13 @@ def test_a_file_that_is_wrong_is_refused_by_name(tmp_path: Path, text: str, said
     file = tmp_path / "keys.toml"
     file.write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError, match=r"keys\.toml") as refused:
-        keymap(file, known())
+        keymap(file, known_keys())
     assert said in str(refused.value)
 
 
 def test_without_a_file_all_is_usual_and_no_usual_key_is_one_that_terminals_take(tmp_path: Path) -> None:
-    assert keymap(tmp_path / "keys.toml", known()) == {}
-    assert not TAKEN & {key for binding in known().values() for key in binding.key.split(",")}
+    assert keymap(tmp_path / "keys.toml", known_keys()) == {}
+    assert not TAKEN & {key for binding in known_keys().values() for key in binding.key.split(",")}
 
 
 def test_letters_alone_leave_no_block_and_no_dot() -> None:

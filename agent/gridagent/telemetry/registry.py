@@ -7,6 +7,7 @@ from urllib.parse import parse_qsl
 
 from gridagent.errors import ConfigError
 from gridagent.home import Home
+from gridagent.telemetry import Source
 from gridagent.telemetry.host.aer import Aer
 from gridagent.telemetry.host.edac import Edac
 from gridagent.telemetry.host.ethernet import Ethernet
@@ -78,3 +79,27 @@ def _seconds(where: str, key: str, text: str) -> float:
     if not 0 < value <= _SECONDS_MAX:
         raise ConfigError(f"{where}: {key} is {text!r}, must be a number of seconds up to {_SECONDS_MAX:g}")
     return value
+
+
+def open_source(text: str, home: Home, node: str, sysroot: str = "/") -> Source:
+    """The source that a `sources` entry of agent.toml names. Raises `ConfigError`.
+
+    Files are read below `sysroot`, unless the entry names a root of its own.
+    """
+    if (files := open_files(text, home, sysroot)) is not None:
+        return files
+    scheme, _, rest = text.partition(":")
+    if scheme == "replay":
+        from gridagent.telemetry.replay import open_replay
+
+        return open_replay(rest, home, node)
+    if scheme == "nvml":
+        from gridagent.telemetry.gpu.nvml import open_nvml
+
+        return open_nvml(rest, home)
+    if scheme == "amdsmi":
+        from gridagent.telemetry.gpu.amdsmi import open_amdsmi
+
+        return open_amdsmi(rest, home, sysroot)
+    known = ", ".join((*NAMES, "nvml", "amdsmi", "replay:FILE?node=NAME"))
+    raise ConfigError(f"{home.config_file}: {text!r} is no source; known: {known}")

@@ -97,10 +97,9 @@ def tui(
     if serve and plain:
         raise UsageError("--serve shows screens, --plain lines: one of them")
     if plain:
-        from gridctl.cli.app import run
         from gridctl.cli.plain import plain as line_by_line
 
-        raise typer.Exit(line_by_line(run))
+        raise typer.Exit(line_by_line(context.meta["run"]))
     if serve:
         _serve(context, port, theme, replay, ascii=ascii)
         return
@@ -145,9 +144,8 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     gc.disable()  # imports make no garbage
     sys.setswitchinterval(_SWITCH_S)
     listen = _Listener(console.home, ahead=not replay)
-    from gridctl.tui.app import ConsoleApp
+    from gridctl.tui.app import ConsoleApp, known_keys
     from gridctl.tui.settings.keys import keymap
-    from gridctl.tui.settings.keys import known as known_keys
     from gridctl.tui.settings.list_layouts import Kept
     from gridctl.tui.settings.preferences import Seat
     from gridctl.tui.settings.themes import themes

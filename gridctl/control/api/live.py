@@ -59,10 +59,10 @@ class Pictures:
         return self._made
 
     def _make(self) -> Picture:
-        controller, ledger = self._controller, self._controller.ledger
-        controller.refresh()
+        controller, ledger = self._controller, self._controller.fleet.ledger
+        controller.fleet.refresh()
         now_unix_s = time.time()
-        nodes = [controller.nodes[name] for name in sorted(controller.nodes)]
+        nodes = [controller.fleet.nodes[name] for name in sorted(controller.fleet.nodes)]
         parked = spares(nodes)
         shown = ledger.incidents.recent(now_unix_s)
         unended = set(ledger.unended())
@@ -79,9 +79,9 @@ class Pictures:
 
     def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
         """New ones of nodes whose state, verdict or findings have changed, and of those whose turn it is."""
-        sentinel, devices = self._controller.sentinel, self._controller.devices
+        sentinel, devices = self._controller.sentinel, self._controller.fleet.devices
         waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING}
-        unclosed = {incident.node: incident.id for incident in self._controller.ledger.incidents.open()}
+        unclosed = {incident.node: incident.id for incident in self._controller.fleet.ledger.incidents.open()}
         before, self._grounds = self._grounds, {}
         for node in nodes:
             name = node.name
@@ -123,21 +123,21 @@ class Pictures:
         begun_s = time.monotonic()
         if begun_s < self._jobs_due_s:
             return self._made.jobs
-        rows = [job_row(job, self._controller.ledger.saved.get(job.name)) for job in jobs(nodes)]
+        rows = [job_row(job, self._controller.fleet.ledger.saved.get(job.name)) for job in jobs(nodes)]
         self._jobs_due_s = begun_s + (time.monotonic() - begun_s) / JOBS_SHARE
         return rows
 
     def _health(self) -> Health:
         controller = self._controller
         return Health(
-            fleet=controller.fleet.fleet.name,
+            fleet=controller.fleet.config.fleet.name,
             pid=os.getpid(),
             version=__version__,
-            mode="read-only" if controller.read_only else "acting",
-            why_read_only=controller.read_only,
-            holder=controller.lease.holder,
-            lease=controller.lease.held,
-            journal_seq=controller.ledger.seq,
+            mode="read-only" if controller.fleet.read_only else "acting",
+            why_read_only=controller.fleet.read_only,
+            holder=controller.fleet.lease.holder,
+            lease=controller.fleet.lease.held,
+            journal_seq=controller.fleet.ledger.seq,
         )
 
 

@@ -17,6 +17,7 @@ from gridctl.control.api.live import LIVE_S, Pictures
 from gridctl.control.archive import taps
 from gridctl.control.checkpoints.manager import VERBS
 from gridctl.control.controller import Controller
+from gridctl.control.fleet.freezes import freeze
 from gridctl.control.incidents import actions
 from gridctl.control.incidents.evidence import collect
 from gridctl.control.maintenance import manager, quarantine
@@ -100,29 +101,29 @@ class Service:
 
     async def _health(self, request: web.Request) -> web.StreamResponse:
         controller = self._controller
-        reachable = sum(node.reachable for node in controller.nodes.values())
+        reachable = sum(node.reachable for node in controller.fleet.nodes.values())
         return _json(
             {
                 "pid": os.getpid(),
                 "version": __version__,
-                "fleet": controller.fleet.fleet.name,
-                "mode": "read-only" if controller.read_only else "acting",
-                "holder": controller.lease.holder,
-                "lease": controller.lease.held,
-                "fence": controller.lease.fence,
+                "fleet": controller.fleet.config.fleet.name,
+                "mode": "read-only" if controller.fleet.read_only else "acting",
+                "holder": controller.fleet.lease.holder,
+                "lease": controller.fleet.lease.held,
+                "fence": controller.fleet.lease.fence,
                 "since_unix_s": self._since_unix_s,
-                "journal_seq": controller.ledger.seq,
-                "journal_owed": sorted({audit["scope"] for audit in controller.ledger.owed}),
+                "journal_seq": controller.fleet.ledger.seq,
+                "journal_owed": sorted({audit["scope"] for audit in controller.fleet.ledger.owed}),
                 "nodes_reachable": reachable,
                 "followed": controller.followers.seqs,
-                "runs_in_hand": sorted(controller.ledger.driven),
+                "runs_in_hand": sorted(controller.fleet.ledger.driven),
             }
         )
 
     async def _view(self, request: web.Request) -> web.StreamResponse:
-        controller, ledger = self._controller, self._controller.ledger
-        controller.refresh()
-        nodes = [controller.nodes[name] for name in sorted(controller.nodes)]
+        controller, ledger = self._controller, self._controller.fleet.ledger
+        controller.fleet.refresh()
+        nodes = [controller.fleet.nodes[name] for name in sorted(controller.fleet.nodes)]
         views: dict[str, Callable[[], Any]] = {
             "nodes": lambda: nodes,
             "judged-nodes": lambda: controller.assessor.judged(nodes),
@@ -133,30 +134,30 @@ class Service:
             "plans": lambda: list(ledger.plans.values()),
             "runs": ledger.all_runs,
             "risk": controller.assessor.all,
-            "places": lambda: placement.placed(controller),
+            "places": lambda: placement.placed(controller.fleet),
         }
         view = views.get(request.match_info["what"])
         if view is None:
             raise Refused("bad-request", f"there is no view {request.match_info['what']!a}")
-        if request.match_info["what"] == "places" and not controller.scheduler.seen.nodes:
+        if request.match_info["what"] == "places" and not controller.fleet.slurm.nodes:
             with suppress(GridctlError, TimeoutError):  # a controller that has just begun
                 await asyncio.wait_for(controller.scheduler.look(), SLURM_S)
         return _json(view())
 
     async def _one(self, request: web.Request) -> web.StreamResponse:
-        ledger = self._controller.ledger
+        ledger = self._controller.fleet.ledger
         find: dict[str, Callable[[str], Any]] = {
             "run": ledger.run,
             "plan": ledger.plan,
             "incident": ledger.incident,
             "risk": self._controller.assessor.one,
             "findings": self._findings,
-            "steps": self._controller.steps.newest,
+            "steps": self._controller.fleet.steps.newest,
         }
         return _json(find[request.match_info["what"]](request.match_info["id"]))
 
     def _findings(self, node: str) -> list[Finding]:
-        if node not in self._controller.nodes:
+        if node not in self._controller.fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
         return self._controller.sentinel.findings(node)
 
@@ -168,7 +169,7 @@ class Service:
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
         await response.prepare(request)
         with suppress(ConnectionError):  # the reader has gone away
-            async for record in self._controller.ledger.events(after):
+            async for record in self._controller.fleet.ledger.events(after):
                 await response.write(msgspec.json.encode(record) + b"\n")
         return response
 
@@ -176,7 +177,7 @@ class Service:
         """For a recording: its beginning, then records as they come, and an empty line a second."""
         controller = self._controller
         names = frozenset(request.query.getall("node", []))
-        beginning, before = taps.beginning(controller.nodes, names, time.time())
+        beginning, before = taps.beginning(controller.fleet.nodes, names, time.time())
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
         with suppress(ConnectionError), controller.taps.open(names, before) as tap:
             await response.prepare(request)
@@ -201,78 +202,84 @@ class Service:
         return response
 
     async def _evidence(self, request: web.Request) -> web.StreamResponse:
-        return _json(await _to_the_end(collect(self._controller, await _body(request, Wanted))))
+        return _json(await _to_the_end(collect(self._controller.fleet, await _body(request, Wanted))))
 
     async def _job(self, request: web.Request) -> web.StreamResponse:
         """As its nodes say just now, for who changes something of it."""
         name = request.match_info["id"]
-        for job in jobs((await self._controller.survey(set())).values()):
+        for job in jobs((await self._controller.fleet.survey(set())).values()):
             if job.name == name:
                 return _json(job)
         raise Refused("unknown-job", f"no job {name!r} trains; `gridctl jobs` lists them")
 
     async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
-        self._controller.refresh()
+        self._controller.fleet.refresh()
         wish = await _body(request, Wish)
         return _json(await _to_the_end(self._controller.curator.answer(request.match_info["verb"], wish)))
 
     async def _slurm(self, request: web.Request) -> web.StreamResponse:
-        self._controller.refresh()
+        self._controller.fleet.refresh()
         wish = await _body(request, SlurmWish)
         return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], wish)))
 
     async def _upkeep(self, request: web.Request) -> web.StreamResponse:
         controller, wish = self._controller, await _body(request, UpkeepWish)
-        controller.refresh()
+        controller.fleet.refresh()
         asked = controller.maintainer if request.match_info["what"] == "maintain" else controller.warden
         return _json(await _to_the_end(asked.answer(request.match_info["verb"], wish)))
 
     async def _latency(self, request: web.Request) -> web.StreamResponse:
-        return _json(await placement.latencies(self._controller))
+        return _json(await placement.latencies(self._controller.fleet))
 
     async def _plan(self, request: web.Request) -> web.StreamResponse:
-        return _json(await self._controller.plan(await _body(request, Request)))
+        return _json(await self._controller.runs.plan(await _body(request, Request)))
 
     async def _apply(self, request: web.Request) -> web.StreamResponse:
         body = await _body(request, Apply)
         if body.dry_run:
-            return _json(self._controller.dry_run(body.plan))
+            return _json(self._controller.runs.dry_run(body.plan))
         if body.gate is None:
             raise Refused("not-confirmed", f"plan {body.plan} needs a gate: a name or --yes, and a reason")
-        return _json(await _to_the_end(self._controller.apply(body.plan, body.gate)))
+        return _json(await _to_the_end(self._controller.runs.apply(body.plan, body.gate)))
 
     async def _steer(self, request: web.Request) -> web.StreamResponse:
         controller = self._controller
         if "dry_run" in request.query:
-            return _json(controller.dry_steer(request.match_info["id"], request.match_info["verb"]))
+            return _json(controller.runs.dry_steer(request.match_info["id"], request.match_info["verb"]))
         gate = await _body(request, Gate)
-        verbs = {"abort": controller.abort, "rollback": controller.rollback, "resume": controller.resume}
+        verbs = {
+            "abort": controller.runs.abort,
+            "rollback": controller.runs.rollback,
+            "resume": controller.runs.resume,
+        }
         return _json(await _to_the_end(verbs[request.match_info["verb"]](request.match_info["id"], gate)))
 
     async def _act(self, request: web.Request) -> web.StreamResponse:
         controller, about = self._controller, request.match_info
-        if why := controller.read_only:
+        if why := controller.fleet.read_only:
             raise Refused("read-only", f"this controller changes nothing: {why}")
-        return _json(actions.act(controller.ledger, about["id"], about["verb"], await _body(request, Act)))
+        return _json(
+            actions.act(controller.fleet.ledger, about["id"], about["verb"], await _body(request, Act))
+        )
 
     async def _freeze(self, request: web.Request) -> web.StreamResponse:
         body = await _body(request, Freeze)
         frozen = request.match_info["verb"] == "freeze"
-        return _json(await _to_the_end(self._controller.freeze(body.scope, body.gate, frozen=frozen)))
+        return _json(await _to_the_end(freeze(self._controller.fleet, body.scope, body.gate, frozen=frozen)))
 
     async def _uncordon(self, request: web.Request) -> web.StreamResponse:
         gate = await _body(request, Gate)
-        return _json(await _to_the_end(self._controller.uncordon(request.match_info["name"], gate)))
+        return _json(await _to_the_end(self._controller.runs.uncordon(request.match_info["name"], gate)))
 
     async def _notify(self, request: web.Request) -> web.StreamResponse:
         return _json(self._controller.herald.status())
 
     async def _silence(self, request: web.Request) -> web.StreamResponse:
-        self._controller.may_act()
+        self._controller.fleet.may_act()
         return _json(self._controller.herald.silence(await _body(request, SilenceWanted)))
 
     async def _unsilence(self, request: web.Request) -> web.StreamResponse:
-        self._controller.may_act()
+        self._controller.fleet.may_act()
         gate = await _body(request, Gate)
         return _json(self._controller.herald.unsilence(request.match_info["id"], gate.who, gate.reason))
 

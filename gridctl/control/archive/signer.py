@@ -5,7 +5,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Protocol
 
 import msgspec
 
@@ -23,18 +22,11 @@ PATIENCE_S = 10.0
 log = logging.getLogger("gridctl.control")
 
 
-class World(Protocol):
-    """What this needs of the controller."""
-
-    home: Home
-    ledger: Ledger
-
-
 class Notary:
     """One for each controller. Without the key nothing is signed; `gridctl audit checkpoint` makes it."""
 
-    def __init__(self, world: World, clock: Callable[[], float] = time.monotonic) -> None:
-        self._world = world
+    def __init__(self, home: Home, ledger: Ledger, clock: Callable[[], float] = time.monotonic) -> None:
+        self._home, self._ledger = home, ledger
         self._clock = clock
         self._due_s = clock() + FIRST_S
         self._seq = 0  #: of the last checkpoint
@@ -45,14 +37,14 @@ class Notary:
     async def turn(self) -> None:
         """Signs if it is time, and if anything was written since. Raises `Refused` for the journal."""
         if self._asked is None:
-            if self._clock() < self._due_s or self._world.ledger.seq <= self._seq:
+            if self._clock() < self._due_s or self._ledger.seq <= self._seq:
                 return
             self._asked_s = self._clock()
             self._due_s = self._asked_s + EVERY_S
-            if self._world.ledger.damage:
+            if self._ledger.damage:
                 self._complain("a chain that is broken is not signed: see `gridctl audit verify`")
                 return
-            home = self._world.home
+            home = self._home
             self._asked = _look_up(account(home.trust, home.journal))
         if not self._asked.done():
             if self._clock() > self._asked_s + PATIENCE_S:
@@ -68,12 +60,12 @@ class Notary:
         except TrustError as error:
             self._complain(str(error))
         except OSError as error:
-            self._complain(f"{self._world.home.checkpoints} cannot be written: {error.strerror}")
+            self._complain(f"{self._home.checkpoints} cannot be written: {error.strerror}")
 
     def _sign(self, key: AuditKey) -> None:
-        ledger = self._world.ledger
+        ledger = self._ledger
         checkpoint = key.sign(ledger.seq, ledger.head, time.time())
-        append(self._world.home.checkpoints, checkpoint)
+        append(self._home.checkpoints, checkpoint)
         text = f"checkpoint of record {checkpoint.seq}, signed with {key.id}"
         record = ledger.append(
             "audit", {"what": "checkpoint", "text": text, **msgspec.to_builtins(checkpoint)}

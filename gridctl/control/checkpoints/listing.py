@@ -1,14 +1,12 @@
 """Which checkpoints there are. The stores are asked every time; the journal has what was found of them."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any
 
 from gridagent.wire import Holdings
 from gridctl.assess.checkpoints import assemble
-from gridctl.control.runs.operations import World as Steering
+from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.home import Home
 from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, AgentRefused
@@ -17,29 +15,9 @@ from gridctl.ports.agents import AgentError, AgentRefused
 _GATEWAYS = 2
 
 
-class World(Steering, Protocol):
-    """What this needs of the controller."""
-
-    home: Home
-
-    @property
-    def nodes(self) -> dict[str, Node]: ...
-
-    @property
-    def read_only(self) -> str: ...
-
-    async def survey(self, names: set[str]) -> Mapping[str, Node]: ...
-
-    def may_act(self) -> None: ...
-
-    def may_begin(self, job: str) -> None:
-        """Raises `Refused` where nothing may be done to this job."""
-        ...
-
-
-async def catalog_of(world: World, name: str) -> Catalog:
+async def catalog_of(fleet: FleetState, name: str) -> Catalog:
     """Of the job that the name begins with; "": of all. What is whole for the first time is journaled."""
-    job, nodes, blind = name.partition("@")[0], list(world.nodes.values()), []
+    job, nodes, blind = name.partition("@")[0], list(fleet.nodes.values()), []
     buckets: dict[str, list[Node]] = {}
     for node in nodes:
         if not node.reachable:
@@ -50,7 +28,7 @@ async def catalog_of(world: World, name: str) -> Catalog:
     async def ask(where: str, among: list[Node]) -> Holdings:
         for node in among:
             try:
-                found = await world.agents.holdings(node.url, where, job)
+                found = await fleet.agents.holdings(node.url, where, job)
             except AgentError as error:
                 if isinstance(error, AgentRefused) and error.code == "bad-request":
                     raise Refused(error.code, error.text) from None
@@ -66,14 +44,14 @@ async def catalog_of(world: World, name: str) -> Catalog:
         *(ask("node", [node]) for node in nodes if node.reachable),
         *(ask("object", among[:_GATEWAYS]) for among in buckets.values()),
     )
-    checkpoints = assemble((copy for its in told for copy in its.copies), world.ledger.marks)
+    checkpoints = assemble((copy for its in told for copy in its.copies), fleet.ledger.marks)
     for its in checkpoints:
-        if its.state == "written" and set(its.tiers) != {"memory"} and its.id not in world.ledger.marks.seen:
-            note(world, its, "written", t_unix_s=its.t_unix_s, parent=its.parent)
+        if its.state == "written" and set(its.tiers) != {"memory"} and its.id not in fleet.ledger.marks.seen:
+            note(fleet, its, "written", t_unix_s=its.t_unix_s, parent=its.parent)
     return Catalog(checkpoints, [flaw for its in told for flaw in its.flaws], sorted(blind))
 
 
-def note(world: World, its: Checkpoint, state: str, **more: Any) -> None:
+def note(fleet: FleetState, its: Checkpoint, state: str, **more: Any) -> None:
     """Journals what has become of one. Raises `Refused`."""
     about = {"job": its.job, "step": its.step, "path": its.id, "sha256": its.sha256, "state": state}
-    world.ledger.append("checkpoint", {**about, "bytes": sum(its.bytes.values()), **more})
+    fleet.ledger.append("checkpoint", {**about, "bytes": sum(its.bytes.values()), **more})

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from gridagent.wire import Item
 from gridctl.assess.checkpoints import differences, named, objection, removals
 from gridctl.control.checkpoints import restore
-from gridctl.control.checkpoints.listing import World, catalog_of, note
+from gridctl.control.checkpoints.listing import catalog_of, note
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -33,8 +34,8 @@ log = logging.getLogger("gridctl.control")
 class Curator:
     """One for each controller. Raises `Refused`."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet = fleet
         #: By job: none is removed while one is restored or pinned, and nobody restores beside another.
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tending: dict[str, asyncio.Task[None]] = {}
@@ -44,8 +45,8 @@ class Curator:
         """To one of `VERBS`."""
         match verb:
             case "ls":
-                await self._world.survey(set())
-                found = await catalog_of(self._world, wish.name)
+                await self._fleet.survey(set())
+                found = await catalog_of(self._fleet, wish.name)
                 meant = [its for its in found.checkpoints if its.is_called(wish.name or its.job)]
                 return replace(found, checkpoints=[replace(its, copies=[]) for its in meant])
             case "show":
@@ -53,7 +54,7 @@ class Curator:
             case "diff":
                 return await self._diff(await self._one(wish.name), await self._one(wish.other))
             case "verify":
-                return await restore.verify(self._world, wish)
+                return await restore.verify(self._fleet, wish)
             case "rotate" | "retire":
                 return await self._keys(verb, wish)
         async with self._locks[wish.name.partition("@")[0]]:
@@ -61,19 +62,19 @@ class Curator:
                 return await self._gc(wish)
             if verb in ("pin", "unpin"):
                 return await self._pin(verb, wish)
-            return await restore.restore(self._world, wish)
+            return await restore.restore(self._fleet, wish)
 
     async def turn(self) -> None:
         """Looks after each job that has written a checkpoint since, or has begun to wait for one."""
         news = defaultdict(set)
-        for node in self._world.nodes.values():
+        for node in self._fleet.nodes.values():
             for rank in node.status.ranks if node.status else []:
                 if (its := rank.protection).saving:
                     news[rank.job].add((rank.session, its.saving.step + its.saving.missed))
                 elif its.resuming:
                     news[rank.job].add((rank.session, -1))
         for job, told in news.items():
-            if told != self._tended.get(job) and job not in self._tending and not self._world.read_only:
+            if told != self._tended.get(job) and job not in self._tending and not self._fleet.read_only:
                 self._tended[job], self._tending[job] = told, asyncio.create_task(self._tend(job))
 
     async def close(self) -> None:
@@ -82,14 +83,14 @@ class Curator:
         await asyncio.gather(*self._tending.values(), return_exceptions=True)
 
     async def _tend(self, name: str) -> None:
-        world, took_s = self._world, 0.0
+        fleet, took_s = self._fleet, 0.0
         try:
             async with self._locks[name]:
                 began_s = time.monotonic()
-                catalog = await catalog_of(world, name)
+                catalog = await catalog_of(fleet, name)
                 took_s = time.monotonic() - began_s
                 await self._restore_if_armed(name, catalog)
-                ours = [its for its in catalog.checkpoints if its.series in world.ledger.marks.rewinds]
+                ours = [its for its in catalog.checkpoints if its.series in fleet.ledger.marks.rewinds]
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
@@ -98,18 +99,18 @@ class Curator:
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:
         """Once, and the newest alone: to give up more steps is a person's choice."""
-        world, marks = self._world, self._world.ledger.marks
-        job = next((its for its in jobs(world.nodes.values()) if its.name == name), None)
-        if not (world.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.asked:
+        fleet, marks = self._fleet, self._fleet.ledger.marks
+        job = next((its for its in jobs(fleet.nodes.values()) if its.name == name), None)
+        if not (fleet.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.asked:
             return
         whole = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
         if whole and not objection(whole[0], name):
             await restore.restore(
-                world, Wish(name=whole[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
+                fleet, Wish(name=whole[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
             )
 
     async def _one(self, name: str) -> Checkpoint:
-        found = named(await catalog_of(self._world, name), name)
+        found = named(await catalog_of(self._fleet, name), name)
         return next((its for its in found if not objection(its, name)), found[0])
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
@@ -126,7 +127,7 @@ class Curator:
         if its.state == "incomplete":
             raise Refused("not-now", f"{its.id} is incomplete: {its.why}")
         nearest = {copy.shard.rank: copy for copy in reversed(its.copies)}
-        nodes, agents = self._world.nodes, self._world.agents
+        nodes, agents = self._fleet.nodes, self._fleet.agents
         return [
             await agents.items(nodes[c.holder].url, c.tier, c.shard.path) for _, c in sorted(nearest.items())
         ]
@@ -136,10 +137,10 @@ class Curator:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
         gates.check_meant(name.partition("@")[0], gate)
         said = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._world.ledger.append("audit", {**said, **more, "text": f"{text}: {gate.reason}"})
+        self._fleet.ledger.append("audit", {**said, **more, "text": f"{text}: {gate.reason}"})
 
     async def _pin(self, verb: str, wish: Wish) -> Checkpoint:
-        self._world.may_act()
+        self._fleet.may_act()
         its = await self._one(wish.name)
         self._check_ours(its)
         if verb == "pin" and all(copy.tier == "memory" for copy in its.copies):
@@ -148,7 +149,7 @@ class Curator:
         return await self._one(its.id)
 
     def _check_ours(self, its: Checkpoint) -> None:
-        if its.shards[0].order.escrow not in Escrow(self._world.home.trust, its.tenant).generations:
+        if its.shards[0].order.escrow not in Escrow(self._fleet.home.trust, its.tenant).generations:
             text = "the home that has started its checkpoints: pins and verdicts are in that one's journal"
             raise Refused("no-key", f"{its.id} is kept by {text}")
 
@@ -157,13 +158,13 @@ class Curator:
             raise Refused(
                 "bad-request", "gc is of a job, not of one checkpoint: leave out what follows the @"
             )
-        catalog = await catalog_of(self._world, wish.name)
+        catalog = await catalog_of(self._fleet, wish.name)
         named(catalog, wish.name)
         for its in catalog.checkpoints:
             self._check_ours(its)
         found = removals(catalog, wish.keep)
         if wish.gate is not None:
-            self._world.may_begin(wish.name)
+            self._fleet.may_begin(wish.name)
             self._audit("checkpoint-gc", wish.name, wish.gate, f"{len(found)} copies of {wish.name}")
             await self._remove(catalog, found, wish.gate.who)
         return found
@@ -171,27 +172,27 @@ class Curator:
     async def _remove(self, catalog: Catalog, found: list[Removal], who: str) -> None:
         if not found:
             return
-        world, job = self._world, catalog.checkpoints[0].job
-        world.may_begin(job)
+        fleet, job = self._fleet, catalog.checkpoints[0].job
+        fleet.may_begin(job)
         told: dict[str, dict[str, list[str]]] = defaultdict(dict)
         for its in found:
             for holder in its.holders:
                 told[holder].setdefault(its.tier, []).append(its.checkpoint)
         calls = [
-            to_node(world.nodes[name], "checkpoint.drop", job, {"job": job, "checkpoints": tiers}, _DROP_S)
+            to_node(fleet.nodes[name], "checkpoint.drop", job, {"job": job, "checkpoints": tiers}, _DROP_S)
             for name, tiers in told.items()
         ]
-        await operate_all(world, calls, who)
+        await operate_all(fleet, calls, who)
         gone = {(its.checkpoint, tier) for its in found for tier in (its.tier, "memory")}
         for one in catalog.checkpoints:
-            if one.id in world.ledger.marks.seen and all((one.id, copy.tier) in gone for copy in one.copies):
-                note(world, one, "removed", who=who)
+            if one.id in fleet.ledger.marks.seen and all((one.id, copy.tier) in gone for copy in one.copies):
+                note(fleet, one, "removed", who=who)
 
     async def _keys(self, verb: str, wish: Wish) -> list[str]:
         """What is still under older keys of the tenant: jobs after `rotate`, checkpoints for `retire`."""
-        world, tenant = self._world, wish.name
-        nodes, catalog = await world.survey(set()), await catalog_of(world, "")
-        escrow = Escrow(world.home.trust, tenant)
+        fleet, tenant = self._fleet, wish.name
+        nodes, catalog = await fleet.survey(set()), await catalog_of(fleet, "")
+        escrow = Escrow(fleet.home.trust, tenant)
         if not escrow.generations:
             raise Refused("unknown-tenant", f"there is no {escrow.path}: `gridctl checkpoint start` makes it")
         old = [
@@ -209,7 +210,7 @@ class Curator:
                 f"{several(writing)} still writes under an older key: `gridctl checkpoint start JOB`",
             )
         if wish.gate is not None:
-            world.may_begin("fleet")
+            fleet.may_begin("fleet")
             self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
             if verb == "retire":  # only now: until the file is written the keys open what they did

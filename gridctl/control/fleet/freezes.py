@@ -6,12 +6,15 @@ from typing import Any
 
 from gridagent.wire import FreezeRequest
 from gridctl.config import load_fleet
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.fleet.tls import Trustee
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import Ledger
 from gridctl.model.fleet import Node
+from gridctl.model.plans import Gate
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
+from gridctl.runbook.engine import gates
 from gridctl.trust import IdentityError
 
 
@@ -97,3 +100,11 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
             await agents.close()
 
     return asyncio.run(send())
+
+
+async def freeze(fleet: FleetState, scope: str, gate: Gate, *, frozen: bool) -> list[dict[str, str]]:
+    """Relays a freeze or thaw to all agents; those that miss it get it when they answer again."""
+    fleet.may_act()
+    gates.check_meant(scope, gate)
+    request = FreezeRequest(scope=scope, frozen=frozen, who=gate.who, reason=gate.reason)
+    return await spread(fleet.agents, fleet.ledger, request, fleet.urls)

@@ -3,80 +3,56 @@
 import asyncio
 import errno
 import secrets
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
 from gridagent.wire import Evidence, OpRequest, OpStatus
+from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.journal.state import Ledger
 from gridctl.model.evidence import Collected, Wanted
-from gridctl.model.fleet import Node
-from gridctl.ports.agents import AgentRefused, Agents, AgentUnreachable
+from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.ports.archive import ArchiveFile, NotAsTold
 
 #: For the node's part of the work; vendors' tools are slow.
 DEADLINE_S = 300.0
 
 
-class World(Protocol):
-    """What this needs of the controller."""
-
-    agents: Agents
-    ledger: Ledger
-
-    @property
-    def read_only(self) -> str:
-        """Why nothing may be changed, else empty."""
-        ...
-
-    @property
-    def urls(self) -> Mapping[str, str]:
-        """Where each node of the fleet serves."""
-        ...
-
-    async def look(self, names: set[str]) -> Mapping[str, Node]:
-        """The nodes of these names, asked just now."""
-        ...
-
-
-async def collect(world: World, wanted: Wanted) -> Collected:
+async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
     """Raises `Refused`. An incident's evidence is taken once: later it is fetched again, as it was taken.
 
     A node that does not answer is named, and not asked again later.
     """
-    if why := world.read_only:
+    if why := fleet.read_only:
         raise Refused("read-only", f"this controller collects nothing: {why}")
-    incident = world.ledger.incidents.get(wanted.target)
+    incident = fleet.ledger.incidents.get(wanted.target)
     node = incident.node if incident else wanted.target
-    if node not in world.urls:
+    if node not in fleet.urls:
         what = f"{wanted.target}, on {node!a}, is of" if incident else f"{node!a} is"
         raise Refused("unknown-node", f"{what} no node of this fleet; `gridctl nodes` lists them")
-    about = incident or world.ledger.incidents.open_on(node)
+    about = incident or fleet.ledger.incidents.open_on(node)
     known = [found["id"] for found in incident.evidence if found["node"] == node] if incident else []
     for name in (*known[-1:], f"ev-{secrets.token_hex(6)}"):
         try:
-            return await _take(world, wanted, node, name, about.id if about else "")
+            return await _take(fleet, wanted, node, name, about.id if about else "")
         except Refused as refused:
             if refused.code != "evidence-failed" or name not in known:
                 raise
     raise AssertionError("unreachable")
 
 
-async def _take(world: World, wanted: Wanted, node: str, name: str, incident: str) -> Collected:
+async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, incident: str) -> Collected:
     """One collection, written down before it is asked for and after it has ended. Raises `Refused`."""
     said = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": wanted.who}
     text = f"{wanted.who} asks {node} for evidence"
-    world.ledger.append("audit", {**said, "state": "asked", "text": text})
+    fleet.ledger.append("audit", {**said, "state": "asked", "text": text})
     file = Path(wanted.folder) / f"{node}-{name}.tar.gz"
     try:
-        told = await _asked(world, node, name, incident, wanted.who)
-        await _fetch(world, node, told, file)
+        told = await _asked(fleet, node, name, incident, wanted.who)
+        await _fetch(fleet, node, told, file)
     except Refused as refused:
         text = f"no evidence of {node}: {refused.text}"
-        world.ledger.append("audit", {**said, "state": "failed", "code": refused.code, "text": text})
+        fleet.ledger.append("audit", {**said, "state": "failed", "code": refused.code, "text": text})
         raise
     found = Collected(
         id=name,
@@ -91,13 +67,13 @@ async def _take(world: World, wanted: Wanted, node: str, name: str, incident: st
     )
     facts = {name: getattr(found, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
     text = f"{wanted.who} took evidence of {node}: {file}, SHA-256 {told.sha256}"
-    world.ledger.append("audit", {**said, **facts, "state": "collected", "text": text})
+    fleet.ledger.append("audit", {**said, **facts, "state": "collected", "text": text})
     return found
 
 
-async def _asked(world: World, node: str, name: str, incident: str, who: str) -> Evidence:
+async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: str) -> Evidence:
     """What the node has collected. Raises `Refused`."""
-    found = (await world.look({node}))[node]
+    found = (await fleet.look({node}))[node]
     if not found.reachable:
         raise Refused(
             "node-unreachable",
@@ -115,7 +91,7 @@ async def _asked(world: World, node: str, name: str, incident: str, who: str) ->
         deadline_s=DEADLINE_S,
     )
     try:
-        return _told(node, await world.agents.operate(world.urls[node], request))
+        return _told(node, await fleet.agents.operate(fleet.urls[node], request))
     except AgentRefused as error:
         if error.code == "unknown-op":
             raise Refused(
@@ -136,12 +112,12 @@ def _told(node: str, status: OpStatus) -> Evidence:
         raise Refused("version-skew", f"{node} says something else of its evidence: {error}") from None
 
 
-async def _fetch(world: World, node: str, told: Evidence, file: Path) -> None:
+async def _fetch(fleet: FleetState, node: str, told: Evidence, file: Path) -> None:
     """Raises `Refused`; then there is no such file."""
     try:
         archive = ArchiveFile(file, told)
         try:
-            while part := await world.agents.evidence(world.urls[node], told.id, archive.size):
+            while part := await fleet.agents.evidence(fleet.urls[node], told.id, archive.size):
                 await asyncio.to_thread(archive.write, part)
             await asyncio.to_thread(archive.keep)
         finally:

@@ -16,7 +16,7 @@ from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import Ledger, close_incident
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.live import Saved
@@ -238,11 +238,3 @@ def _opened(name: str, output: Output) -> dict[str, Any]:
         "title": f"{output.kind} on {where}",
         "t_unix_s": output.t_unix_s,
     }
-
-
-def close_incident(ledger: Ledger, incident: str, why: str) -> None:
-    """The reason of an incident is gone. Raises `Refused` if the journal cannot be written."""
-    found = ledger.incidents.get(incident)
-    if found and found.state == "open":
-        data = {"incident": incident, "state": "closed", "kind": found.kind, "node": found.node}
-        ledger.append("incident", {**data, "title": why})

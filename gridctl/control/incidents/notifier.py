@@ -11,15 +11,13 @@ import logging
 import secrets
 import time
 from collections.abc import Coroutine
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
+from gridctl.control.fleet.state import FleetState
 from gridctl.errors import ConfigError, Refused
-from gridctl.home import Home
-from gridctl.journal.state import Ledger
 from gridctl.model.findings import SEVERITIES
-from gridctl.model.fleet import Node
 from gridctl.model.notices import Late, NotifyStatus, ReceiverStatus, Silence, SilenceWanted, in_words
 from gridctl.model.runs import Incident
 from gridctl.notify import messages
@@ -39,19 +37,6 @@ SILENCE_MAX_S = 92 * 86400.0
 log = logging.getLogger("gridctl.control")
 
 
-class World(Protocol):
-    """What this needs of the controller."""
-
-    home: Home
-    ledger: Ledger
-
-    @property
-    def nodes(self) -> dict[str, Node]: ...
-
-    @property
-    def read_only(self) -> str: ...
-
-
 class Trial(msgspec.Struct):
     """A notice that was not taken yet."""
 
@@ -64,8 +49,8 @@ class Trial(msgspec.Struct):
 class Herald:
     """One for each controller. A read-only one tells nobody: another controller may."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet = fleet
         self.trials: dict[tuple[str, ...], Trial] = {}  #: notice's key -> why it is late
         self.misread = ""  #: what is wrong with notify.toml; what was read before stays in force
         self._config = Config()
@@ -76,12 +61,12 @@ class Herald:
     @property
     def past(self) -> Past:
         """What was sent."""
-        return self._world.ledger.told
+        return self._fleet.ledger.told
 
     async def turn(self) -> None:
         """Begins to send what is due; waits for nobody."""
         self._reread()
-        if self._world.read_only or not self._config.route:
+        if self._fleet.read_only or not self._config.route:
             return
         now_unix_s = time.time()
         subjects = self._subjects()
@@ -116,7 +101,7 @@ class Herald:
             reason=wanted.reason,
         )
         text = f"{wanted.who} silences {in_words(wanted.match)}: {wanted.reason}"
-        self._world.ledger.append("audit", {"what": "silence", "text": text, **msgspec.to_builtins(silence)})
+        self._fleet.ledger.append("audit", {"what": "silence", "text": text, **msgspec.to_builtins(silence)})
         return silence
 
     def unsilence(self, name: str, who: str, reason: str) -> Silence:
@@ -128,7 +113,7 @@ class Herald:
             )
         text = f"{who} ends the silence of {in_words(silence.match)}: {reason}"
         about = {"what": "unsilence", "id": name, "who": who, "reason": reason, "text": text}
-        self._world.ledger.append("audit", about)
+        self._fleet.ledger.append("audit", about)
         return silence
 
     def status(self) -> NotifyStatus:
@@ -136,9 +121,9 @@ class Herald:
         self._reread()
         now_unix_s = time.time()
         return NotifyStatus(
-            file=str(self._world.home.notify_file),
+            file=str(self._fleet.home.notify_file),
             error=self.misread,
-            read_only=self._world.read_only,
+            read_only=self._fleet.read_only,
             receivers=[ReceiverStatus(r.name, r.kind, self._told_of(r.name)) for r in self._config.receiver],
             late=[
                 Late(key[2], key[3], key[1], trial.count, trial.next_unix_s, trial.text)
@@ -194,7 +179,7 @@ class Herald:
         told: dict[str, Any] = msgspec.to_builtins(notice)
         about = {"incident": notice.thread, "state": state, "text": messages.one_line(text)}
         with contextlib.suppress(Refused):  # no space: it is told again, which is the lesser evil
-            self._world.ledger.append("notice", {**told, **about})
+            self._fleet.ledger.append("notice", {**told, **about})
 
     async def _refresh(self, subjects: dict[str, Subject]) -> None:
         """Says again to every Alertmanager what holds; nothing of that is written down. One that does not
@@ -221,13 +206,13 @@ class Herald:
 
     def _subjects(self) -> dict[str, Subject]:
         told = {name for thread in self.past.threads.values() for name in thread.incidents}
-        incidents = self._world.ledger.incidents
+        incidents = self._fleet.ledger.incidents
         chosen = {one.id: one for one in incidents.open()}
         chosen |= {name: found for name in told if (found := incidents.get(name))}
         return {name: self._subject(one) for name, one in chosen.items()}
 
     def _subject(self, one: Incident) -> Subject:
-        node = self._world.nodes.get(one.node)
+        node = self._fleet.nodes.get(one.node)
         severities = [str(found.get("severity")) for found in (*one.findings, one.decision) if found]
         known = [severity for severity in severities if severity in SEVERITIES]
         why = [str(line) for found in (one.decision, *one.findings[:1]) for line in found.get("why", [])]
@@ -250,7 +235,7 @@ class Herald:
         )
 
     def _reread(self) -> None:
-        path = self._world.home.notify_file
+        path = self._fleet.home.notify_file
         stamp = path.stat().st_mtime_ns if path.exists() else 0
         if stamp == self._stamp:
             return

@@ -7,7 +7,7 @@ spares from the last poll, prices and limits from policy.toml.
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -18,15 +18,14 @@ from gridctl.assess.forecast import Forecast, NodeHistory, forecast
 from gridctl.assess.outlook import NodeRisk, outlook
 from gridctl.assess.rates import Base, base_of
 from gridctl.assess.risk import Known, indices, weights
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import Sentinel
 from gridctl.errors import Refused
-from gridctl.journal.state import Ledger
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, jobs, spares
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import PROPOSER
-from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.swap import preflight
@@ -36,65 +35,52 @@ from gridctl.runbook.swap.spares import choose
 OURS = "gridctl"
 
 
-class World(Protocol):
-    """What this needs of the controller."""
-
-    ledger: Ledger
-    sentinel: Sentinel
-    policy: Policy
-
-    @property
-    def read_only(self) -> str: ...
-
-    @property
-    def nodes(self) -> dict[str, Node]: ...
-
-
 class Assessor:
     """Answers from the controller's present state; nothing is kept here."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, fleet: FleetState, sentinel: Sentinel) -> None:
+        self._sentinel = sentinel
+        self._fleet = fleet
         self._weights = weights()
 
     def all(self) -> list[NodeRisk]:
         """Of every node, by name."""
-        scene = _Scene(self._world, time.time())
-        return [self._of(scene, name) for name in sorted(self._world.nodes)]
+        scene = _Scene(self._fleet, self._sentinel, time.time())
+        return [self._of(scene, name) for name in sorted(self._fleet.nodes)]
 
     def glance(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
         """Index, P(fault within 24 h) and what that rests on: as `all`, without the choice, which costs."""
-        scene = _Scene(self._world, time.time())
+        scene = _Scene(self._fleet, self._sentinel, time.time())
         return {name: self._glance(scene, name) for name in names}
 
     def judged(self, nodes: list[Node]) -> list[Node]:
         """These nodes with their verdicts and indices."""
-        glances, verdict = self.glance(node.name for node in nodes), self._world.sentinel.verdict
+        glances, verdict = self.glance(node.name for node in nodes), self._sentinel.verdict
         return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=glances[n.name][0]) for n in nodes]
 
     def one(self, node: str) -> NodeRisk:
         """Raises `Refused` for a node that the fleet has not."""
-        if node not in self._world.nodes:
+        if node not in self._fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
-        return self._of(_Scene(self._world, time.time()), node)
+        return self._of(_Scene(self._fleet, self._sentinel, time.time()), node)
 
     def forecasts(self, names: Iterable[str]) -> dict[str, Forecast]:
         """The forecasts of these nodes of the fleet."""
-        scene = _Scene(self._world, time.time())
+        scene = _Scene(self._fleet, self._sentinel, time.time())
         return {name: scene.forecast(name) for name in names}
 
     def turn(self) -> None:
         """Writes down what changed in the choices about open incidents. Raises `Refused` if it cannot."""
-        open_ones = [i for i in self._world.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
+        open_ones = [i for i in self._fleet.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
         if open_ones:
-            scene = _Scene(self._world, time.time())
+            scene = _Scene(self._fleet, self._sentinel, time.time())
             for incident in open_ones:
-                if incident.node in self._world.nodes:
+                if incident.node in self._fleet.nodes:
                     self._weigh(scene, incident)
 
     def weigh(self, incident: Incident) -> Choice:
         """The choice about the node of an incident, journaled if it is another one than before."""
-        return self._weigh(_Scene(self._world, time.time()), incident)
+        return self._weigh(_Scene(self._fleet, self._sentinel, time.time()), incident)
 
     def _weigh(self, scene: "_Scene", incident: Incident) -> Choice:
         found = self._of(scene, incident.node, incident.job)
@@ -102,7 +88,7 @@ class Assessor:
         if _gist(choice) != _gist(incident.choice):
             about = {"incident": incident.id, "node": incident.node, "kind": incident.kind, "type": "choice"}
             rests = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
-            self._world.ledger.append("decision", {**about, **rests, **choice})
+            self._fleet.ledger.append("decision", {**about, **rests, **choice})
         return found.choice
 
     def _of(self, scene: "_Scene", name: str, job: str = "") -> NodeRisk:
@@ -120,22 +106,23 @@ class Assessor:
 class _Scene:
     """The fleet at one moment: what is the same for all nodes is worked out once."""
 
-    def __init__(self, world: World, now_unix_s: float) -> None:
+    def __init__(self, fleet: FleetState, sentinel: Sentinel, now_unix_s: float) -> None:
+        self._sentinel = sentinel
         self.now_unix_s = now_unix_s
-        self._world = world
-        self._nodes = world.nodes
-        gpus = {name: node.status.gpus for name, node in world.nodes.items() if node.status}
-        self._base: Base = base_of(world.ledger.record.known, world.ledger.record.fleet(now_unix_s, gpus))
-        plans = world.ledger.plans
+        self._fleet = fleet
+        self._nodes = fleet.nodes
+        gpus = {name: node.status.gpus for name, node in fleet.nodes.items() if node.status}
+        self._base: Base = base_of(fleet.ledger.record.known, fleet.ledger.record.fleet(now_unix_s, gpus))
+        plans = fleet.ledger.plans
         self._acts = [
             self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
-            for plan, state in world.ledger.runs.values()
+            for plan, state in fleet.ledger.runs.values()
             if plans[plan].cuts and plans[plan].moves  # a reset leaves no node: nobody was there any more
         ]
         self._own = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
             i.node
-            for i in world.ledger.incidents.open()
+            for i in fleet.ledger.incidents.open()
             if i.decision.get("decision") == "swap_now"
             and i.decision.get("action") != RECOVER  # which says nothing of the node
         }
@@ -162,19 +149,19 @@ class _Scene:
         return sum(spare.state == "parked" for spare in spares(self._nodes.values()))
 
     def faults_30d(self, name: str) -> int:
-        return len(self._world.ledger.record.faults_since(name, self.now_unix_s - 30 * DAY_S))
+        return len(self._fleet.ledger.record.faults_since(name, self.now_unix_s - 30 * DAY_S))
 
     def history(self, name: str) -> NodeHistory:
-        return self._world.ledger.record.node(name, self.now_unix_s)
+        return self._fleet.ledger.record.node(name, self.now_unix_s)
 
     def verdict(self, name: str) -> str:
-        return "faulty" if name in self._decided else self._world.sentinel.verdict(name)
+        return "faulty" if name in self._decided else self._sentinel.verdict(name)
 
     def forecast(self, name: str) -> Forecast:
         status = self._status(name)
         return forecast(
             self._base,
-            [f for f in self._world.sentinel.findings(name) if f.action != RECOVER],
+            [f for f in self._sentinel.findings(name) if f.action != RECOVER],
             gpus=status.gpus if status else 0,
             node=self.history(name),
             faulty=self.verdict(name) == "faulty",
@@ -182,7 +169,7 @@ class _Scene:
 
     def case(self, name: str, about: str = "") -> Case:
         """The node's case; where jobs stand for want of ranks there, that of job `about` or the first."""
-        policy, node = self._world.policy, self._nodes[name]
+        policy, node = self._fleet.policy, self._nodes[name]
         findings, stands = self.findings(name, about)
         job, ranks = self._wanting(stands) if stands else self._ranks(name)
         device = next((f.device for f in findings if f.preempt_job), "")
@@ -209,13 +196,13 @@ class _Scene:
             run=self._run_on(stands) if stands else "",
             held=_held(node, job.name if job else ""),
             caps=full(policy.caps, self._acts, own, len(self._nodes)),
-            armed=policy.auto and not self._world.read_only,
+            armed=policy.auto and not self._fleet.read_only,
             person=self._person(name, job),
         )
 
     def findings(self, name: str, about: str = "") -> tuple[list[Finding], str]:
         """What is known of the node, and which job's standing is among it."""
-        found = self._world.sentinel.findings(name)
+        found = self._sentinel.findings(name)
         stands = next((f.job for f in found if f.action == RECOVER and about in ("", f.job)), "")
         return [f for f in found if f.action != RECOVER or f.job == stands], stands
 
@@ -227,10 +214,10 @@ class _Scene:
     def _person(self, node: str, job: Job | None) -> str:
         """Why gridctl's own newest plan, for the job as it is now to leave the node, needs a person."""
         plan = self._own.get((node, job.name, job.epoch)) if job else None
-        return "; ".join(for_a_person(plan, self._world.policy.auto_steps_lost_max)) if plan else ""
+        return "; ".join(for_a_person(plan, self._fleet.policy.auto_steps_lost_max)) if plan else ""
 
     def _run_on(self, job: str) -> str:
-        ledger = self._world.ledger
+        ledger = self._fleet.ledger
         return next((run for run in ledger.unended() if ledger.plans[ledger.runs[run][0]].job == job), "")
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
@@ -248,17 +235,17 @@ class _Scene:
             return self._parked, []
         for moved in (ranks, there):
             if moved and node.status:
-                found = choose(moved, node, self._nodes, self._world.policy).spares
+                found = choose(moved, node, self._nodes, self._fleet.policy).spares
                 if found:
                     return len(found), [spare.node for spare in found]
         return 0, []
 
     def _is_quiet(self, name: str) -> bool:
-        return self.verdict(name) in ("healthy", "blind") and not self._world.sentinel.findings(name)
+        return self.verdict(name) in ("healthy", "blind") and not self._sentinel.findings(name)
 
     def _pause_s(self, job: str) -> float:
         """From the newest plan for the job; before the first one the size of its state is not known."""
-        ledger = self._world.ledger
+        ledger = self._fleet.ledger
         known = next((plan.cost for plan in reversed(ledger.plans.values()) if plan.job == job), None)
         return preflight.pause_s(known.state_bytes if known else 0, ledger.cut_rates())[0]
 

@@ -12,17 +12,23 @@ import asyncio
 import logging
 import secrets
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from gridagent.wire import LoadReport, NodeStatus, ResetReport
 from gridctl.assess import acceptance
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.fleet.streams import Followers
 from gridctl.control.incidents import actions
-from gridctl.control.incidents.monitor import close_incident
+from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
+from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import order
+from gridctl.control.slurm.manager import Scheduler
 from gridctl.errors import GridctlError, Refused
+from gridctl.journal.state import close_incident
 from gridctl.model.fleet import at_work, jobs
 from gridctl.model.maintenance import Maintenance, Visit
 from gridctl.model.plans import Gate, Request
@@ -36,9 +42,6 @@ from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
-
-if TYPE_CHECKING:
-    from gridctl.control.controller import Controller
 
 _LOOK_S, _AGAIN_S_MAX = 0.2, 30.0
 _RENEW_S, _BESIDE_A_LOAD_S = 3600.0, 450.0
@@ -64,8 +67,21 @@ Next = tuple[str, str]
 class Visitor:
     """`why`: what it waits for; `tries`: how often it has, in this phase."""
 
-    def __init__(self, world: "Controller", maintenance: str, node: str) -> None:
-        self._world, self._id, self._name = world, maintenance, node
+    def __init__(
+        self,
+        fleet: FleetState,
+        plans: MaintenancePlans,
+        quarantine: QuarantineRecords,
+        runs: RunManager,
+        scheduler: Scheduler,
+        sentinel: Sentinel,
+        followers: Followers,
+        maintenance: str,
+        node: str,
+    ) -> None:
+        self._fleet, self._id, self._name = fleet, maintenance, node
+        self._plans, self._quarantine, self._manager = plans, quarantine, runs
+        self._scheduler, self._sentinel, self._followers = scheduler, sentinel, followers
         self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
 
     async def walk(self) -> None:
@@ -82,7 +98,7 @@ class Visitor:
         try:
             while (phase := self._visit.phase) in phases:
                 try:
-                    there = self._name in self._world.nodes
+                    there = self._name in self._fleet.nodes
                     following = (
                         await phases[phase]() if there else ("left", "it is not in the fleet any more")
                     )
@@ -106,7 +122,7 @@ class Visitor:
         if phase == "quarantined":
             if visit.work != "evict":
                 self._pause(why)
-            self._world.warden.enter(self._name, why, self._gate.who)
+            self._quarantine.enter(self._name, why, self._gate.who)
         visit = replace(visit, phase=phase, why=why, at_unix_s=time.time())
         about = {
             "what": "visit",
@@ -116,7 +132,7 @@ class Visitor:
             "state": phase,
         }
         said = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
-        self._world.ledger.append("audit", about | said)
+        self._fleet.ledger.append("audit", about | said)
         self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
 
     # ------------------------------------------------------------------------------------------ phases
@@ -126,15 +142,15 @@ class Visitor:
         if why := forbids(scene, self._visit):
             return "left", why
         self._check_may_go_on(scene, self._its.terms.visit_s)
-        world, status = self._world, status_of(scene.nodes[self._name])
-        gates.check_alone(self._name, "", map(world.ledger.run, world.ledger.unended()))
+        fleet, status = self._fleet, status_of(scene.nodes[self._name])
+        gates.check_alone(self._name, "", map(fleet.ledger.run, fleet.ledger.unended()))
         if stands := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
             raise _not_yet(f"{stands[0]} stands: spares are for that first")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
             raise _not_yet("a standby, or a spare that is being taken, is on it")
         for job in self._jobs():
             select(
-                Request(node=self._name, job=job), scene.nodes, world.policy, world.ledger.claims(time.time())
+                Request(node=self._name, job=job), scene.nodes, fleet.policy, fleet.ledger.claims(time.time())
             )
         return "leaving", "its turn has come"
 
@@ -152,7 +168,7 @@ class Visitor:
         return "reopening", failure
 
     async def _drain(self) -> Next:
-        world, scene, visit = self._world, await self._scene(), self._visit
+        fleet, scene, visit = self._fleet, await self._scene(), self._visit
         if why := forbids(scene, visit):
             return "reopening", why
         status, there = await self._status(), scene.slurm.nodes.get(self._name)
@@ -161,7 +177,7 @@ class Visitor:
         if self._jobs():
             return "leaving", "a rank has come to it"
         if visit.work == "evict":
-            return "quarantined", f"{world.ledger.incident(visit.incident).title} ({visit.incident})"
+            return "quarantined", f"{fleet.ledger.incident(visit.incident).title} ({visit.incident})"
         self._check_may_go_on(scene, self._its.terms.soak_s)
         if there and not drains.is_out(there):
             raise _not_yet("Slurm does not show it drained; where somebody has resumed it, that stands")
@@ -200,7 +216,7 @@ class Visitor:
         return ("quarantined", failure) if failure else ("testing", "it has booted")
 
     async def _test(self) -> Next:
-        world, status, soak_s = self._world, await self._status(), self._its.terms.soak_s
+        status, soak_s = await self._status(), self._its.terms.soak_s
         if not status.cordoned:
             return "left", "somebody has lifted its cordon before its test was over"
         for tier, seconds in acceptance.tiers(soak_s):
@@ -209,12 +225,12 @@ class Visitor:
             if faults := list(acceptance.faults(report := msgspec.convert(told, LoadReport), status.gpus)):
                 return "quarantined", f"it has failed its test ({tier}): {'; '.join(faults[:8])}"
         seq, until_s = (await self._status()).stream_seq, time.monotonic() + _AGAIN_S_MAX
-        while world.followers.seqs.get(self._name, 0) < seq:
+        while self._followers.seqs.get(self._name, 0) < seq:
             if time.monotonic() > until_s:
                 raise _not_yet("the watchdog has not heard all that it has told")
             await asyncio.sleep(_LOOK_S)
-        if (verdict := world.sentinel.verdict(self._name)) in ("suspect", "faulty"):
-            found = [line for its in world.sentinel.findings(self._name) for line in its.why[:1]]
+        if (verdict := self._sentinel.verdict(self._name)) in ("suspect", "faulty"):
+            found = [line for its in self._sentinel.findings(self._name) for line in its.why[:1]]
             return "quarantined", f"the watchdog finds it {verdict} in its test: {'; '.join(found[:8])}"
         return (
             "returning",
@@ -222,17 +238,17 @@ class Visitor:
         )
 
     async def _return(self) -> Next:
-        world, visit = self._world, self._visit
-        if (case := world.ledger.upkeep.cases.get(self._name)) and case.test != self._id:
+        fleet, visit = self._fleet, self._visit
+        if (case := fleet.ledger.upkeep.cases.get(self._name)) and case.test != self._id:
             return "left", f"{visit.why}, but it is in quarantine: {case.reason}"
-        world.warden.release(self._name, visit.why, self._gate.who)
-        close_incident(world.ledger, visit.incident, f"{self._name} is renewed ({self._id})")
+        self._quarantine.release(self._name, visit.why, self._gate.who)
+        close_incident(fleet.ledger, visit.incident, f"{self._name} is renewed ({self._id})")
         return "renewed", visit.why + await self._open()
 
     async def _reopen(self) -> Next:
-        world, visit = self._world, self._visit
-        out = visit.cordoned or self._name in world.ledger.upkeep.cases
-        if out or world.sentinel.verdict(self._name) == "faulty":
+        fleet, visit = self._fleet, self._visit
+        out = visit.cordoned or self._name in fleet.ledger.upkeep.cases
+        if out or self._sentinel.verdict(self._name) == "faulty":
             return "left", f"{visit.why}; its cordon stays as it is"
         return "left", visit.why + await self._open()
 
@@ -256,11 +272,13 @@ class Visitor:
 
     async def _open(self) -> str:
         """Lifts our cordon, and parks what it had. Returns what is to be said of that."""
-        world, visit = self._world, self._visit
+        fleet, visit = self._fleet, self._visit
         if (await self._status()).cordon_owner == "gridctl":
-            await world.uncordon(self._name, self._gate, repaired=visit.cordoned or bool(visit.incident))
+            await self._manager.uncordon(
+                self._name, self._gate, repaired=visit.cordoned or bool(visit.incident)
+            )
         scene, status = await self._scene(), await self._status()
-        if self._name in world.ledger.drains and self._name in scene.slurm.nodes:
+        if self._name in fleet.ledger.drains and self._name in scene.slurm.nodes:
             raise _not_yet("Slurm has not been told yet")
         if why := scene.slurm.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
@@ -281,7 +299,7 @@ class Visitor:
 
     def _check_may_go_on(self, scene: Scene, needs_s: float) -> None:
         its = self._its
-        self._world.may_begin("fleet")
+        self._fleet.may_begin("fleet")
         if its.state != "running" or time.time() + needs_s > its.end_unix_s:
             raise _not_yet("the window has no time left" if its.state == "running" else its.why)
         refuse_if_fatal(list(preflight.of_node(scene.nodes[self._name], "", scene.policy)))
@@ -290,28 +308,28 @@ class Visitor:
 
     async def _run(self, request: Request) -> None:
         """Plans and applies. Its incident is in hand from the start, so nobody is woken for it."""
-        world, gate = self._world, self._gate
-        gates.check_alone(self._name, request.job, map(world.ledger.run, world.ledger.unended()))
-        plan = await world.plan(replace(request, who=gate.who))
-        if world.ledger.incident(plan.incident).kind == "manual":
-            actions.act(world.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
+        fleet, gate = self._fleet, self._gate
+        gates.check_alone(self._name, request.job, map(fleet.ledger.run, fleet.ledger.unended()))
+        plan = await self._manager.plan(replace(request, who=gate.who))
+        if fleet.ledger.incident(plan.incident).kind == "manual":
+            actions.act(fleet.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
         if plan.standing or (plan.cuts and self._its.state != "running"):
             raise _not_yet(f"{plan.job} stands" if plan.standing else self._its.why)
         if why := gates.for_a_person(plan):
-            if (opened := world.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
-                close_incident(world.ledger, opened.id, f"{self._id} leaves {self._name} to a person")
+            if (opened := fleet.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
+                close_incident(fleet.ledger, opened.id, f"{self._id} leaves {self._name} to a person")
             raise Refused("not-possible", f"its swap is for a person: {'; '.join(why)}")
-        await world.apply(plan.id, replace(gate, digest=plan.digest))
+        await self._manager.apply(plan.id, replace(gate, digest=plan.digest))
 
     async def _follow(self, runs: list[Run]) -> str:
         """Until these have ended. Returns how one has failed."""
         for name in [its.id for its in runs]:
-            while (run := self._world.ledger.run(name)).state not in ENDS:
+            while (run := self._fleet.ledger.run(name)).state not in ENDS:
                 if run.state == "held":
                     self._alarm(run)
                     raise _not_yet(f"run {name} is held for a person: {run.text}")
                 if run.state == "interrupted":
-                    await self._world.resume(name, self._gate)
+                    await self._manager.resume(name, self._gate)
                 await asyncio.sleep(_LOOK_S)
             if run.state != "done":
                 self._alarm(run)
@@ -321,11 +339,11 @@ class Visitor:
     def _pause(self, why: str) -> None:
         """What has gone wrong with one node may do so with all."""
         if self._its.state in ("running", "scheduled"):
-            self._world.maintainer.note(self._its, "paused", f"{self._name}: {why}")
+            self._plans.note(self._its, "paused", f"{self._name}: {why}")
 
     def _alarm(self, run: Run) -> None:
         """A swap that has gone wrong concerns a job, which nobody has in hand: an incident of its own."""
-        ledger, why = self._world.ledger, f"run {run.id} is {run.state}: {run.text}"
+        ledger, why = self._fleet.ledger, f"run {run.id} is {run.state}: {run.text}"
         if ("alarm", run.id) not in ledger.said:
             self._pause(why)
             about = {
@@ -340,7 +358,7 @@ class Visitor:
             )
 
     def _found(self) -> Visit:
-        node = self._world.nodes[self._name]
+        node = self._fleet.nodes[self._name]
         seated = [(its.seat, its.gpus) for its in at_work(node)] + [
             (s.seat, s.gpus) for s in status_of(node).spares
         ]
@@ -348,7 +366,7 @@ class Visitor:
             self._visit,
             jobs=self._jobs(),
             cordoned=status_of(node).cordoned,
-            hardware=self._world.warden.hardware(self._name),
+            hardware=self._quarantine.hardware(self._name),
             parks=[gpus for seat, gpus in seated if not seat.managed],
             allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
             pooled=any(its.seat.allocation and not its.seat.slot_of for its in status_of(node).spares),
@@ -357,14 +375,14 @@ class Visitor:
     async def _order(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
         """`once`: names one that is never done twice."""
         await self._status()
-        self._world.may_begin("fleet")
-        call = to_node(self._world.nodes[self._name], kind, "", args, deadline_s)
-        return await order(self._world, call, self._gate.who, once and f"{self._id}.{once}")
+        self._fleet.may_begin("fleet")
+        call = to_node(self._fleet.nodes[self._name], kind, "", args, deadline_s)
+        return await order(self._fleet, call, self._gate.who, once and f"{self._id}.{once}")
 
     async def _was_ordered(self, once: str) -> bool:
         await self._status()
         try:
-            await self._world.agents.op(self._world.nodes[self._name].url, f"{self._id}.{once}")
+            await self._fleet.agents.op(self._fleet.nodes[self._name].url, f"{self._id}.{once}")
         except AgentRefused as error:
             if error.code != "not-found":
                 raise
@@ -373,23 +391,23 @@ class Visitor:
 
     async def _slurm(self, verb: str) -> None:
         wish = SlurmWish(target=self._name, count=1, incident=self._visit.incident, gate=self._gate)
-        await self._world.scheduler.answer(verb, wish)
+        await self._scheduler.answer(verb, wish)
 
     async def _scene(self) -> Scene:
-        await self._world.look({self._name})
-        return await self._world.maintainer.scene()
+        await self._fleet.look({self._name})
+        return await self._plans.scene()
 
     async def _status(self) -> NodeStatus:
-        node = (await self._world.look({self._name})).get(self._name)
+        node = (await self._fleet.look({self._name})).get(self._name)
         if node is None or not node.reachable:
             raise Refused("node-unreachable", f"{self._name} does not answer")
         return status_of(node)
 
     def _jobs(self) -> list[str]:
-        return sorted({rank.job for rank in at_work(self._world.nodes[self._name])})
+        return sorted({rank.job for rank in at_work(self._fleet.nodes[self._name])})
 
     def _runs(self, *, reset: bool) -> list[Run]:
-        ledger, ours = self._world.ledger, (self._gate.who, self._name, reset)
+        ledger, ours = self._fleet.ledger, (self._gate.who, self._name, reset)
         plans = {run: ledger.plans[plan] for run, (plan, _) in ledger.runs.items()}
         return [
             ledger.run(run)
@@ -399,7 +417,7 @@ class Visitor:
 
     @property
     def _its(self) -> Maintenance:
-        return self._world.ledger.upkeep.maintenances[self._id]
+        return self._fleet.ledger.upkeep.maintenances[self._id]
 
     @property
     def _visit(self) -> Visit:

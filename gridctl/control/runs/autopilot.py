@@ -3,18 +3,19 @@ goes on with its own runs that the end of a controller has interrupted. Else it 
 
 import contextlib
 import time
-from typing import Any, Protocol
+from typing import Any
 
 from msgspec.structs import replace
 
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.risk import Assessor
+from gridctl.control.runs.manager import RunManager
 from gridctl.errors import Refused
-from gridctl.journal.state import POLICY, Ledger
+from gridctl.journal.state import POLICY
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
-from gridctl.model.fleet import Node, jobs, several
+from gridctl.model.fleet import jobs, several
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
-from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.standby import covered, to_ask
@@ -23,70 +24,44 @@ from gridctl.runbook.standby import covered, to_ask
 _PASSING = ("no-lease", "node-unreachable", "not-now", "frozen")
 
 
-class World(Protocol):
-    """What this needs of the controller."""
-
-    assessor: Assessor
-    ledger: Ledger
-    policy: Policy
-
-    @property
-    def read_only(self) -> str: ...
-
-    @property
-    def nodes(self) -> dict[str, Node]: ...
-
-    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
-        """Raises `Refused`."""
-        ...
-
-    async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
-        """Raises `Refused`."""
-        ...
-
-    async def resume(self, run: str, gate: Gate) -> Run:
-        """Raises `Refused`."""
-        ...
-
-
 class Autopilot:
     """One for each controller. Never more than one run of it begins for a plan: `apply` sees to that."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, fleet: FleetState, assessor: Assessor, runs: RunManager) -> None:
+        self._fleet, self._assessor, self._runs = fleet, assessor, runs
         self._unplanned: dict[str, str] = {}  #: incident -> why there is no plan, as it was said last
-        self._interrupted = set(world.ledger.unended())  #: nobody drives them when a controller starts
+        self._interrupted = set(fleet.ledger.unended())  #: nobody drives them when a controller starts
 
     # ----------------------------------------------------------------------------------------------
     # Decisions
 
     async def propose(self, incident: Incident, decision: Decision) -> bool:
         """A plan for a decision to swap; a site that has armed it gets it applied as well. False: not now."""
-        world = self._world
+        fleet = self._fleet
         if (taken := await self._take_over(incident, decision)) is not None:
             return taken
-        open_plan = world.ledger.open_plan(incident.id, time.time())
+        open_plan = fleet.ledger.open_plan(incident.id, time.time())
         if self._unplanned.get(incident.id) == "stale-plan" and open_plan and open_plan.who == PROPOSER:
             open_plan = None
-        if open_plan and (open_plan.who != PROPOSER or not world.policy.auto):
+        if open_plan and (open_plan.who != PROPOSER or not fleet.policy.auto):
             return True
         try:
-            choice = world.assessor.weigh(world.ledger.incident(incident.id))
+            choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
             devices = [decision.device] if choice.action == "evacuate_device" else []
             wish = Request(
                 node=decision.node, job=decision.job, devices=devices, incident=incident.id, who=PROPOSER
             )
-            plan = open_plan or await world.plan(wish)
+            plan = open_plan or await self._runs.plan(wish)
             # The plan has asked all nodes anew: a silent one may be back, a spare may have come, or what
             # it says needs a person.
             if _by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
                 return taken
-            choice = world.assessor.weigh(world.ledger.incident(incident.id))
-            person = for_a_person(plan, world.policy.auto_steps_lost_max)
+            choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
+            person = for_a_person(plan, fleet.policy.auto_steps_lost_max)
             if choice.automatic and not person:
                 reason = decision.why[0] if decision.why else decision.kind
-                await world.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
-            elif world.policy.auto:
+                await self._runs.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
+            elif fleet.policy.auto:
                 self._ask(plan, person or choice.why[:1])
         except Refused as error:
             self._no_plan(incident, decision, error)
@@ -95,9 +70,9 @@ class Autopilot:
 
     async def _take_over(self, incident: Incident, decision: Decision) -> bool | None:
         """Whoever has added standbys has armed this. None: they do not serve here."""
-        world = self._world
-        for job in [] if world.read_only else jobs(world.nodes.values()):
-            missing = covered(job, world.nodes) if decision.job in ("", job.name) else []
+        fleet = self._fleet
+        for job in [] if fleet.read_only else jobs(fleet.nodes.values()):
+            missing = covered(job, fleet.nodes) if decision.job in ("", job.name) else []
             if not any(rank.node == decision.node for rank in missing):
                 continue
             silent = [rank.node for rank in missing if rank.state == "unknown"]
@@ -110,12 +85,12 @@ class Autopilot:
             elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
                 continue
             try:
-                plan = await world.plan(wish, ask=to_ask(job, world.nodes, time.time()))
+                plan = await self._runs.plan(wish, ask=to_ask(job, fleet.nodes, time.time()))
                 if plan.cuts and not _by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
                 gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                await world.apply(plan.id, gate, just_made=plan.cuts and not plan.assume_dead)
+                await self._runs.apply(plan.id, gate, just_made=plan.cuts and not plan.assume_dead)
             except Refused as error:
                 self._no_plan(incident, decision, error)
                 return False
@@ -127,7 +102,7 @@ class Autopilot:
             self._unplanned[incident.id] = error.code
             text = f"no plan for {decision.node}: {error.text}"
             with contextlib.suppress(Refused):
-                self._world.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
+                self._fleet.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
 
     def _ask(self, plan: Plan, why: list[str]) -> None:
         """Tells once that nothing happens unless a person applies the plan. Raises `Refused`."""
@@ -141,8 +116,8 @@ class Autopilot:
         self._once({"incident": plan.incident, "text": text, "key": key})
 
     def _once(self, note: dict[str, Any]) -> None:
-        if tuple(note["key"]) not in self._world.ledger.said:
-            self._world.ledger.append("note", note)
+        if tuple(note["key"]) not in self._fleet.ledger.said:
+            self._fleet.ledger.append("note", note)
 
     # ----------------------------------------------------------------------------------------------
     # Runs that the end of a controller has interrupted
@@ -154,7 +129,7 @@ class Autopilot:
         operation ids are made of the run's and the step's name.
         """
         for name in sorted(self._interrupted):
-            run = self._world.ledger.run(name)
+            run = self._fleet.ledger.run(name)
             if run.state != "interrupted":  # it has ended, is held for a person, or somebody was quicker
                 self._interrupted.discard(name)
             elif not self._own(run):
@@ -168,7 +143,7 @@ class Autopilot:
     async def _resume(self, run: Run) -> None:
         reason = f"the controller that drove run {run.id} has ended"
         try:
-            await self._world.resume(run.id, Gate(who=POLICY, reason=reason, yes=True))
+            await self._runs.resume(run.id, Gate(who=POLICY, reason=reason, yes=True))
         except Refused as error:
             self._wait(run, error.code, error.text)
             if error.code in _PASSING:
@@ -188,18 +163,18 @@ class Autopilot:
 
     def _own(self, run: Run) -> bool:
         """Whether no person has had a say in it."""
-        return run.who == POLICY and run.id not in self._world.ledger.steered
+        return run.who == POLICY and run.id not in self._fleet.ledger.steered
 
     def _hindrance(self, run: Run) -> tuple[str, str] | None:
         """Why this controller does not go on with its own run, as a word and in words; None where it may."""
-        world = self._world
-        if not (world.policy.auto or _by_standbys(world.ledger.plan(run.plan))):
+        fleet = self._fleet
+        if not (fleet.policy.auto or _by_standbys(fleet.ledger.plan(run.plan))):
             return "disarmed", "`auto` is not armed any more"
-        if why := world.read_only:
+        if why := fleet.read_only:
             return "read-only", why
         scopes = ("fleet", run.job)
-        frozen = {scope for scope in scopes if world.ledger.freezes.get(scope, {}).get("what") == "freeze"}
-        told = [node.status for node in world.nodes.values() if node.status]
+        frozen = {scope for scope in scopes if fleet.ledger.freezes.get(scope, {}).get("what") == "freeze"}
+        told = [node.status for node in fleet.nodes.values() if node.status]
         frozen |= {scope for status in told for scope in status.frozen if scope in scopes}
         if frozen:
             return "frozen", f"{several(frozen)} is frozen"
@@ -209,7 +184,7 @@ class Autopilot:
     def _silent(self, run: Run) -> set[str]:
         """The nodes that must say what there is before anything is done, and have not. Once the ranks have
         moved, the one that they have left may well be dead."""
-        plan, nodes = self._world.ledger.plan(run.plan), self._world.nodes
+        plan, nodes = self._fleet.ledger.plan(run.plan), self._fleet.nodes
         done = {step.name for step in run.steps if step.state == "done"}
         left = {plan.node} if any(step.commits and step.name in done for step in plan.steps) else set()
         members = {member.node for member in plan.members} - left

@@ -2,7 +2,8 @@
 
 import secrets
 
-from gridctl.control.runs.operations import World, operate
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.operations import operate
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
@@ -12,37 +13,37 @@ from gridctl.runbook.engine.calls import to_node
 DEADLINE_S = 15.0
 
 
-async def uncordon(world: World, name: str, gate: Gate, *, repaired: bool) -> Node:
+async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) -> Node:
     """The node, open for new work and out of quarantine. Raises `Refused`.
 
     Only gridctl's own cordon is lifted: the agent refuses (not-owner) for anybody else's.
     `repaired`: it had a fault, and so counts as more likely to have another.
     """
     gates.check_meant(name, gate)
-    if case := world.ledger.upkeep.cases.get(name):
+    if case := fleet.ledger.upkeep.cases.get(name):
         raise Refused(
             "not-now", f"{name} is in quarantine ({case.reason}): `gridctl quarantine return {name}`"
         )
-    node = await _cordoned(world, name)
-    gates.check_alone(name, "", world.ledger.all_runs())
+    node = await _cordoned(fleet, name)
+    gates.check_alone(name, "", fleet.ledger.all_runs())
     op = node.status.running_op if node.status else ""
-    if op.partition(".")[0] in world.ledger.upkeep.maintenances:  # as `check_alone`, for what is no run
+    if op.partition(".")[0] in fleet.ledger.upkeep.maintenances:  # as `check_alone`, for what is no run
         raise Refused("busy", f"{op} runs on {name}: wait for its end")
     user = f"u-{secrets.token_hex(4)}"
-    await world.take_lease(user)
+    await fleet.take_lease(user)
     try:
-        world.ledger.append(
+        fleet.ledger.append(
             "audit",
             {"what": "uncordon", "node": name, "who": gate.who, "reason": gate.reason, "repaired": repaired},
         )
-        await operate(world, to_node(node, "node.uncordon", "", {}, DEADLINE_S), gate.who, user)
+        await operate(fleet, to_node(node, "node.uncordon", "", {}, DEADLINE_S), gate.who, user)
     finally:
-        await world.lease.drop(user)
-    return (await world.look({name}))[name]
+        await fleet.lease.drop(user)
+    return (await fleet.look({name}))[name]
 
 
-async def _cordoned(world: World, name: str) -> Node:
-    node = (await world.look({name})).get(name)
+async def _cordoned(fleet: FleetState, name: str) -> Node:
+    node = (await fleet.look({name})).get(name)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
     if not node.reachable or node.status is None:

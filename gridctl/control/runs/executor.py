@@ -3,21 +3,16 @@
 import asyncio
 import time
 from collections.abc import Awaitable
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
 from gridagent.wire import OpRequest, OpStatus
-from gridctl.control.fleet.lease import FleetLease
-from gridctl.control.fleet.step_cache import StepLog
-from gridctl.control.incidents.evidence import World as Collecting
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.errors import Refused
-from gridctl.home import Home
-from gridctl.model.device_cache import DeviceLog
 from gridctl.model.evidence import Wanted
 from gridctl.model.plans import Call, Plan
-from gridctl.model.policy import Policy
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.engine.events import (
     Arm,
@@ -49,25 +44,15 @@ LATE_S = 1.0
 LAST_STEPS_S = 3.0
 
 
-class World(Collecting, Protocol):
-    """What a driver needs of the controller."""
-
-    home: Home
-    lease: FleetLease
-    steps: StepLog
-    devices: DeviceLog
-    policy: Policy
-
-
 class Driver:
     """One run in hand. `drive` returns when it has ended or is held."""
 
-    def __init__(self, world: World, run: str, plan: Plan, who: str) -> None:
-        _, progress = world.ledger.runs.get(run, ("", None))
+    def __init__(self, fleet: FleetState, run: str, plan: Plan, who: str) -> None:
+        _, progress = fleet.ledger.runs.get(run, ("", None))
         state = RunState(run=run, plan=plan)
         self.state = state if progress is None else msgspec.structs.replace(state, progress=progress)
         self.halted: Halted | None = None  #: why this driver let go of a run that has not ended
-        self._world = world
+        self._fleet = fleet
         self._who = who
         self._events: asyncio.Queue[Event] = asyncio.Queue()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -108,7 +93,7 @@ class Driver:
     def _start(self, effect: Effect) -> None:
         match effect:
             case Record(kind, data):
-                self._world.ledger.append(kind, data)
+                self._fleet.ledger.append(kind, data)
             case Arm(token, after_s):
                 self._arm(Deadline(token), after_s)
             case Send(op, call):
@@ -154,9 +139,9 @@ class Driver:
 
     async def _observe(self, after_s: float) -> Event:
         await asyncio.sleep(after_s)
-        plan, world = self.state.plan, self._world
-        nodes = await world.look(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
-        return Observed(nodes, world.devices.of(plan.node), world.ledger.incidents.get(plan.incident))
+        plan, fleet = self.state.plan, self._fleet
+        nodes = await fleet.look(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
+        return Observed(nodes, fleet.devices.of(plan.node), fleet.ledger.incidents.get(plan.incident))
 
     # ----------------------------------------------------------------------------------------------
     # Calls
@@ -184,10 +169,10 @@ class Driver:
 
     async def _collect(self, op: str) -> Event:
         """Evidence of the plan's incident, as `gridctl collect` takes it: once, fetched, journaled."""
-        plan, folder = self.state.plan, self._world.home.evidence
+        plan, folder = self.state.plan, self._fleet.home.evidence
         wanted = Wanted(target=plan.incident, folder=str(folder), who=self._who)
         try:
-            found = await collect(self._world, wanted)
+            found = await collect(self._fleet, wanted)
         except Refused as error:
             text = f"no evidence could be had, so nothing was reset: {error.text}. `{plan.command}"
             return OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY` goes without")
@@ -198,8 +183,8 @@ class Driver:
             request = OpRequest(
                 id=op,
                 run=self.state.run,
-                fence=self._world.lease.fence,
-                holder=self._world.lease.holder,
+                fence=self._fleet.lease.fence,
+                holder=self._fleet.lease.holder,
                 who=self._who,
                 kind=call.kind,
                 job=call.job,
@@ -207,7 +192,7 @@ class Driver:
                 deadline_s=call.deadline_s,
             )
             try:
-                status = await self._world.agents.operate(call.url, request)
+                status = await self._fleet.agents.operate(call.url, request)
                 if status.state != "accepted":
                     return status
             except AgentUnreachable:
@@ -230,7 +215,7 @@ class Driver:
         urls |= {move.origin: move.origin_url for move in plan.moves}
         for wanted in launches_in(call.args):
             url = urls[wanted["node"]]
-            spec = await self._world.agents.launch(url, wanted["job"], wanted["rank"])
+            spec = await self._fleet.agents.launch(url, wanted["job"], wanted["rank"])
             if launch_digest(spec) != wanted["sha256"]:
                 raise AgentRefused(
                     "stale-plan",
@@ -244,7 +229,7 @@ class Driver:
 
     async def _watch(self, steps: int) -> Event:
         """Waits for so many steps of all ranks in the new epoch, or for the end of the job, or of a rank."""
-        plan, log, policy = self.state.plan, self._world.steps, self._world.policy
+        plan, log, policy = self.state.plan, self._fleet.steps, self._fleet.policy
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
@@ -271,7 +256,7 @@ class Driver:
         others stand somebody has died; a new process that did so before its first word is on no list.
         """
         try:
-            nodes = await self._world.look({member.node for member in plan.members})
+            nodes = await self._fleet.look({member.node for member in plan.members})
         except AgentError:
             return {}
         sessions = {member.session for member in plan.members if member.role != "source"}

@@ -2,31 +2,23 @@
 
 import asyncio
 import secrets
-from typing import Any, Protocol
+from typing import Any
 
 from gridagent.wire import OpRequest
-from gridctl.control.runs.executor import World as Steering
+from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
 from gridctl.model.plans import Call
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 
 
-class World(Steering, Protocol):
-    """What this needs of the controller."""
-
-    async def take_lease(self, user: str) -> None:
-        """Raises `Refused` where another controller steers."""
-        ...
-
-
-async def operate(world: World, call: Call, who: str, run: str = "", name: str = "") -> Any:
+async def operate(fleet: FleetState, call: Call, who: str, run: str = "", name: str = "") -> Any:
     """The value of one operation. Raises `Refused`: step-failed where it was tried and has failed."""
     name = name or f"c-{secrets.token_hex(8)}"
     request = OpRequest(
         name,
         run or name,
-        world.lease.fence,
-        world.lease.holder,
+        fleet.lease.fence,
+        fleet.lease.holder,
         who,
         call.kind,
         call.job,
@@ -34,7 +26,7 @@ async def operate(world: World, call: Call, who: str, run: str = "", name: str =
         call.deadline_s,
     )
     try:
-        status = await world.agents.operate(call.url, request)
+        status = await fleet.agents.operate(call.url, request)
     except AgentRefused as error:
         raise Refused(error.code, f"{call.node}: {error.text}") from None
     except AgentUnreachable as error:
@@ -44,20 +36,20 @@ async def operate(world: World, call: Call, who: str, run: str = "", name: str =
     return status.value
 
 
-async def operate_all(world: World, calls: list[Call], who: str, run: str = "") -> list[Any]:
+async def operate_all(fleet: FleetState, calls: list[Call], who: str, run: str = "") -> list[Any]:
     """At once. The first failure is raised when all have ended."""
-    values = await asyncio.gather(*(operate(world, call, who, run) for call in calls), return_exceptions=True)
+    values = await asyncio.gather(*(operate(fleet, call, who, run) for call in calls), return_exceptions=True)
     for value in values:
         if isinstance(value, BaseException):
             raise value
     return values
 
 
-async def order(world: World, call: Call, who: str, name: str = "") -> Any:
+async def order(fleet: FleetState, call: Call, who: str, name: str = "") -> Any:
     """As `operate`, under the lease. One with the `name` of an earlier one is answered and not done again."""
     user = f"o-{secrets.token_hex(8)}"
-    await world.take_lease(user)
+    await fleet.take_lease(user)
     try:
-        return await operate(world, call, who, name=name or user)
+        return await operate(fleet, call, who, name=name or user)
     finally:
-        await world.lease.drop(user)
+        await fleet.lease.drop(user)

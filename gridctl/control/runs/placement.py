@@ -3,14 +3,16 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
 from gridctl.assess.caps import DAY_S
 from gridctl.assess.spares import Candidate
 from gridctl.assess.topology import pairs, places
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.risk import Assessor
 from gridctl.model.fleet import Node
 from gridctl.model.hostlist import expand
 from gridctl.model.topology import Latency, Place
@@ -18,37 +20,38 @@ from gridctl.ports.agents import AgentError
 from gridctl.runbook import quarantine
 from gridctl.runbook.swap.spares import candidate
 
-if TYPE_CHECKING:
-    from gridctl.control.controller import Controller
-
 _PROBES, _AT_ONCE = 5, 64
+#: `candidates`, given only the names.
+Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 
-def placed(world: "Controller") -> list[Place]:
+def placed(fleet: FleetState) -> list[Place]:
     """Of all nodes, by name."""
-    fleet, slurm, now_unix_s = world.fleet, world.scheduler.seen, time.time()
-    nodes = [world.nodes[name] for name in sorted(world.nodes)]
+    config, slurm, now_unix_s = fleet.config, fleet.slurm, time.time()
+    nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
     plugged = {name: its.switches[0] for name, its in slurm.nodes.items() if its.switches}
-    plugged |= {name: switch.name for switch in fleet.switch for name in expand(switch.nodes)}
-    samples = {node.name: world.devices.of(node.name) for node in nodes}
-    renamed = quarantine.renamed(world.ledger.upkeep.cases.values(), world.nodes)
+    plugged |= {name: switch.name for switch in config.switch for name in expand(switch.nodes)}
+    samples = {node.name: fleet.devices.of(node.name) for node in nodes}
+    renamed = quarantine.renamed(fleet.ledger.upkeep.cases.values(), fleet.nodes)
     return [
         replace(its, barred=renamed.get(its.node) or slurm.bar(its.node, now_unix_s))
-        for its in places(nodes, samples, plugged, fleet.switch, fleet.zone)
+        for its in places(nodes, samples, plugged, config.switch, config.zone)
     ]
 
 
-def candidates(world: "Controller", names: Iterable[str]) -> dict[str, Candidate]:
+def candidates(
+    fleet: FleetState, sentinel: Sentinel, assessor: Assessor, names: Iterable[str]
+) -> dict[str, Candidate]:
     """Those of these nodes that have ever answered."""
-    forecasts = world.assessor.forecasts(name for name in names if world.nodes[name].status)
-    record, now_unix_s, found = world.ledger.record, time.time(), {}
-    for place in placed(world):
+    forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
+    record, now_unix_s, found = fleet.ledger.record, time.time(), {}
+    for place in placed(fleet):
         if (name := place.node) in forecasts:
             repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago
             found[name] = replace(
-                candidate(world.nodes[name]),
+                candidate(fleet.nodes[name]),
                 place=place,
-                verdict=world.sentinel.verdict(name),
+                verdict=sentinel.verdict(name),
                 repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
                 faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
                 p_24h=forecasts[name].p_24h,
@@ -56,16 +59,16 @@ def candidates(world: "Controller", names: Iterable[str]) -> dict[str, Candidate
     return found
 
 
-async def latencies(world: "Controller") -> list[Latency]:
+async def latencies(fleet: FleetState) -> list[Latency]:
     """The agents that answer time their neighbours now; the best of a few tries counts."""
-    slo, room = world.policy.slo, asyncio.Semaphore(_AT_ONCE)
+    slo, room = fleet.policy.slo, asyncio.Semaphore(_AT_ONCE)
 
     async def measure(node: Node, peer: Node) -> Latency:
         found: list[float] = []
         with contextlib.suppress(AgentError):
             async with room:
                 while len(found) < _PROBES and (
-                    its := await world.agents.probe(node.url, peer.name, peer.url)
+                    its := await fleet.agents.probe(node.url, peer.name, peer.url)
                 ):
                     found.append(its)
         slo_us = slo.rack_latency_us if node.rack == peer.rack != "" else slo.cross_latency_us
@@ -73,5 +76,5 @@ async def latencies(world: "Controller") -> list[Latency]:
             node.name, peer.name, min(found, default=None), slo_us, min(found) <= slo_us if found else None
         )
 
-    heard = [node for node in world.nodes.values() if node.reachable]
+    heard = [node for node in fleet.nodes.values() if node.reachable]
     return await asyncio.gather(*(measure(*pair) for pair in pairs(heard)))

@@ -3,8 +3,7 @@
 import asyncio
 import secrets
 import time
-from collections.abc import Iterable, Mapping
-from typing import Protocol
+from collections.abc import Mapping
 
 import msgspec
 
@@ -18,19 +17,15 @@ from gridagent.wire import (
     SessionReport,
     Snapshot,
 )
-from gridctl.assess.spares import Candidate
-from gridctl.control.fleet.lease import FleetLease
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.monitor import Sentinel
 from gridctl.control.incidents.risk import Assessor
+from gridctl.control.runs.placement import Candidates
 from gridctl.errors import Refused
-from gridctl.home import Home
-from gridctl.journal.state import Ledger
-from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import CUTS, RUNBOOKS, Move, Plan, Request
-from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
-from gridctl.ports.agents import AgentError, AgentRefused, Agents, AgentUnreachable
+from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby
 from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import Errand
@@ -43,102 +38,86 @@ from gridctl.trust.escrow import Escrow
 DESCRIBE_S = 15.0
 
 
-class World(Protocol):
-    """What the planner needs of the controller."""
+class Planner:
+    """Makes a plan for any runbook."""
 
-    home: Home
-    agents: Agents
-    ledger: Ledger
-    lease: FleetLease
-    policy: Policy
-    assessor: Assessor
-    sentinel: Sentinel
-    devices: DeviceLog
+    def __init__(
+        self, fleet: FleetState, sentinel: Sentinel, assessor: Assessor, candidates: Candidates
+    ) -> None:
+        self._fleet, self._sentinel, self._assessor, self._candidates = fleet, sentinel, assessor, candidates
 
-    @property
-    def nodes(self) -> dict[str, Node]: ...
+    async def plan(self, request: Request, ask: set[str] | None = None) -> Plan:
+        """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written.
 
-    async def look(self, names: set[str]) -> Mapping[str, Node]: ...
+        `ask`: only these nodes are asked anew.
+        """
+        if request.runbook == "reset":
+            return await _plan_reset(self._fleet, request)
+        if request.runbook not in RUNBOOKS:
+            has = f"this version has {', '.join(RUNBOOKS)} and reset"
+            raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
+        if request.incident:
+            self._fleet.ledger.incident(request.incident)
+        asked = await (
+            self._fleet.survey({request.node, request.to}) if ask is None else self._fleet.look(ask)
+        )
+        nodes = {**self._fleet.nodes, **asked}
+        try:
+            if request.runbook in (*CUTS, "standby-add"):
+                plan = await self._from_best_source(request, nodes)
+            else:
+                plan = await _plan_errand(self._fleet, request, nodes)
+        except AgentUnreachable as error:
+            raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
+        except AgentRefused as error:
+            raise Refused(error.code, error.text) from None
+        if self._fleet.ledger.incidents.get(plan.incident) is None:
+            what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
+            wish = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
+            title = f"{request.who or 'somebody'} wants {wish}"
+            _open(self._fleet, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
+        return _written(self._fleet, plan)
 
-    async def survey(self, names: set[str]) -> Mapping[str, Node]:
-        """All nodes; those that ever answered and `names` were asked just now."""
-        ...
+    async def _from_best_source(self, request: Request, nodes: Mapping[str, Node]) -> Plan:
+        """Snapshots are asked for only where nothing that lives has the state."""
+        try:
+            return await self._plan_cut(request, nodes, None)
+        except Refused as error:
+            if error.code not in ("state-lost", "called-before") or request.shrink:
+                raise
+            because = error.text
+        replication = located(request, nodes)[1].replication
+        copies = await _copies(self._fleet, replication.series, nodes) if replication else []
+        return await self._plan_cut(request, nodes, Shelves(copies, because))
 
-    def candidates(self, names: Iterable[str]) -> dict[str, Candidate]: ...
-
-
-async def make_plan(world: World, request: Request, ask: set[str] | None = None) -> Plan:
-    """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written.
-
-    `ask`: only these nodes are asked anew.
-    """
-    if request.runbook == "reset":
-        return await _plan_reset(world, request)
-    if request.runbook not in RUNBOOKS:
-        has = f"this version has {', '.join(RUNBOOKS)} and reset"
-        raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
-    if request.incident:
-        world.ledger.incident(request.incident)
-    asked = await (world.survey({request.node, request.to}) if ask is None else world.look(ask))
-    nodes = {**world.nodes, **asked}
-    try:
-        if request.runbook in (*CUTS, "standby-add"):
-            plan = await _from_best_source(world, request, nodes)
-        else:
-            plan = await _plan_errand(world, request, nodes)
-    except AgentUnreachable as error:
-        raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
-    except AgentRefused as error:
-        raise Refused(error.code, error.text) from None
-    if world.ledger.incidents.get(plan.incident) is None:
-        what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
-        wish = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
-        title = f"{request.who or 'somebody'} wants {wish}"
-        _open(world, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
-    return _written(world, plan)
-
-
-async def _from_best_source(world: World, request: Request, nodes: Mapping[str, Node]) -> Plan:
-    """Snapshots are asked for only where nothing that lives has the state."""
-    try:
-        return await _plan_cut(world, request, nodes, None)
-    except Refused as error:
-        if error.code not in ("state-lost", "called-before") or request.shrink:
-            raise
-        because = error.text
-    replication = located(request, nodes)[1].replication
-    copies = await _copies(world, replication.series, nodes) if replication else []
-    return await _plan_cut(world, request, nodes, Shelves(copies, because))
-
-
-async def _plan_cut(
-    world: World, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None
-) -> Plan:
-    left = request.node if request.node in nodes else located(request, nodes)[0].node
-    known_nodes = world.candidates(
-        {left, *(name for name, its in nodes.items() if its.status and its.status.spares)}
-    )
-    selection = select(request, nodes, world.policy, world.ledger.claims(time.time()), shelves, known_nodes)
-    node, job = selection.request.node, selection.job.name
-    # A run that is done closes its incident: only one that mends what that is about belongs to it.
-    mends = request.runbook in CUTS and (selection.moves or request.shrink)
-    known = world.ledger.incidents.open_for(node, job) if mends else None
-    incident = request.incident or (known.id if known else _new("i"))
-    return build(
-        selection,
-        [await _describe(world, speaker) for speaker in selection.speakers],
-        [await _launch(world, selection, move) for move in selection.to_parked],
-        nodes,
-        world.policy,
-        ids=(_new("p"), f"h-{secrets.token_hex(6)}", incident),
-        now_unix_s=time.time(),
-        rates=world.ledger.cut_rates(),
-        forecasts=world.assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
-        warnings=world.sentinel.warnings(job),
-    )
+    async def _plan_cut(self, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None) -> Plan:
+        left = request.node if request.node in nodes else located(request, nodes)[0].node
+        known_nodes = self._candidates(
+            {left, *(name for name, its in nodes.items() if its.status and its.status.spares)}
+        )
+        selection = select(
+            request, nodes, self._fleet.policy, self._fleet.ledger.claims(time.time()), shelves, known_nodes
+        )
+        node, job = selection.request.node, selection.job.name
+        # A run that is done closes its incident: only one that mends what that is about belongs to it.
+        mends = request.runbook in CUTS and (selection.moves or request.shrink)
+        known = self._fleet.ledger.incidents.open_for(node, job) if mends else None
+        incident = request.incident or (known.id if known else _new("i"))
+        return build(
+            selection,
+            [await _describe(self._fleet, speaker) for speaker in selection.speakers],
+            [await _launch(self._fleet, selection, move) for move in selection.to_parked],
+            nodes,
+            self._fleet.policy,
+            ids=(_new("p"), f"h-{secrets.token_hex(6)}", incident),
+            now_unix_s=time.time(),
+            rates=self._fleet.ledger.cut_rates(),
+            forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
+            warnings=self._sentinel.warnings(job),
+        )
 
 
-async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]) -> Plan:
+async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, Node]) -> Plan:
     if request.runbook == "standby-drop":
         errand = standby.drop(request, nodes)
         request = msgspec.structs.replace(request, node=errand.members[0].node)
@@ -147,8 +126,8 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
             raise Refused(
                 "unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them"
             )
-        refuse_if_fatal(list(preflight.of_node(node, "", world.policy)))
-        errand = degrade.power_cap(request, node, world.devices.of(node.name))
+        refuse_if_fatal(list(preflight.of_node(node, "", fleet.policy)))
+        errand = degrade.power_cap(request, node, fleet.devices.of(node.name))
     elif request.runbook == "shares":
         request, job = located(request, nodes)
         refuse_if_fatal(list(preflight.of_job(job)))
@@ -157,7 +136,7 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
             job.ranks,
             key=lambda its: (its.rank != request.rank, its.protection.portion, its.node != request.node),
         )
-        reports = [await _describe(world, members[rank]) for rank in (request.rank, peer.rank)]
+        reports = [await _describe(fleet, members[rank]) for rank in (request.rank, peer.rank)]
         errand = degrade.shares(request, members, *reports)
     elif request.runbook == "fence":
         request, job = located(request, nodes)
@@ -169,20 +148,20 @@ async def _plan_errand(world: World, request: Request, nodes: Mapping[str, Node]
             raise Refused(
                 "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
             )
-        report = await _describe(world, members_of(job, nodes)[0])
+        report = await _describe(fleet, members_of(job, nodes)[0])
         # A checkpoint starts all ranks anew, so their own counters agree; and a snapshot is better than none.
         refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
         if request.runbook == "checkpoint":
-            errand = _checkpointing(world, request, job, nodes, report)
+            errand = _checkpointing(fleet, request, job, nodes, report)
         else:
             errand = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
-    return errand.plan(request, nodes, world.policy, (_new("p"), _new("i")), time.time())
+    return errand.plan(request, nodes, fleet.policy, (_new("p"), _new("i")), time.time())
 
 
 def _checkpointing(
-    world: World, request: Request, job: Job, nodes: Mapping[str, Node], report: SessionReport
+    fleet: FleetState, request: Request, job: Job, nodes: Mapping[str, Node], report: SessionReport
 ) -> Errand:
-    escrow = Escrow(world.home.trust, job.tenant)
+    escrow = Escrow(fleet.home.trust, job.tenant)
     wanted = Checkpointing(
         secrets.token_hex(8), job.tenant, escrow.public(), request.schedule, hash=report.quick_hash
     )
@@ -198,13 +177,13 @@ def _new(letter: str) -> str:
     return f"{letter}-{secrets.token_hex(4)}"
 
 
-async def _plan_reset(world: World, request: Request) -> Plan:
+async def _plan_reset(fleet: FleetState, request: Request) -> Plan:
     """Of a GPU or, without one, of the node. Raises `Refused`; then nothing was written."""
-    incidents, now_unix_s = world.ledger.incidents, time.time()
-    gates.check_alone(request.node, "", world.ledger.all_runs())
-    nodes = await world.survey({request.node})
+    incidents, now_unix_s = fleet.ledger.incidents, time.time()
+    gates.check_alone(request.node, "", fleet.ledger.all_runs())
+    nodes = await fleet.survey({request.node})
     if request.incident:
-        incident = world.ledger.incident(request.incident)
+        incident = fleet.ledger.incident(request.incident)
         if incident.node != request.node:
             raise Refused("bad-request", f"incident {incident.id} is of {incident.node or 'several nodes'}")
         if incident.state == "closed":
@@ -218,16 +197,16 @@ async def _plan_reset(world: World, request: Request) -> Plan:
     plan = reset.build(
         request,
         nodes,
-        world.devices.of(request.node),
+        fleet.devices.of(request.node),
         incident,
-        world.policy,
+        fleet.policy,
         plan_id=_new("p"),
         now_unix_s=now_unix_s,
     )
-    gates.check_nodes(plan, world.ledger.claims(now_unix_s))
+    gates.check_nodes(plan, fleet.ledger.claims(now_unix_s))
     if incidents.get(incident.id) is None:
-        _open(world, incident)
-    return _written(world, plan)
+        _open(fleet, incident)
+    return _written(fleet, plan)
 
 
 def _manual(name: str, node: str, title: str, job: str, now_unix_s: float) -> Incident:
@@ -236,20 +215,20 @@ def _manual(name: str, node: str, title: str, job: str, now_unix_s: float) -> In
     )
 
 
-def _open(world: World, incident: Incident) -> None:
+def _open(fleet: FleetState, incident: Incident) -> None:
     about = {name: getattr(incident, name) for name in ("state", "kind", "node", "job", "title")}
-    world.ledger.append("incident", {"incident": incident.id, **about})
+    fleet.ledger.append("incident", {"incident": incident.id, **about})
 
 
-def _written(world: World, plan: Plan) -> Plan:
+def _written(fleet: FleetState, plan: Plan) -> Plan:
     # Samples are thinned to hours, and a year's take seconds to read: what costs energy is noted here.
-    power_w = world.devices.gpu_power_w(plan.nodes)
+    power_w = fleet.devices.gpu_power_w(plan.nodes)
     about = {"incident": plan.incident, "gpu_power_w": power_w}
-    world.ledger.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
+    fleet.ledger.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
     return plan
 
 
-async def _launch(world: World, selection: Selection, move: Move) -> LaunchSpec:
+async def _launch(fleet: FleetState, selection: Selection, move: Move) -> LaunchSpec:
     """How a rank was started; of a dead one whose node does not know any more, how its deputy was.
 
     Raises `AgentRefused`, `AgentUnreachable`.
@@ -257,20 +236,20 @@ async def _launch(world: World, selection: Selection, move: Move) -> LaunchSpec:
     job = selection.job.name
     if not selection.request.assume_dead or move.origin != selection.request.node:
         try:
-            return await world.agents.launch(move.origin_url, job, move.rank)
+            return await fleet.agents.launch(move.origin_url, job, move.rank)
         except AgentRefused as error:
             if error.code != "not-found" or not move.dead:
                 raise
     deputy = selection.deputy(move)
-    return await world.agents.launch(deputy.url, job, deputy.rank)
+    return await fleet.agents.launch(deputy.url, job, deputy.rank)
 
 
-async def _copies(world: World, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
+async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
     """What nodes have of a series, as far as they say."""
 
     async def of(node: Node) -> list[Copy]:
         try:
-            status = await _ask(world, node.url, "snapshot.list", {"series": series})
+            status = await _ask(fleet, node.url, "snapshot.list", {"series": series})
             return [Copy(node.name, its) for its in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):
             return []
@@ -281,9 +260,9 @@ async def _copies(world: World, series: str, nodes: Mapping[str, Node]) -> list[
     return [copy for found in await asyncio.gather(*map(of, holders)) for copy in found]
 
 
-async def _describe(world: World, member: Member) -> SessionReport:
+async def _describe(fleet: FleetState, member: Member) -> SessionReport:
     """What the session of a rank says of itself. Raises `Refused` rank-silent if it says nothing."""
-    status = await _ask(world, member.url, "job.describe", {"session": member.session})
+    status = await _ask(fleet, member.url, "job.describe", {"session": member.session})
     if status.state != "done":
         raise Refused(
             "rank-silent",
@@ -296,17 +275,17 @@ async def _describe(world: World, member: Member) -> SessionReport:
         raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
 
 
-async def _ask(world: World, url: str, kind: str, args: dict[str, str]) -> OpStatus:
+async def _ask(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
     """An operation that only looks."""
     name = f"look-{secrets.token_hex(8)}"
     request = OpRequest(
         id=name,
         run=name,
-        fence=world.lease.fence,
-        holder=world.lease.holder,
+        fence=fleet.lease.fence,
+        holder=fleet.lease.holder,
         who="planner",
         kind=kind,
         args=args,
         deadline_s=DESCRIBE_S,
     )
-    return await world.agents.operate(url, request)
+    return await fleet.agents.operate(url, request)

@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
+from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import order
-from gridctl.control.runs.placement import candidates
+from gridctl.control.runs.placement import Candidates
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.fleet import at_work, jobs, several, state_of
 from gridctl.model.hostlist import compress
@@ -17,23 +17,22 @@ from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL, allocations_in, fears_down, in_use, keeps
 from gridctl.runbook.swap.selection import status_of
 
-if TYPE_CHECKING:
-    from gridctl.control.controller import Controller
-
 #: What will happen in words, and what makes it happen.
 Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
-async def hold(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def hold(
+    fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode], *, candidates: Candidates
+) -> Change:
     """Fills the pool up, the soundest idle nodes first. A job whose spare has become a rank is not of it."""
     if not (script := slurm.access.spare_job):
         raise ConfigError("[slurm] of fleet.toml names no spare_job, the file for sbatch (docs/slurm.md)")
-    nodes, pool = await world.survey(set()), await pool_of(slurm)
+    nodes, pool = await fleet.survey(set()), await pool_of(slurm)
     group = {its.name: nodes[its.name].rack * wish.per_rack for its in among if its.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not at_work(nodes[name])}
     held = Counter(group[name] for name in free & pool.keys())
     idle = {its.name for its in among if its.state.available and not (its.state.running or its.comment)}
-    known, chosen = candidates(world, (free & idle) - pool.keys()), []
+    known, chosen = candidates((free & idle) - pool.keys()), []
     for name in sorted(known, key=lambda name: (known[name].faults_30d, known[name].p_24h, name)):
         sound = known[name].verdict in ("healthy", "blind") and not known[name].place.barred
         if sound and held[group[name]] < wish.count:
@@ -54,11 +53,11 @@ async def hold(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[S
     return "; ".join(filter(None, (text, lacks))), make
 
 
-async def release(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def release(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
     """The spares are ended by their agents first, which know whether one has just been taken."""
     names = {its.name for its in among}
     pool = {name: job for name, job in (await pool_of(slurm)).items() if name in names}
-    nodes = await world.look(set(pool))
+    nodes = await fleet.look(set(pool))
     used = {name: why for name, job in pool.items() if job.nodes and (why := in_use(nodes.get(name), job))}
     stay = several(f"{name} stays: {why}" for name, why in used.items())
     if used and used.keys() == pool.keys():
@@ -67,26 +66,26 @@ async def release(world: "Controller", slurm: Slurm, wish: SlurmWish, among: lis
     async def make() -> None:
         for name in sorted(pool.keys() - used):
             if pool[name].nodes:
-                await _vacate(world, name, pool[name], wish)
+                await _vacate(fleet, name, pool[name], wish)
             await slurm.cancel(pool[name].id)
 
     text = f"{compress(pool.keys() - used)}: given back to Slurm" if pool else "no job holds spares there"
     return "; ".join(filter(None, (text, stay))), make
 
 
-async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def shrink(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
     """Out of the allocations whose ranks have left it. It cannot be put back."""
     name = (node := _one(among)).name
-    nodes, there = await world.survey({name}), await jobs_on(slurm, name)
+    nodes, there = await fleet.survey({name}), await jobs_on(slurm, name)
     if not there:
         raise Refused("not-now", f"no job of Slurm has {name}")
     for job in there:
-        if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(world, job, name):
+        if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(fleet, job, name):
             raise Refused("not-idle", f"{name} drains at job end: {_called(job)} keeps it, {why}")
 
     async def make() -> None:
         for job in there:
-            await _vacate(world, name, job, wish)
+            await _vacate(fleet, name, job, wish)
             try:
                 await slurm.shrink(job.id, [its for its in job.nodes if its != name])
             except Refused as refused:  # without slurmdbd 22.05 resizes a job once
@@ -101,15 +100,15 @@ async def shrink(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list
     return f"{text}. Where Slurm will not resize, it is set DOWN if that ends no job", make
 
 
-async def down(world: "Controller", slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def down(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
     """Only if every job that it would end was named; else it drains."""
     name = _one(among).name
     if why := drains.objection("down", among[0]):
         raise Refused("not-now", f"{why}; nothing was changed")
-    node, ended = (await world.survey({name})).get(name), {}
+    node, ended = (await fleet.survey({name})).get(name), {}
     for job in await jobs_on(slurm, name):
         works = in_use(node, job) if node and node.reachable else ""
-        if why := keeps(job, name) or works or await _fears_down(slurm, job) or _needs(world, job, name):
+        if why := keeps(job, name) or works or await _fears_down(slurm, job) or _needs(fleet, job, name):
             ended[job.id] = f"{_called(job)}: {why}"
     reason = drains.reason_of(wish.gate.who, wish.gate.reason, wish.incident) if wish.gate else ""
     which = "; ".join(ended.values())
@@ -138,25 +137,25 @@ async def _fears_down(slurm: Slurm, job: SlurmJob) -> str:
         return "it has no script, as salloc's"
 
 
-async def _vacate(world: "Controller", name: str, job: SlurmJob, wish: SlurmWish) -> None:
-    node = (await world.look({name}))[name]
+async def _vacate(fleet: FleetState, name: str, job: SlurmJob, wish: SlurmWish) -> None:
+    node = (await fleet.look({name}))[name]
     if why := in_use(node, job):
         raise Refused("not-idle", f"{name}: {why}")
     for spare in status_of(node).spares:
         if wish.gate and spare.connected and spare.seat.allocation == str(job.id):
-            await order(world, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
+            await order(fleet, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
     for task in status_of(node).supervisors:  # Slurm would kill them, and srun take that for a failure
         launcher = task.seat.launcher
         if wish.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
-            await order(world, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
+            await order(fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
 
 
-def _needs(world: "Controller", job: SlurmJob, name: str) -> str:
+def _needs(fleet: FleetState, job: SlurmJob, name: str) -> str:
     """Why the job may miss what it has on that node, also a silent one; "": its ranks are elsewhere."""
-    moved = {move.allocation for plan in world.ledger.plans.values() for move in plan.moves}
-    if str(job.id) not in moved | allocations_in(world.nodes.values()):
+    moved = {move.allocation for plan in fleet.ledger.plans.values() for move in plan.moves}
+    if str(job.id) not in moved | allocations_in(fleet.nodes.values()):
         return "what its tasks there do is not known"
-    for its in jobs(world.nodes.values()):
+    for its in jobs(fleet.nodes.values()):
         if not any(rank.seat.allocation == str(job.id) for rank in its.ranks):
             continue
         unknown = any((rank.node, rank.state) == (name, "unknown") for rank in its.ranks)

@@ -5,8 +5,10 @@ import logging
 import secrets
 import time
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.runs.placement import Candidates
 from gridctl.control.slurm.allocations import Change, down, hold, release, shrink
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.journal.state import POLICY
@@ -19,12 +21,9 @@ from gridctl.ports.slurm.shapes import SlurmAway
 from gridctl.runbook.engine import gates
 from gridctl.runbook.slurm import drains
 
-if TYPE_CHECKING:
-    from gridctl.control.controller import Controller
-
-_OF_JOBS = {"hold": hold, "release": release, "shrink": shrink, "down": down}
+_OF_JOBS = {"release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
-CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", *_OF_JOBS)
+CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_OF_JOBS)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
 #: So often Slurm is asked about its nodes, and about a cordon that it does not show yet.
 _AGAIN_S = 15.0
@@ -35,12 +34,12 @@ log = logging.getLogger("gridctl.control")
 class Scheduler:
     """One for each controller. Slurm is read right before each change; it offers nothing more atomic."""
 
-    def __init__(self, world: "Controller") -> None:
-        self._world, self._one = world, asyncio.Lock()
+    def __init__(self, fleet: FleetState, candidates: Candidates) -> None:
+        self._fleet, self._one = fleet, asyncio.Lock()
+        self._candidates = candidates
         self._mirroring: asyncio.Task[None] | None = None
         self._due: dict[str, bool] = {}
         self._again_s, self._trouble = 0.0, ""
-        self.seen = drains.Seen()  #: the last that Slurm has said
 
     async def answer(self, verb: str, wish: SlurmWish) -> tuple[Any, str]:
         """A list, or a change in words; and `Slurm.detour`. Raises `Refused`, `ConfigError`."""
@@ -55,21 +54,21 @@ class Scheduler:
 
     async def look(self) -> drains.Seen:
         """As it is now; nothing without Slurm. Raises `SlurmAway`, `Refused`, `ConfigError`."""
-        if self._world.fleet.slurm is not None:
+        if self._fleet.config.slurm is not None:
             slurm = self.slurm()
-            self.seen = drains.Seen(await slurm.nodes(), await slurm.reservations())
-        return self.seen
+            self._fleet.slurm = drains.Seen(await slurm.nodes(), await slurm.reservations())
+        return self._fleet.slurm
 
     async def turn(self) -> None:
         """Each cordon is drained once: where a person resumes the node in Slurm, that stands."""
-        world = self._world
-        if world.fleet.slurm is None or (self._mirroring and not self._mirroring.done()):
+        fleet = self._fleet
+        if fleet.config.slurm is None or (self._mirroring and not self._mirroring.done()):
             return
         due = {
             name: cordoned
-            for name, node in world.nodes.items()
-            if node.reachable and node.status and not world.read_only
-            if (cordoned := node.status.cordon_owner == "gridctl") != (name in world.ledger.drains)
+            for name, node in fleet.nodes.items()
+            if node.reachable and node.status and not fleet.read_only
+            if (cordoned := node.status.cordon_owner == "gridctl") != (name in fleet.ledger.drains)
         }
         if due != self._due or time.monotonic() > self._again_s:
             self._again_s, self._mirroring = (
@@ -85,18 +84,19 @@ class Scheduler:
 
     def slurm(self) -> Slurm:
         """Raises `ConfigError` where there is none."""
-        if self._world.fleet.slurm is None:
+        if self._fleet.config.slurm is None:
             raise ConfigError(
                 "fleet.toml has no table [slurm]: an empty one uses Slurm's commands (docs/slurm.md)"
             )
-        return Slurm(self._world.fleet.slurm)
+        return Slurm(self._fleet.config.slurm)
 
     async def _change(self, slurm: Slurm, verb: str, wish: SlurmWish) -> str:
         if wish.incident:
-            self._world.ledger.incident(wish.incident)
-        if verb in _OF_JOBS:
+            self._fleet.ledger.incident(wish.incident)
+        if verb == "hold" or verb in _OF_JOBS:
             among = await (_named(slurm, wish.target) if wish.target else slurm.nodes())
-            text, make = await _OF_JOBS[verb](self._world, slurm, wish, among)
+            change = partial(hold, candidates=self._candidates) if verb == "hold" else _OF_JOBS[verb]
+            text, make = await change(self._fleet, slurm, wish, among)
         elif verb == "signal":
             text, make = await _signal(slurm, wish)
         elif verb == "unreserve":
@@ -132,7 +132,7 @@ class Scheduler:
         )
 
     def _own_objection(self, verb: str, name: str) -> str:
-        node, incident = self._world.nodes.get(name), self._world.ledger.incidents.open_on(name)
+        node, incident = self._fleet.nodes.get(name), self._fleet.ledger.incidents.open_on(name)
         if verb == "resume" and node and node.status and node.status.cordoned:
             return f"{name} is cordoned: `gridctl uncordon {name}` comes first"
         if verb == "reboot" and node and at_work(node):
@@ -144,11 +144,11 @@ class Scheduler:
         return ""
 
     async def _make(self, verb: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
-        (text, make), ledger = change, self._world.ledger
-        self._world.may_begin("fleet")
+        (text, make), ledger = change, self._fleet.ledger
+        self._fleet.may_begin("fleet")
         if any(
             node.status and "fleet" in node.status.frozen
-            for node in self._world.nodes.values()
+            for node in self._fleet.nodes.values()
             if node.reachable
         ):
             raise Refused("frozen", "the fleet is frozen: `gridctl thaw` when the reason is gone")
@@ -175,7 +175,7 @@ class Scheduler:
                 log.warning("Slurm is not in step (cordons: %s): %s", compress(due) or "none", error)
 
     async def _cordoned(self, slurm: Slurm, node: SlurmNode) -> None:
-        ledger, status = self._world.ledger, self._world.nodes[node.name].status
+        ledger, status = self._fleet.ledger, self._fleet.nodes[node.name].status
         assert status is not None
         runs = [run for run in ledger.all_runs() if run.node == node.name]
         who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
@@ -188,7 +188,7 @@ class Scheduler:
             )
 
     async def _uncordoned(self, slurm: Slurm, node: SlurmNode) -> None:
-        ledger = self._world.ledger
+        ledger = self._fleet.ledger
         drain = ledger.drains[node.name]
         about = {"node": node.name, "incident": drain["incident"], "drain": ""}
         other = "" if node.reason == drain["drain"] else f"{node.name} has another reason by now"

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 from gridagent.signals.nvidia import recovery_value
 from gridagent.signals.values import number
-from gridctl.detect.hardware.gpu import CorrectedRate
 from gridctl.diagnose.gpu.smi import Sample
+from gridctl.rules.ecc_rate import CorrectedRate
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 

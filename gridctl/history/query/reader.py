@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 from gridagent.journal import JournalDamaged, segments, sound
 from gridctl.errors import GridctlError
 from gridctl.history.storage.archive import RECORDS
-from gridctl.history.storage.base import LocalStore, Store, store_at
+from gridctl.history.storage.base import LocalStore, Store
 from gridctl.history.storage.catalog import Catalog, CatalogError, File
+from gridctl.history.storage.locate import store_at
 from gridctl.history.storage.spool import spooled
 from gridctl.history.storage.tables import (
     TELEMETRY,

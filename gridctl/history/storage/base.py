@@ -172,15 +172,6 @@ class LocalStore:
             os.close(lock)
 
 
-def store_at(where: str) -> Store:
-    """The store in a folder, or at the URL of object storage. Raises `StoreError`."""
-    if "://" in where:
-        from gridctl.history.storage.object_store import ObjectStore
-
-        return ObjectStore(where)
-    return LocalStore(Path(where).expanduser())
-
-
 def check_room(folder: Path) -> None:
     """Raises `OSError` where the disk has no more than what the journal beside it may need."""
     disk = os.statvfs(folder)

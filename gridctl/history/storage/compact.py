@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from gridctl.history.storage.archive import Sealer, SealError, check_same
-from gridctl.history.storage.base import Store, StoreError, store_at
+from gridctl.history.storage.base import Store, StoreError
 from gridctl.history.storage.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
+from gridctl.history.storage.locate import store_at
 from gridctl.history.storage.salvage import salvaged
 from gridctl.history.storage.tables import about_files, quoted
 from gridctl.history.storage.telemetry import ORDERS, Telemetry, due

@@ -10,7 +10,7 @@ from gridctl.model.fleet import Node, several
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.runs import Run
 from gridctl.runbook.engine import preconditions
-from gridctl.runbook.swap.spares import Claims
+from gridctl.runbook.engine.claims import Claims
 
 #: A time service may set a clock back by so much while a plan is looked at.
 CLOCK_SLACK_S = 5.0

@@ -12,11 +12,12 @@ from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of
 from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Ranked
+from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
 from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.sources import Shelves, Way, going_back, has_all, keeper, without_loss
-from gridctl.runbook.swap.spares import NOBODY, Chosen, Claims, choose, standbys_of
+from gridctl.runbook.swap.spares import NOBODY, Chosen, choose, standbys_of
 
 #: States of a rank whose job goes on, or waits to.
 GOING = ("training", "standing")

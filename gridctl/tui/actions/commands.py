@@ -2,17 +2,15 @@
 
 from collections.abc import Callable, Iterable
 from itertools import chain
-from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
+from gridctl.tui.actions.flow import Acting
+from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.registry import VERBS
 from gridctl.tui.views.base import View
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.tui.views.lists import ListView
 from gridctl.tui.views.registry import ABOUT
-
-if TYPE_CHECKING:
-    from gridctl.tui.app import ConsoleApp
 
 _ABOUT = tuple(view.name for view in ABOUT)
 #: Acts, and the kinds of things that they are done to.
@@ -22,7 +20,8 @@ _ACTS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for
 class Commands:
     """Those of acts are `Acting`'s."""
 
-    def __init__(self, app: "ConsoleApp") -> None:
+    def __init__(self, app: ActionHost, acting: Acting) -> None:
+        self._acting = acting
         self._app = app
         self._with: dict[str, Callable[[str], None]] = {
             "theme": self._theme,
@@ -69,7 +68,7 @@ class Commands:
         """Raises `UsageError` for what is no command."""
         verb, _, value = text.partition(" ")
         value = value.strip()
-        if not verb or self._app.acting.command(text):
+        if not verb or self._acting.command(text):
             return
         if verb in _ABOUT and value:
             self._about(verb, value)
@@ -93,7 +92,7 @@ class Commands:
     def _theme(self, name: str) -> None:
         if name not in self._app.themes:
             raise UsageError(f"there is no theme {name!r}: {', '.join(self._app.themes)}")
-        self._app.theme = name
+        self._app.use_theme(name)
 
     def _mode(self, mode: str) -> None:
         if mode not in MODES:

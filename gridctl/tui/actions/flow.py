@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.tui.actions.arm import MINUTES, Arming
 from gridctl.tui.actions.confirm import Confirm, Field, Question
+from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.menu import Menu
 from gridctl.tui.actions.registry import (
     BLAST,
@@ -23,7 +24,6 @@ from gridctl.tui.views.base import Subject, View
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.tui.app import ConsoleApp
 
 _SHOWN_MAX = 6
 
@@ -31,7 +31,7 @@ _SHOWN_MAX = 6
 class Acting:
     """`who` is the person at this terminal. `why_not`: why this console may never act, "": it may."""
 
-    def __init__(self, app: "ConsoleApp", who: str, why_not: Callable[[], str]) -> None:
+    def __init__(self, app: ActionHost, who: str, why_not: Callable[[], str]) -> None:
         self._app, self._who = app, who
         self.arming = Arming(app.clock, why_not)
 

@@ -2,16 +2,14 @@
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import cast
 
 from textual.command import DiscoveryHit, Hit, Hits, Provider
 from textual.content import Content
 
+from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.views.fleet_colours import MODES
 from gridctl.visible import visible
-
-if TYPE_CHECKING:
-    from gridctl.tui.app import ConsoleApp
 
 _HITS_MAX = 50
 
@@ -20,11 +18,8 @@ class Ours(Provider):
     """Says what the `:` line takes, and does it."""
 
     @property
-    def _console(self) -> "ConsoleApp":
-        from gridctl.tui.app import ConsoleApp
-
-        assert isinstance(self.app, ConsoleApp)
-        return self.app
+    def _console(self) -> ActionHost:
+        return cast("ActionHost", self.app)
 
     async def discover(self) -> Hits:
         for words, text in self._commands(nodes=False):

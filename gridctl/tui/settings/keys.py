@@ -3,8 +3,8 @@
     "console.acts" = "x"
     "view.nodes" = "v,f2"
 
-What can be named says `known`; the help (?) shows the keys in force. `gridctl tui` refuses a file that is
-wrong: at 3 am no key does something else than one thinks.
+`app.known_keys` lists the names; the help (?) shows the keys in force. `gridctl tui` refuses a
+wrong file: at 3 am no key does something else than one thinks.
 """
 
 import tomllib
@@ -30,17 +30,6 @@ def bindings(kinds: Iterable[type[DOMNode]]) -> dict[str, Binding]:
             if isinstance(each, Binding) and each.id:
                 found[each.id] = each
     return found
-
-
-def known() -> dict[str, Binding]:
-    """Every key of the console that can be another one."""
-    from gridctl.tui.app import ConsoleApp
-    from gridctl.tui.views.detail import Page, PageView
-    from gridctl.tui.views.registry import ABOUT
-    from gridctl.tui.widgets.heatmap import Heat
-    from gridctl.tui.widgets.table import Table
-
-    return bindings((ConsoleApp, Table, Heat, Page, PageView, *ABOUT))
 
 
 def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:

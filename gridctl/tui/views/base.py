@@ -3,17 +3,17 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import TYPE_CHECKING, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Protocol, TypeVar, cast
 
 from textual.containers import Vertical
 
 from gridctl.errors import GridctlError
 from gridctl.model.live import Live
 from gridctl.model.live_state import Picture
+from gridctl.tui.settings.preferences import Seat
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
-    from gridctl.tui.app import ConsoleApp
 
 T = TypeVar("T")
 
@@ -56,6 +56,35 @@ class Change:
         )
 
 
+class Host(Protocol):
+    """What a view may use of the app, where each member is described."""
+
+    picture: Picture
+    lost: str
+    seat: Seat
+    client: "Callable[[], Client]"
+    views: "dict[str, View]"
+
+    @property
+    def seen(self) -> "View": ...
+    @property
+    def age_s(self) -> float: ...
+    @property
+    def replaying(self) -> str: ...
+    def go(self, name: str, about: str = "") -> None: ...
+    def say(self, text: str) -> None: ...
+    def show_foot(self) -> None: ...
+    def filter(self, text: str) -> None: ...
+    def why_not(self, action: str) -> str: ...
+    def offers(self, view: "View") -> list[tuple[str, str, str]]: ...
+    def ask(
+        self,
+        call: "Callable[[Client], T]",
+        then: Callable[[T], None],
+        no: Callable[[GridctlError], None] | None = None,
+    ) -> None: ...
+
+
 class View(Vertical):
     """A view fills the console between its first and its last line. `name` is the word that opens it.
 
@@ -69,12 +98,9 @@ class View(Vertical):
     ascii = False  #: letters alone, no blocks or dots: the app says so
 
     @property
-    def console(self) -> "ConsoleApp":
+    def console(self) -> Host:
         """The app."""
-        from gridctl.tui.app import ConsoleApp
-
-        assert isinstance(self.app, ConsoleApp)
-        return self.app
+        return cast("Host", self.app)
 
     @property
     def picture(self) -> Picture:

@@ -77,7 +77,7 @@ class PageView(View):
     @property
     def room(self) -> int:
         """So many cells has a line, beside what scrolls."""
-        return max(1, self.console.size.width - 2)  # its own width is none until it has been in sight
+        return max(1, self.app.size.width - 2)  # its own width is none until it has been in sight
 
     def open(self, about: str) -> None:
         if about != self.about:

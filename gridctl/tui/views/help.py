@@ -36,8 +36,7 @@ class HelpView(PageView):
     def take(self, view: View) -> None:
         """What is in force in this view, which is in sight now."""
         self._keys = self._said(self.screen.active_bindings.values())
-        offers = self.console.acting.offers(view)
-        self._acts = [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in offers]
+        self._acts = self.console.offers(view)
 
     def _said(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:
         """One line for all keys that do the same."""

@@ -9,7 +9,6 @@ from textual.keys import format_key
 
 from gridctl.model.live import LETTERS
 from gridctl.model.live_state import Picture
-from gridctl.tui.settings.keys import known
 from gridctl.tui.widgets.text import short
 from gridctl.tui.widgets.wrapping import hanging
 from gridctl.visible import visible
@@ -51,12 +50,8 @@ def last_lines(said: str, rest: Iterable[str], room: int) -> str:
 
 
 def hints(keys: Mapping[str, str], names: Mapping[str, str]) -> str:
-    """What some bindings are for, `names` by id, each behind its key: that of `keys`, or the usual one."""
-    usual = known()
-    return "  ".join(
-        f"{key_word(keys.get(name, usual[name].key).partition(',')[0])} {word}"
-        for name, word in names.items()
-    )
+    """Return each of `names` after its first key. Both are by the binding's id."""
+    return "  ".join(f"{key_word(keys[name].partition(',')[0])} {word}" for name, word in names.items())
 
 
 def key_word(key: str) -> str:

@@ -10,10 +10,10 @@ import pytest
 
 from gridagent.home import Home
 from gridagent.signals.nvidia import KernelParser, Xid
-from gridagent.telemetry import open_source
 from gridagent.telemetry.gpu.nvml import Nvml
 from gridagent.telemetry.gpu.nvml_gpu import FAST, LINKS, SLOW
 from gridagent.telemetry.gpu.source import HUNG_MAX, Timing
+from gridagent.telemetry.registry import open_source
 from support.services.gpu_source import BRISK, CALM, Heard, listen
 from support.services.nvml_stub import Stub, compiled, library, stub
 

@@ -19,7 +19,6 @@ from support.services.secret_service import clean_environment, secret_service
 
 _WORLD = """
 import asyncio, os, sys, time
-from types import SimpleNamespace
 from gridctl.journal.state import Ledger
 from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, Notary
 from gridctl.home import Home
@@ -28,7 +27,7 @@ from gridctl.trust.checkpoints import AuditKey, account
 home = Home.at(sys.argv[1])
 ledger = Ledger(home, "ctl")
 passed_s = 0.0
-notary = Notary(SimpleNamespace(home=home, ledger=ledger), lambda: passed_s)
+notary = Notary(home, ledger, lambda: passed_s)
 
 def later(seconds):
     global passed_s

@@ -9,8 +9,9 @@ import pytest
 
 from gridagent.journal import Journal
 from gridctl.history import History, HistoryError
-from gridctl.history.storage.base import StoreError, store_at
+from gridctl.history.storage.base import StoreError
 from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.locate import store_at
 from gridctl.history.storage.stats import stats
 from gridctl.home import Home
 from gridctl.model.policy import Kept

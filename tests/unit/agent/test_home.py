@@ -17,7 +17,7 @@ from gridagent.home import Home, boot_id, chassis_serial
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.redact import SECRET_NAMES
 from gridagent.script import script_of
-from gridagent.telemetry import open_source
+from gridagent.telemetry.registry import open_source
 from gridagent.wire import LaunchSpec
 
 WHOLE = 'node = "n1"\nlisten = "10.0.0.7:7443"\n'

@@ -15,10 +15,10 @@ from gridagent.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, act
-from gridctl.control.incidents.monitor import Sentinel, close_incident
+from gridctl.control.incidents.monitor import Sentinel
 from gridctl.errors import Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import Ledger, close_incident
 from gridctl.model.runs import Act, Incident
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import World, fleet, plan_for

@@ -11,10 +11,9 @@ from gridagent.journal import Record, read
 from gridagent.wire import StreamRecord
 from gridctl.config import load_fleet, load_policy
 from gridctl.control.fleet.step_cache import KEPT, StepLog
-from gridctl.control.incidents.monitor import close_incident
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import Ledger, close_incident
 from gridctl.model.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.fleet import Sample
 from gridctl.model.policy import Policy

@@ -48,7 +48,7 @@ class World:
         self.sentinel = Sentinel(self.ledger, StepLog(), propose)
         self.policy, self.read_only = Policy(), ""
         self.nodes = nodes
-        self.assessor = Assessor(self)
+        self.assessor = Assessor(self, self.sentinel)
         self.sentinel.nodes_changed(nodes.values())
 
     def say(self, node: str, metrics: dict[str, float], t_unix_s: float = NOW, device: str = "gpu:0") -> None:

@@ -14,9 +14,9 @@ from gridctl.model.policy import Policy
 from gridctl.model.refusals import MEANINGS
 from gridctl.model.runs import Run
 from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
-from gridctl.runbook.swap.spares import Claims
 from support.samples.runbook_world import NOW, fleet, launch, plan_for, rank, report, spare
 
 GPU2: dict[str, Any] = {"ranks": [rank(1, gpus=[0]), rank(2, session="s2", gpus=[1])]}

@@ -17,6 +17,7 @@ from gridctl.model.policy import Policy
 from gridctl.model.runs import ENDS, Run
 from gridctl.runbook import reset
 from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.events import (
     BackAsked,
@@ -29,7 +30,6 @@ from gridctl.runbook.engine.events import (
     Started,
 )
 from gridctl.runbook.engine.evidence import LOST_BY
-from gridctl.runbook.swap.spares import Claims
 from support.samples.reset_plans import WHICH, idle, incident, plan, samples
 from support.samples.runbook_world import NOW, World, fleet, node, plan_for, rank, spare, status
 

@@ -10,10 +10,10 @@ import pytest
 
 from gridagent.errors import ConfigError
 from gridagent.home import Home
-from gridagent.telemetry import Reading, open_source
+from gridagent.telemetry import Reading
 from gridagent.telemetry.host.polled import Polled, Probe
 from gridagent.telemetry.host.sysfs import Tree, sample
-from gridagent.telemetry.registry import open_files
+from gridagent.telemetry.registry import open_files, open_source
 
 #: A deadline for what takes milliseconds on a machine at rest.
 PATIENCE_S = 30.0

@@ -53,10 +53,6 @@ def rank(seed: int, steps: int, make: Callable[[Any], torch.optim.Optimizer]) ->
     return state
 
 
-
-
-
-
 MAKE: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "adamw": functools.partial(torch.optim.AdamW, lr=1e-2),
     "fused": functools.partial(torch.optim.AdamW, lr=1e-2, fused=True),

@@ -1,0 +1,145 @@
+"""The journal's records of maintenances and quarantines, which both of their managers change."""
+
+import secrets
+import time
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from gridctl.assess.caps import HOUR_S
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.slurm.manager import Scheduler
+from gridctl.errors import Refused
+from gridctl.journal.state import POLICY, close_incident
+from gridctl.model.fleet import at_work
+from gridctl.model.hostlist import compress
+from gridctl.model.maintenance import ACTIVE, Case, Hardware, Maintenance, Terms
+from gridctl.model.plans import Gate
+from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.runbook import maintenance
+from gridctl.runbook.maintenance import Scene
+from gridctl.runbook.quarantine import hardware_of, not_replaced
+
+
+class MaintenancePlans:
+    """Plan, confirm and journal maintenances. Raises `Refused`."""
+
+    def __init__(self, fleet: FleetState, scheduler: Scheduler) -> None:
+        self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.ledger.upkeep.maintenances
+
+    async def scene(self) -> Scene:
+        """With Slurm as it is now: nothing is done to a node while nobody can say who else has it."""
+        fleet, access = self._fleet, self._fleet.config.slurm
+        try:
+            jobs = await self._scheduler.slurm().jobs() if access else []
+            seen = await self._scheduler.look()
+        except SlurmAway as error:
+            raise Refused("slurm-away", str(error)) from None
+        ledger, holds = fleet.ledger, bool(access and access.spare_job)
+        return Scene(
+            time.time(),
+            dict(fleet.nodes),
+            fleet.policy,
+            ledger.saved,
+            ledger.incidents.open(),
+            seen,
+            jobs,
+            holds,
+        )
+
+    async def plan_test(self, name: str, soak_s: float) -> Maintenance:
+        """Of the acceptance test alone, for a node that can take it now."""
+        scene, hours = await self.scene(), int(soak_s / 3600) + 2
+        terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
+        made = self.plan(terms, scene)
+        if why := "ranks train on it" if at_work(scene.nodes[name]) else made.visits[0].why:
+            raise Refused("not-idle", f"{name} cannot be tested: {why}")
+        return made
+
+    def write(self, made: Maintenance, who: str) -> Maintenance:
+        nodes = compress(visit.node for visit in made.visits)
+        self.note(made, "planned", f"{nodes} in {made.terms.window}", who, maintenance=made)
+        return made
+
+    def confirm(self, its: Maintenance, gate: Gate) -> Maintenance:
+        """From now on it needs nobody."""
+        if its.state != "planned":
+            raise Refused("used-plan", f"{its.id} is {its.state}: `gridctl maintain replan {its.id}`")
+        if time.time() + its.terms.visit_s > its.end_unix_s:
+            raise Refused(
+                "expired-plan", f"its window is over: `gridctl maintain replan {its.id} --window ...`"
+            )
+        old = self._all.get(its.replaces)
+        if old and (
+            begun := {visit.node for visit in its.visits} & {v.node for v in old.visits} - untouched(old)
+        ):
+            raise Refused("stale-plan", f"{old.id} has come to {compress(begun)} since: pause it, and replan")
+        maintenance.overlaps(its, [other for other in self._all.values() if other is not old])
+        if old and old.state in ACTIVE:
+            self.note(old, "ending", f"{its.id} takes its place", gate.who)
+        self.note(its, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate)
+        return self._all[its.id]
+
+    def note(self, its: Maintenance, state: str, why: str, who: str = POLICY, **more: Any) -> None:
+        """Puts it into another state."""
+        said = {"what": "maintenance", "id": its.id, "state": state, "who": who, "why": why}
+        self._fleet.ledger.append("audit", {**said, "text": f"{its.id}: {why}", **msgspec.to_builtins(more)})
+
+    def plan(self, terms: Terms, scene: Scene, replaces: str = "") -> Maintenance:
+        others = [its for its in self._all.values() if its.id != replaces]
+        return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, scene, others, replaces)
+
+
+class QuarantineRecords:
+    """Put nodes into quarantine and release them. Raises `Refused`."""
+
+    def __init__(self, fleet: FleetState) -> None:
+        self._fleet, self._book = fleet, fleet.ledger.upkeep
+
+    def hardware(self, name: str) -> Hardware:
+        """As it was told last, perhaps to an earlier controller."""
+        facts, node = self._fleet.ledger.facts.get(name, {}), self._fleet.nodes.get(name)
+        told = {**facts.get("devices", {}), **self._fleet.devices.identities(name)}
+        return hardware_of(node.status.serial if node and node.status else facts.get("serial", ""), told)
+
+    def check_replaced(self, name: str, before: Hardware) -> None:
+        if why := not_replaced(name, before, self.hardware(name), self._book.cases.values()):
+            raise Refused("same-host", why)
+
+    def enter(self, name: str, reason: str, who: str) -> None:
+        """One that is in already keeps its ticket, its deadline and its attempts."""
+        now_unix_s = time.time()
+        case = self._book.cases.get(name) or Case(
+            node=name,
+            reason=reason,
+            since_unix_s=now_unix_s,
+            due_unix_s=now_unix_s + self._fleet.policy.quarantine.repair_h * HOUR_S,
+            hardware=self.hardware(name),
+            incidents=[self.ticket("quarantine", name, f"is in quarantine: {reason}")],
+        )
+        self.note(replace(case, reason=reason, test=""), "entered", reason, who)
+
+    def release(self, name: str, why: str, who: str) -> None:
+        """Its cordon stays."""
+        if case := self._book.cases.get(name):
+            self.note(case, "released", why, who)
+            for incident in case.incidents:
+                close_incident(self._fleet.ledger, incident, f"{name} is out of quarantine: {why}")
+
+    def ticket(self, kind: str, name: str, what: str) -> str:
+        """An incident, so that notify.toml routes it, escalates it and tells its end."""
+        ticket, serial = f"i-{secrets.token_hex(4)}", self.hardware(name).get("chassis", "unknown")
+        about = {"incident": ticket, "state": "open", "kind": kind, "node": name, "job": ""}
+        self._fleet.ledger.append("incident", {**about, "title": f"{name} (serial {serial}) {what}"})
+        return ticket
+
+    def note(self, case: Case, state: str, why: str, who: str) -> None:
+        about = {"what": "quarantine", "node": case.node, "incident": case.incidents[0], "who": who}
+        kept = None if state == "released" else msgspec.to_builtins(case)
+        self._fleet.ledger.append("audit", {**about, "state": state, "text": f"{state}: {why}", "case": kept})
+
+
+def untouched(its: Maintenance) -> set[str]:
+    """Return the nodes of a maintenance that nothing was done to."""
+    return {visit.node for visit in its.visits if visit.phase in ("waiting", "left")}

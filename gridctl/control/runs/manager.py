@@ -1,0 +1,232 @@
+"""Plan, apply, abort, roll back and resume runs."""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from typing import Any
+
+import msgspec
+
+from gridctl.control.fleet.state import FleetState
+from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.runs.cordons import uncordon
+from gridctl.control.runs.executor import Driver
+from gridctl.control.runs.planner import Planner
+from gridctl.errors import Refused
+from gridctl.journal.state import close_incident
+from gridctl.model.fleet import Node
+from gridctl.model.plans import DryCall, Gate, Plan, Request
+from gridctl.model.runs import ENDS, Run
+from gridctl.runbook.engine import gates
+from gridctl.runbook.engine.dry_run import dry_rest, dry_run, leases
+from gridctl.runbook.engine.events import BackAsked, Event, Halted, Started
+from gridctl.runbook.engine.machine import RunState
+from gridctl.runbook.engine.rollback import check_not_past, done
+from gridctl.runbook.swap import preflight
+from gridctl.runbook.swap.selection import refuse_if_fatal
+
+log = logging.getLogger("gridctl.control")
+
+
+class RunManager:
+    """Starts a `Driver` for each run, one start at a time."""
+
+    def __init__(self, fleet: FleetState, planner: Planner, sentinel: Sentinel) -> None:
+        self._fleet, self._ledger = fleet, fleet.ledger
+        self._planner, self._sentinel = planner, sentinel
+        self._drivers: dict[str, Driver] = {}
+        self._runs: dict[str, asyncio.Task[None]] = {}
+        self._applying = asyncio.Lock()
+
+    async def close(self) -> None:
+        """Cancel the runs. They stay in the journal as interrupted."""
+        tasks = list(self._runs.values())
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
+        """Raises `Refused` with every blocker. `ask`: only these nodes are asked anew, not all."""
+        self._fleet.refuse_unsound()
+        if why := self._fleet.trustee.may_only_look:
+            raise Refused("forbidden", f"a plan asks the ranks themselves, which is for operators: {why}")
+        return await self._planner.plan(request, ask)
+
+    def dry_run(self, plan_id: str) -> list[DryCall]:
+        """Every call that the plan would make. Raises `Refused` for an unknown plan."""
+        return dry_run(self._ledger.plan(plan_id), self._fleet.urls)
+
+    def dry_steer(self, run: str, verb: str) -> list[DryCall]:
+        """Every call that abort, rollback or resume would make now. Raises `Refused` where they would."""
+        plan = self._steerable(run, verb)
+        state = self._state(run, plan)
+        if verb != "resume":
+            check_not_past(state)
+        elif run in self._drivers:
+            raise _in_hand(run)
+        taken = [] if run in self._drivers else leases(self._fleet.urls)
+        return taken + dry_rest(plan, state.progress, self._fleet.urls, back=verb != "resume")
+
+    async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
+        """Starts the run of a plan. Raises `Refused`; then nothing was changed.
+
+        `just_made`: the caller has made the plan this moment, on what its nodes have just said.
+        """
+        self._fleet.may_act()
+        self._fleet.refuse_unsound()
+        just_made = just_made and not self._applying.locked()
+        async with self._applying:
+            plan = self._ledger.plan(plan_id)
+            if used := [run for run, (its, _) in self._ledger.runs.items() if its == plan_id]:
+                raise Refused("used-plan", f"plan {plan_id} was applied as run {used[0]}: make a new plan")
+            gates.check_gate(plan, gate)
+            gates.check_alone(plan.node, plan.job, self._ledger.all_runs())
+            gates.check_nodes(plan, self._ledger.claims(time.time()))
+            known = {name: self._fleet.nodes[name] for name in plan.nodes & self._fleet.nodes.keys()}
+            nodes = known if just_made else await self._fleet.look(plan.nodes)
+            self._fleet.refuse_frozen(plan.job)
+            gates.check_unsteered(self._fleet.lease.holder, nodes.values())
+            refuse_if_fatal(
+                [b for node in nodes.values() for b in preflight.of_node(node, plan.job, self._fleet.policy)]
+            )
+            gates.check_fresh(plan, time.time(), nodes)
+            if plan.assume_dead:
+                gates.check_silent(plan, await self._fleet.look({plan.node}))
+            run = f"r-{secrets.token_hex(4)}"
+            await self._fleet.take_lease(run)
+            try:
+                self._fleet.lease.check_granted(plan.nodes)
+                about = {"incident": plan.incident, "plan": plan.id, "run": run}
+                self._ledger.append("gate", {**about, **msgspec.to_builtins(gate)})
+                self._record_lease(plan, run)
+            except Refused:
+                await self._fleet.lease.drop(run)
+                raise
+            return await self._drive(run, plan, Started(gate.who), gate.who)
+
+    async def abort(self, run: str, gate: Gate) -> Run:
+        """Turns a run back before its commit. Raises `Refused`."""
+        return await self._back(run, gate, "aborted")
+
+    async def rollback(self, run: str, gate: Gate) -> Run:
+        """Undoes what a run has done, before its commit. Raises `Refused`."""
+        return await self._back(run, gate, "rolled-back")
+
+    async def resume(self, run: str, gate: Gate) -> Run:
+        """Goes on with an interrupted or held run. Raises `Refused`."""
+        self._fleet.refuse_unsound()
+        plan = self._confirmed(run, gate, "resume")
+        if run in self._drivers:
+            raise _in_hand(run)
+        return await self._take_up(run, plan, Started(gate.who, accept=True), gate)
+
+    async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
+        """Opens a repaired node for new work. Raises `Refused`."""
+        self._fleet.may_act()
+        self._fleet.refuse_unsound()
+        async with self._applying:
+            return await uncordon(self._fleet, node, gate, repaired=repaired)
+
+    def halt(self, code: str, text: str) -> None:
+        """Stop driving every run: the lease is lost."""
+        for driver in self._drivers.values():
+            driver.tell(Halted(code, text))
+
+    def _record_lease(self, plan: Plan, run: str) -> None:
+        lease = {
+            "fence": self._fleet.lease.fence,
+            "holder": self._fleet.lease.holder,
+            "granted": self._fleet.lease.granted,
+        }
+        self._ledger.append("lease", {"incident": plan.incident, "run": run, **lease})
+
+    async def _drive(self, run: str, plan: Plan, event: Event, who: str) -> Run:
+        driver = Driver(self._fleet, run, plan, who)
+        self._drivers[run] = driver
+        self._ledger.driven.add(run)
+        self._sentinel.expect(plan.handover, plan.incident, run)
+        self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
+        await asyncio.sleep(0)  # the run's first record
+        if run not in self._ledger.runs:
+            await self._runs[run]
+            problem = driver.halted
+            raise Refused(problem.code if problem else "journal", problem.text if problem else "not started")
+        return self._ledger.run(run)
+
+    async def _drive_to_end(self, run: str, plan: Plan, driver: Driver, event: Event) -> None:
+        try:
+            await driver.drive(event)
+        finally:
+            self._ledger.driven.discard(run)
+            del self._drivers[run], self._runs[run]
+        if problem := driver.halted:
+            log.warning("run %s was let go: %s", run, problem.text)
+            with contextlib.suppress(Refused):
+                text = f"run {run} was let go: {problem.text}; `gridctl run resume {run}` goes on"
+                self._ledger.append("note", {"incident": plan.incident, "run": run, "text": text})
+        ended = self._ledger.runs.get(run)
+        if ended and (ended[1].state == "done" or (ended[1].ended and self._manual(plan.incident))):
+            with contextlib.suppress(Refused):
+                close_incident(self._ledger, plan.incident, f"run {run} is {ended[1].state}")
+        await self._fleet.lease.drop(run)
+
+    def _manual(self, incident: str) -> bool:
+        found = self._ledger.incidents.get(incident)
+        return found is not None and found.kind == "manual"
+
+    def _confirmed(self, run: str, gate: Gate, verb: str) -> Plan:
+        """The plan of a run that somebody means to steer. Raises `Refused`."""
+        self._fleet.may_act()
+        gates.check_meant(self._ledger.run(run).node, gate)
+        return self._steerable(run, verb)
+
+    def _steerable(self, run: str, verb: str) -> Plan:
+        """The plan of a run that has not ended. Raises `Refused`."""
+        found = self._ledger.run(run)
+        if found.state == "done":
+            raise done(run, self._ledger.plan(found.plan))
+        if found.state in ENDS:
+            raise Refused("not-now", f"run {run} has ended ({found.state}): there is nothing to {verb}")
+        return self._ledger.plan(found.plan)
+
+    async def _back(self, run: str, gate: Gate, end: str) -> Run:
+        plan = self._confirmed(run, gate, "undo")
+        driver = self._drivers.get(run)
+        if driver is None:  # what it has done is known from the journal only
+            self._fleet.refuse_unsound()
+        check_not_past(self._state(run, plan))
+        asked = BackAsked(gate.who, gate.reason, end)
+        if driver is None:
+            return await self._take_up(run, plan, asked, gate)
+        self._ledger.append("audit", {**self._audit(run, plan, gate), "what": end})
+        driver.tell(asked)
+        return self._ledger.run(run)
+
+    def _state(self, run: str, plan: Plan) -> RunState:
+        driver = self._drivers.get(run)
+        return driver.state if driver else Driver(self._fleet, run, plan, "").state
+
+    async def _take_up(self, run: str, plan: Plan, event: Event, gate: Gate) -> Run:
+        """Takes a run in hand again that nobody drives."""
+        async with self._applying:
+            await self._fleet.look(plan.nodes)
+            await self._fleet.take_lease(run)
+            try:
+                what = "resume" if isinstance(event, Started) else "rollback"
+                self._ledger.append("audit", {**self._audit(run, plan, gate), "what": what})
+                self._record_lease(plan, run)
+            except Refused:
+                await self._fleet.lease.drop(run)
+                raise
+            return await self._drive(run, plan, event, gate.who)
+
+    def _audit(self, run: str, plan: Plan, gate: Gate) -> dict[str, Any]:
+        text = f"{gate.who}: {gate.reason}"
+        about = {"incident": plan.incident, "run": run, "who": gate.who, "reason": gate.reason}
+        return {**about, "text": text}
+
+
+def _in_hand(run: str) -> Refused:
+    return Refused("not-now", f"run {run} is in hand: there is nothing to resume")
