@@ -10,7 +10,8 @@ from textual.widgets import Input
 from gridctl.errors import ConfigError
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Field
-from gridctl.tui.settings.keys import keymap, known
+from gridctl.tui.app import known_keys
+from gridctl.tui.settings.keys import keymap
 from support.console.asked_world import asked, painted
 from support.console.console_world import NODES, T0, WHOLE, World, play
 
@@ -80,4 +81,4 @@ def test_nobody_is_their_own_second_person(name: str) -> None:
 def test_a_key_that_would_not_work_is_refused(tmp_path: Path, line: str) -> None:
     (tmp_path / "keys.toml").write_text(line)
     with pytest.raises(ConfigError):
-        keymap(tmp_path / "keys.toml", known())
+        keymap(tmp_path / "keys.toml", known_keys())

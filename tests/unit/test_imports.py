@@ -1,9 +1,11 @@
 """What starting a program costs is decided by what it imports: checked by name, in fresh interpreters."""
 
+import graphlib
 import json
 import subprocess
 import sys
 
+import grimp
 import pytest
 
 HEAVY = {
@@ -103,3 +105,10 @@ def test_the_training_side_brings_only_torch_msgspec_and_cryptography() -> None:
         if not any(n == a or n.startswith(a + ".") for a in allowed)
     }
     assert unexpected == set()
+
+
+def test_no_modules_import_each_other_in_a_circle():
+    """Imports under TYPE_CHECKING and inside functions count too. import-linter checks only the layers."""
+    graph = grimp.build_graph("gridctl", "gridagent", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert len(list(graphlib.TopologicalSorter(imports).static_order())) > 500

@@ -193,7 +193,7 @@ class Checkpoints:
         return found
 
     async def _sandbox(self, terms: Terms) -> Vitals:
-        words = ["-m", "gridagent.train.checkpoint.sandbox", self.vault(), terms.offer, terms.tenant]
+        words = ["-m", "gridagent.train.sandbox", self.vault(), terms.offer, terms.tenant]
         with tempfile.TemporaryFile() as said:
             child = await asyncio.create_subprocess_exec(
                 sys.executable,

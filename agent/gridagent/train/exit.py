@@ -6,15 +6,13 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gridagent import wire
 from gridagent.environment import EXIT_REQUEUE, hold_s, status_on_leaving
 from gridagent.train.context import CONTEXT
+from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 __all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
@@ -25,10 +23,10 @@ def say(text: str) -> None:
         print(f"gridagent: {text}", file=sys.stderr, flush=True)
 
 
-def end_process(session: "Session", reason: str, status: int) -> None:
+def end_process(runtime: Runtime, reason: str, status: int) -> None:
     """Ends this process at once, without the script's own clean-up: it must have no more effects."""
     if CONTEXT.link is not None:
-        CONTEXT.link.close(wire.Farewell(reason=reason, step=session.step, epoch=session.epoch))
+        CONTEXT.link.close(wire.Farewell(reason=reason, step=runtime.step, epoch=runtime.epoch))
     with contextlib.suppress(Exception):
         sys.stdout.flush()
         sys.stderr.flush()
@@ -60,12 +58,12 @@ def close_at_exit(close: Callable[[], object]) -> None:
     atexit.register(ending)
 
 
-def end_soon(session: "Session", reason: str) -> None:
+def end_soon(runtime: Runtime, reason: str) -> None:
     """Ends it with status 0, once whoever has asked for something has had the answer."""
-    threading.Timer(0.2, end_process, args=(session, reason, 0)).start()
+    threading.Timer(0.2, end_process, args=(runtime, reason, 0)).start()
 
 
-def requeue(session: "Session", why: str) -> None:
+def requeue(runtime: Runtime, why: str) -> None:
     """Says why, and ends with `EXIT_REQUEUE`."""
-    say(f"rank {session.rank}, step {session.step}: {why}; ending so that the scheduler can requeue the job")
-    end_process(session, "failed", EXIT_REQUEUE)
+    say(f"rank {runtime.rank}, step {runtime.step}: {why}; ending so that the scheduler can requeue the job")
+    end_process(runtime, "failed", EXIT_REQUEUE)

@@ -54,7 +54,7 @@ def main() -> int:
         CONTEXT.warm.wait(_WARM_TIMEOUT_S)
         if CONTEXT.failed or CONTEXT.session is None:
             raise LinkError(f"the script ended before it was warm: {CONTEXT.failed or 'it made no Session'}")
-        report: wire.SessionReport = CONTEXT.session.at_boundary(CONTEXT.session.report)
+        report: wire.SessionReport = CONTEXT.session.runtime.at_boundary(CONTEXT.session.report)
         if report.buckets != CONTEXT.spare.buckets:
             raise LinkError(
                 f"DDP's buckets are {report.buckets!r} here and {CONTEXT.spare.buckets!r} in the job: "

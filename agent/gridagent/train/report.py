@@ -2,38 +2,45 @@
 
 import os
 import statistics
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
+from gridagent.train.handover.parts import Parts
 from gridagent.train.replication.reconstruct import objection
 from gridagent.train.script.watch import Report
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
 from gridagent.train.step.eligibility import unsupported_library
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
+from gridagent.train.step.rebalance import Portioning
 
 
-def describe(session: "Session") -> wire.SessionReport:
+def describe(
+    parts: Parts,
+    portioning: Portioning,
+    *,
+    buckets: str,
+    unverified: list[str],
+    step_times_s: Sequence[float],
+) -> wire.SessionReport:
     """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
+    runtime = parts.runtime
     blockers: list[wire.Blocker] = []
     sizes = dict.fromkeys(CATEGORIES, 0)
     inventory = ""
-    if library := unsupported_library(session.state):
+    if library := unsupported_library(runtime.state):
         blockers.append(wire.Blocker(code="state-cannot-move", text=library, fatal=True))
     try:
-        found = [*session.state.blockers(void=session.attempts.void), *session.feeds.blockers()]
+        found = [*runtime.state.blockers(void=parts.attempts.void), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
         if strange := CONTEXT.registry.strangers():
             text = f"{strange}: a spare cannot join it. Make it with gloo or nccl, or with none named"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
-        if session.attempts.void and (why := objection(session)):
+        if parts.attempts.void and (why := objection(runtime, parts.attempts)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
-        if session.attempts.void and (why := session.attempts.unrepeatable_collectives()):
+        if parts.attempts.void and (why := parts.attempts.unrepeatable_collectives()):
             blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
-        entries = session.state.inventory(loaders=session.is_owner)
+        entries = runtime.state.inventory(loaders=runtime.is_owner)
         inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
         for entry in entries:
             sizes[entry.category] += entry.nbytes
@@ -42,33 +49,31 @@ def describe(session: "Session") -> wire.SessionReport:
     except Exception as error:  # of a registered object's own state_dict
         text = f"a registered object cannot say its state: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
-    script = (
-        session.script.report(session.step, stalled=session.attempts.void) if session.is_owner else Report()
-    )
+    script = parts.script.report(runtime.step, stalled=parts.attempts.void) if runtime.is_owner else Report()
     return wire.SessionReport(
-        role="rank" if session.is_owner else "spare",
-        job=session.job,
-        rank=session.rank,
-        world_size=session.world_size,
-        epoch=session.epoch,
-        step=session.step,
+        role="rank" if runtime.is_owner else "spare",
+        job=runtime.job,
+        rank=runtime.rank,
+        world_size=runtime.world_size,
+        epoch=runtime.epoch,
+        step=runtime.step,
         pid=os.getpid(),
         state_bytes=sizes,
         groups=CONTEXT.registry.describe(),
-        buckets=session.buckets(),
+        buckets=buckets,
         inventory=inventory,
-        facts=CONTEXT.facts() | session.state.values(),
+        facts=CONTEXT.facts() | runtime.state.values(),
         environment=CONTEXT.environment,
         blockers=[*blockers, *script.blockers],
         notes=script.notes,
-        portions=session.portioning.counts,
+        portions=portioning.counts,
         startup_bytes=CONTEXT.registry.recording.size_bytes + len(CONTEXT.registry.recording.peer[1]),
         unverified=[
-            *CONTEXT.registry.recording.unverified(session.state.modules.values()),
+            *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
             *script.unverified,
-            *session.unverified(),
+            *unverified,
         ],
         quick_hash=known_hashes()[0],
-        micro_batch_s=session.portioning.micro_batch_s,
-        step_s_median=statistics.median(session.step_times_s) if session.step_times_s else 0.0,
+        micro_batch_s=portioning.micro_batch_s,
+        step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
     )

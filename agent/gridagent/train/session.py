@@ -15,8 +15,6 @@ With nothing to do `end_step` costs a few microseconds. Without an agent everyth
 
 import logging
 import os
-import queue
-import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -34,16 +32,17 @@ from gridagent.train.collectives.startup import Phase
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
-from gridagent.train.data.preview import SKIP_S, Preview
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import close_at_exit, say
 from gridagent.train.handover import startup_transfer
+from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Shadows
 from gridagent.train.hello import hello_of
 from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import describe
+from gridagent.train.runtime import Runtime
 from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.state.optimizers import with_local_optimizers
@@ -76,51 +75,47 @@ class Session:
             raise SessionError("this process has a Session already")
         self.state = RankState(with_local_optimizers(objects))
         self._ddp = self.state.replicas
-        self.rank, self.world_size = (
-            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        self.runtime = runtime = Runtime(self.state, self.hello, self._own)
+        self.rank, self.world_size, self.job, self.tenant = (
+            runtime.rank,
+            runtime.world_size,
+            runtime.job,
+            runtime.tenant,
         )
-        self.job = os.environ.get("GRIDAGENT_JOB", "job")
-        self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
-        spare = CONTEXT.spare
-        self.resuming = Resuming(self) if os.environ.get("GRIDAGENT_RESUME") == "1" and not spare else None
-        self.first_epoch = 0  #: in which all processes of the job have begun together
-        self.epoch = spare.epoch if spare else 0
-        self.step = spare.step if spare else 0  #: steps done; the index of the step that runs now
-        self.micro = 0  #: index of the batch within the step, where several fall into one; from 0
-        self.is_owner = not (spare or self.resuming)  #: does this process hold its rank in the live epoch?
-        self.takeovers = 0  #: rises when this process takes a rank over: iterators made before are stale
-        self._warmup_left = spare.warmup_steps if spare else 0
-        self._warming_up = spare is not None
+        self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
+        self._warming_up = CONTEXT.spare is not None
         self._callbacks: list[Callable[[], None]] = []
-        self.feeds = Feeds(self.state)  #: what the script reads through `batches`
-        self.loops = Loops()
-        self.repeats_effects = False  #: the dead process had done what follows the step that ended last
         self.starting: Callable[[], None] = lambda: None  #: an adapter's part in becoming the owner
         self.unverified: Callable[[], list[str]] = list  #: what an adapter cannot vouch for
         self._proof: dict[str, str] | None = None
         self._taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
-        self._last_s = time.perf_counter()
-        # The training thread's mailbox. `attention` is the one thing that end_step looks at.
-        self.attention = False
-        self.stop_at = -1
-        self.standing = False  #: the training thread waits at the boundary, or in a void step
-        self.stores: list[Any] = []  #: the live epoch's store, and its server where we host it
-        self.lock, self._greeting = threading.Lock(), threading.Lock()
-        self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
-        self._boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self.feeds = Feeds(self.state)  #: what the script reads through `batches`
+        self.loops = Loops()
         self.script = ScriptWatch(self, self.state)
-        self.handovers = Handovers(self)
-        self.attempts = Attempts(self)
-        self.shadows, self.snapshots, self.sharing = Shadows(self), Snapshots(self), Shares(self)
-        self.saver, self.portioning = Saver(self), Portioning(self)
+        self.snapshots, self.saver, self.portioning = Snapshots(runtime), Saver(runtime), Portioning(runtime)
+        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.settle)
+        self.shadows = Shadows(runtime, self.feeds, self.attempts)
+        self.sharing = Shares(runtime, self.attempts.memory)
+        self._resuming = Resuming(runtime, self.feeds, self.saver)
+        self._parts = Parts(
+            runtime,
+            self.feeds,
+            self.attempts,
+            self.shadows,
+            self.snapshots,
+            self.saver,
+            self.sharing,
+            self.script,
+        )
+        self.handovers = Handovers(self._parts)
         CONTEXT.registry.methods.clear()
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread asks it
         self._connect(unserved)
         close_at_exit(self.close)
-        if not self.is_owner:
+        if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
 
     def _unserved(self) -> str:
@@ -130,16 +125,16 @@ class Session:
     def _connect(self, unserved: str) -> None:
         if flaw := job_flaw(self.job):
             unserved = f"GRIDAGENT_JOB: {flaw}"
-        self._link = None if unserved else CONTEXT.connect()
+        self.runtime.link = None if unserved else CONTEXT.connect()
         if unserved:
             _log.warning("%s. Training runs without hand-over", unserved)
-        elif self._link is None:
+        elif self.runtime.link is None:
             _log.warning("no gridagent here (GRIDAGENT_SOCKET is not set): training runs without hand-over")
         else:
             self.script.active = True
-            self._link.handlers |= {
-                "describe": lambda _args: wire.plain(self.at_boundary(self._describe)),
-                "digest": lambda _args: self.at_boundary(self._digest),
+            self.runtime.link.handlers |= {
+                "describe": lambda _args: wire.plain(self.runtime.at_boundary(self._describe)),
+                "digest": lambda _args: self.runtime.at_boundary(self._digest),
                 "shadow": self.shadows.begin,
                 "startup": lambda args: startup_transfer.send(self.rank, args),
                 "replicate": self.snapshots.replicate,
@@ -148,12 +143,68 @@ class Session:
                 **self.handovers.handlers,
             }
             if its := self.resuming:
-                self._link.handlers |= {"load": its.load, "probe": its.probe, "resume": its.resume}
+                self.runtime.link.handlers |= {"load": its.load, "probe": its.probe, "resume": its.resume}
             if CONTEXT.spare is None:
-                self._link.send(self.hello())
-            REPORTER.start(self)
+                self.runtime.link.send(self.hello())
+            REPORTER.start(
+                self.runtime, lambda: self.ranks, lambda: self.attempts.on and CONTEXT.session is self
+            )
 
     # ----------------------------------------------------------------------- what a script calls
+
+    @property
+    def step(self) -> int:
+        """The steps done, which is the index of the running step."""
+        return self.runtime.step
+
+    @step.setter
+    def step(self, step: int) -> None:
+        self.runtime.step = step
+
+    @property
+    def micro(self) -> int:
+        """The batch's index within its step, from 0."""
+        return self.runtime.micro
+
+    @property
+    def epoch(self) -> int:
+        """The job's generation, which rises with each handover. It is not the data's epoch."""
+        return self.runtime.epoch
+
+    @property
+    def first_epoch(self) -> int:
+        """The generation in which all processes of the job started together."""
+        return self.runtime.first_epoch
+
+    @property
+    def is_owner(self) -> bool:
+        """Does this process hold its rank? A spare that warms up does not."""
+        return self.runtime.is_owner
+
+    @property
+    def takeovers(self) -> int:
+        """Rises when this process takes a rank over: iterators made before are stale."""
+        return self.runtime.takeovers
+
+    @property
+    def attention(self) -> bool:
+        """Does a request wait for the end of the step?"""
+        return self.runtime.attention
+
+    @property
+    def standing(self) -> bool:
+        """Is the training thread blocked, at a boundary or in an aborted step?"""
+        return self.runtime.standing
+
+    @property
+    def stores(self) -> list[Any]:
+        """The live generation's store, and its server where this process hosts it."""
+        return self.runtime.stores
+
+    @property
+    def resuming(self) -> Resuming | None:
+        """What loads a checkpoint, while this process waits for one."""
+        return self._resuming if self.runtime.resuming else None
 
     def on_takeover(self, callback: Callable[[], None]) -> None:
         """`callback` runs when this process has taken its rank over: open logs, writers, trackers there."""
@@ -175,7 +226,7 @@ class Session:
 
     def steps(self, stop: int) -> Iterator[int]:
         """Gives `step` until it is `stop`: the rank's after a take-over, that of an aborted step again."""
-        return self.loops.steps(lambda: self.step, stop)
+        return self.loops.steps(lambda: self.runtime.step, stop)
 
     def batches(self, loader: Any) -> Iterator[Any]:
         """Iterates over `loader`, and goes on at the right batch after this process took a rank over.
@@ -190,7 +241,7 @@ class Session:
                 except StopIteration:
                     return
                 if not self.attempts.used:
-                    self.micro, self._taken = self._taken, self._taken + 1
+                    self.runtime.micro, self._taken = self._taken, self._taken + 1
                 yield batch
         finally:
             self.feeds.close(feed)
@@ -226,35 +277,35 @@ class Session:
         if self.attempts.used:
             self.attempts.end_step()
         now_s = time.perf_counter()
-        step_s, self._last_s = now_s - self._last_s, now_s
-        self.step += 1
+        step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
+        self.runtime.step += 1
         CONTEXT.registry.recording.phase = Phase.TRAINING
         self._taken = 0
         if self.attempts.used:
             self.attempts.ended()
-        self.feeds.step_ended(self.step)
+        self.feeds.step_ended(self.runtime.step)
         if self.state.gradients.steps_left:
             self.state.gradients.step_ended(self.state.modules.values())
         if self.script.active:
-            self.script.step_ended(self.step)
-        if self._link is not None:
+            self.script.step_ended(self.runtime.step)
+        if self.runtime.link is not None:
             loss = _number(loss)
             self.step_times_s.append(step_s)
-            if self.is_owner:
-                self._link.step(
-                    self.epoch,
-                    wire.StepEntry(self.step - 1, time.time(), step_s, loss, _number(grad_norm)),
+            if self.runtime.is_owner:
+                self.runtime.link.step(
+                    self.runtime.epoch,
+                    wire.StepEntry(self.runtime.step - 1, time.time(), step_s, loss, _number(grad_norm)),
                 )
         self._protect(loss, step_s)
-        takeovers = self.takeovers
+        takeovers = self.runtime.takeovers
         if self.resuming is not None:
             self.resuming.ended(_number(loss))
         elif self._warming_up:
             self._warm_up()
-        elif self.attention:
+        elif self.runtime.attention:
             self._at_boundary()
-        if self.takeovers != takeovers:
-            self.loops.resume(self.step, restored=True)
+        if self.runtime.takeovers != takeovers:
+            self.loops.resume(self.runtime.step, restored=True)
         self.attempts.between_steps()
 
     def _protect(self, loss: Any, step_s: float) -> None:
@@ -271,13 +322,13 @@ class Session:
 
         Nothing is read or verified, and nothing waits. While the agent is away, the word is lost.
         """
-        if self._link is not None and self.is_owner:
+        if self.runtime.link is not None and self.runtime.is_owner:
             told = {
-                "step": self.step,
+                "step": self.runtime.step,
                 "path": os.fsencode(path).decode(errors="replace"),
                 "bytes": size_bytes,
             }
-            self._link.send(wire.Ask(id=0, kind="saved", args=told))
+            self.runtime.link.send(wire.Ask(id=0, kind="saved", args=told))
 
     def close(self) -> dict[str, str]:
         """Ends the session after the last step. Returns the digests of the final state, by category.
@@ -293,16 +344,18 @@ class Session:
         self.shadows.close()
         self.snapshots.settle()
         self.saver.close()
-        if self._link is not None:
-            self._link.settle(_SETTLE_S)
+        if self.runtime.link is not None:
+            self.runtime.link.settle(_SETTLE_S)
         try:
             proof = digests(self.state.inventory())
         except StateError as error:
             _log.warning("the final state has no digests: %s", error)
             proof = {}
-        if self._link is not None and self.is_owner:
-            self._link.close(
-                wire.Farewell(reason="finished", step=self.step, epoch=self.epoch, digests=proof)
+        if self.runtime.link is not None and self.runtime.is_owner:
+            self.runtime.link.close(
+                wire.Farewell(
+                    reason="finished", step=self.runtime.step, epoch=self.runtime.epoch, digests=proof
+                )
             )
         self.attempts.memory.close()
         self.attempts.stop()
@@ -313,39 +366,16 @@ class Session:
 
     def _at_boundary(self) -> None:
         """Slow path of `end_step`: requests of the agent, and the hand-over's boundary."""
-        with self.lock:
-            self.standing = 0 <= self.stop_at <= self.step
-            self.attention = self.stop_at >= 0
-        while not self._boundary_jobs.empty():
-            self._boundary_jobs.get()()
-        if self.standing:
+        with self.runtime.lock:
+            self.runtime.standing = 0 <= self.runtime.stop_at <= self.runtime.step
+            self.runtime.attention = self.runtime.stop_at >= 0
+        while not self.runtime.boundary_jobs.empty():
+            self.runtime.boundary_jobs.get()()
+        if self.runtime.standing:
             self.drain()
-            self.handovers.reached(self.step)
-            self.obey()
+            self.handovers.reached(self.runtime.step)
+            self.runtime.obey()
             CONTEXT.registry.open_gate()
-
-    def go_on(self) -> None:
-        """Lifts the stop: the training thread leaves the boundary, or never comes to it."""
-        with self.lock:
-            self.stop_at = -1
-            if self.standing or not self.is_owner or self.handovers.frozen:
-                self.standing = False
-                self.jobs.put(None)
-
-    def stand(self, standing: bool) -> None:
-        """The training thread stands in a void step, or goes on from there."""
-        with self.lock:
-            self.standing = standing
-            while standing and not self._boundary_jobs.empty():
-                self.jobs.put(self._boundary_jobs.get())
-        self.greet()
-
-    def leave(self) -> None:
-        """Lets the training thread go from where it stands, unless it has been told to already."""
-        with self.lock:
-            if self.standing:
-                self.standing = False
-                self.jobs.put(None)
 
     def drain(self) -> None:
         """Closes the groups to side threads and waits until no collective is in flight."""
@@ -360,36 +390,6 @@ class Session:
                 return
             time.sleep(0.0002)
 
-    def obey(self) -> None:
-        """The training thread carries out what the hand-over posts, until it is told to go on."""
-        while (job := self.jobs.get()) is not None:
-            job()
-
-    def at_boundary(self, work: Callable[[], Any], timeout_s: float = 60.0) -> Any:
-        """Runs `work` in the training thread at the next boundary; at once where it stands in a void step."""
-        done: queue.SimpleQueue[tuple[bool, Any]] = queue.SimpleQueue()
-
-        def job() -> None:
-            try:
-                done.put((True, work()))
-            except Exception as error:
-                done.put((False, error))
-
-        with self.lock:
-            void = self.standing and self.attempts.void
-            if void or not self.is_owner or self.handovers.frozen:
-                self.jobs.put(job)
-            else:
-                self._boundary_jobs.put(job)
-                self.attention = True
-        try:
-            ok, value = done.get(timeout=timeout_s)
-        except queue.Empty:
-            raise SessionError(f"no step boundary came within {timeout_s:.0f} s") from None
-        if not ok:
-            raise value
-        return value
-
     # ----------------------------------------------------------------------- a spare's life
 
     def _warm_up(self) -> None:
@@ -403,7 +403,7 @@ class Session:
         show_buckets(self.state)
         self.state.poison()
         CONTEXT.warm.set()
-        self.obey()  # returns when this process has taken its rank, else the process ends
+        self.runtime.obey()  # returns when this process has taken its rank, else the process ends
 
     def _rebuilt(self) -> bool:
         """Does DDP tell its rebuilt buckets by now? With a static graph that takes a step more."""
@@ -412,37 +412,21 @@ class Session:
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
-    def check_loaders(self, preview: Preview) -> wire.Joined:
-        """In a warm spare: `Feeds.check`, in the training thread."""
-
-        def check() -> wire.Joined:
-            self.step = min((probe.step for probe in preview.probes.values()), default=self.step)
-            return self.feeds.check(preview.positions, preview.probes)
-
-        found: wire.Joined = self.at_boundary(check, SKIP_S)
-        return found
-
-    def take_over(self, step: int) -> None:
-        """Everything of the rank is in place: from here on this process is the rank."""
-        self.step = step
-        self.takeovers += 1
-        self._last_s = time.perf_counter()
-
-    def own(self, epoch: int) -> None:
+    def _own(self, epoch: int) -> None:
         """The new epoch runs and this process is in it."""
-        self.epoch = epoch
-        if not self.is_owner:
-            self.is_owner, self.shadows.follower = True, None
-            self.greet()
-            say(f"this process has taken over rank {self.rank} of {self.job} at step {self.step}")
+        self.runtime.epoch = epoch
+        if not self.runtime.is_owner:
+            self.runtime.is_owner, self.shadows.follower = True, None
+            self.runtime.greet()
+            say(f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}")
             self.starting()
-            if not self.repeats_effects:  # else as the next step begins
+            if not self.runtime.repeats_effects:  # else as the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():
                 for callback in self._callbacks:
                     self._call_back(callback)
         elif not self.attempts.void:  # else it does as it leaves that step
-            self.greet()
+            self.runtime.greet()
 
     def _call_back(self, callback: Callable[[], None]) -> None:
         """The rank is this process's by now: what a script's own callback raises must not end the job."""
@@ -453,24 +437,23 @@ class Session:
 
     # ----------------------------------------------------------------------- what it says of itself
 
-    def greet(self) -> None:
-        """Tells the agent that something in `hello` has changed. From any thread."""
-        if (link := self._link) is not None:
-            with self._greeting:  # else an older word might come last
-                link.flush()  # first: the agent takes the step from what it hears last
-                link.send(self.hello())
-
     def hello(self) -> wire.Hello:
         """The first frame to the agent, also after a reconnect."""
-        return hello_of(self)
+        return hello_of(self._parts, self.portioning.uneven)
 
     def report(self) -> wire.SessionReport:
         """What the pre-flight compares. Runs in the training thread, at a boundary."""
-        return describe(self)
+        return describe(
+            self._parts,
+            self.portioning,
+            buckets=self.buckets(),
+            unverified=self.unverified(),
+            step_times_s=self.step_times_s,
+        )
 
     def _describe(self) -> wire.SessionReport:
-        if self.is_owner and not self.attempts.void:
-            self.feeds.want_probes(self.step)
+        if self.runtime.is_owner and not self.attempts.void:
+            self.feeds.want_probes(self.runtime.step)
         return self.report()
 
     def buckets(self) -> str:
@@ -482,7 +465,11 @@ class Session:
         return ";".join(layouts)
 
     def _digest(self) -> dict[str, Any]:
-        return {"step": self.step, "epoch": self.epoch, "digests": digests(self.state.inventory())}
+        return {
+            "step": self.runtime.step,
+            "epoch": self.runtime.epoch,
+            "digests": digests(self.state.inventory()),
+        }
 
 
 def _check_group() -> None:

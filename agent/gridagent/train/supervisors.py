@@ -10,8 +10,8 @@ import contextlib
 import os
 import threading
 import time
+from collections.abc import Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING
 
 import msgspec
 from torch.distributed import Store, TCPStore, distributed_c10d
@@ -19,9 +19,7 @@ from torch.distributed import Store, TCPStore, distributed_c10d
 from gridagent.launcher.detect import SUPERVISED
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Holding, send
 from gridagent.train.context import CONTEXT
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
+from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
 _LOOK_S, _BEAT_S = 0.1, 2.0
@@ -33,37 +31,41 @@ class Reporter:
     """This process's side of the supervisors. Does nothing in a job that has none."""
 
     def __init__(self) -> None:
-        self._session: Session | None = None
+        self._runtime: Runtime | None = None
+        self._ranks: Callable[[], list[int]] = list
+        self._recoverable: Callable[[], bool] = bool
         self._contacts: list[Contact] = []
         self._shared_epoch = -1
         self._sent: dict[int, tuple[Holding, float]] = {}
         self._lock, self._stopped = threading.Lock(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-supervisors", daemon=True)
 
-    def start(self, session: "Session") -> None:
-        """Begin to report for this session."""
+    def start(
+        self, runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
+    ) -> None:
+        """Begin to report on the `ranks` whose work this process does."""
         supervised = SUPERVISED if CONTEXT.spare else CONTACT
         if supervised not in os.environ:
             return
-        self._session = session
+        self._runtime, self._ranks, self._recoverable = runtime, ranks, recoverable
         if CONTEXT.spare is None:
-            distributed_c10d._get_default_store().set(f"{_KEY}/{session.rank}", os.environ[CONTACT])
+            distributed_c10d._get_default_store().set(f"{_KEY}/{runtime.rank}", os.environ[CONTACT])
         if self._thread.ident is None:
             self._thread.start()
             atexit.register(self._at_exit)
 
     def finish(self, status: int) -> None:
         """Report the exit status of a process that no supervisor has started, if it has a rank."""
-        session = self._session
-        if session is not None and session.is_owner and not session.handovers.frozen:
+        runtime = self._runtime
+        if runtime is not None and runtime.is_owner and not runtime.frozen:
             self._stop()
-            self._look(session, status)
+            self._look(runtime, status)
 
     def _at_exit(self) -> None:
         self._stop()  # a thread that is inside torch as Python ends aborts the process
-        session, launchers = self._session, len({contact.node_rank for contact in self._contacts})
-        for rank in session.ranks if session and session.is_owner and launchers else []:
-            if session and _is_moved(session, rank) and rank not in self._sent:  # its supervisor is gone
+        runtime, launchers = self._runtime, len({contact.node_rank for contact in self._contacts})
+        for rank in self._ranks() if runtime and runtime.is_owner and launchers else []:
+            if runtime and _is_moved(runtime, rank) and rank not in self._sent:  # its supervisor is gone
                 with contextlib.suppress(RuntimeError):  # and so is the store: nobody waits in it
                     _pass_exit_barrier(self._contacts[rank], launchers)
 
@@ -73,18 +75,18 @@ class Reporter:
 
     def _run(self) -> None:
         while not self._stopped.wait(_LOOK_S):
-            if self._session is not None and (self._session.is_owner or CONTEXT.spare is None):
-                self._look(self._session)
+            if self._runtime is not None and (self._runtime.is_owner or CONTEXT.spare is None):
+                self._look(self._runtime)
 
-    def _look(self, session: "Session", status: int | None = None) -> None:
+    def _look(self, runtime: Runtime, status: int | None = None) -> None:
         # The store may be gone with a dead rank, or with the process group; the next epoch has a new one.
         with contextlib.suppress(RuntimeError, ValueError):
-            if self._shared_epoch != (epoch := session.epoch) and self._exchange(session):
+            if self._shared_epoch != (epoch := runtime.epoch) and self._exchange(runtime):
                 self._shared_epoch = epoch
-        recoverable = session.attempts.on and CONTEXT.session is session
-        for rank in session.ranks if self._contacts else []:
+        recoverable = self._recoverable()
+        for rank in self._ranks() if self._contacts else []:
             notice = Holding(
-                session.epoch, _is_moved(session, rank), recoverable, status, rank != session.rank
+                runtime.epoch, _is_moved(runtime, rank), recoverable, status, rank != runtime.rank
             )
             last, sent_s = self._sent.get(rank, (None, 0.0))
             if notice == last and not (notice.moved and time.monotonic() - sent_s > _BEAT_S):
@@ -96,23 +98,23 @@ class Reporter:
                 self._sent.pop(rank, None)
                 self._stopped.wait(_BEAT_S)
 
-    def _exchange(self, session: "Session") -> bool:
+    def _exchange(self, runtime: Runtime) -> bool:
         """Read the supervisors from the epoch's store, or leave them there. Never waits for a key."""
         store = distributed_c10d._get_default_store()
-        keys = [f"{_KEY}/{rank}" for rank in range(session.world_size)]
+        keys = [f"{_KEY}/{rank}" for rank in range(runtime.world_size)]
         if self._contacts:
             if not store.check([_KEY]):
                 store.set(_KEY, msgspec.json.encode(self._contacts).decode())
-        elif session.stores and store.check([_KEY]):
+        elif runtime.stores and store.check([_KEY]):
             self._contacts = msgspec.json.decode(store.get(_KEY), type=list[Contact])
         # After a step all have written: before, a store that outlives torchrun's restarts has old entries.
-        elif not session.stores and session.step > 0 and store.check(keys):
+        elif not runtime.stores and runtime.step > 0 and store.check(keys):
             self._contacts = [msgspec.json.decode(its, type=Contact) for its in store.multi_get(keys)]
         return bool(self._contacts)
 
 
-def _is_moved(session: "Session", rank: int) -> bool:
-    return CONTEXT.spare is not None or rank != session.rank
+def _is_moved(runtime: Runtime, rank: int) -> bool:
+    return CONTEXT.spare is not None or rank != runtime.rank
 
 
 def _pass_exit_barrier(contact: Contact, launchers: int) -> None:

@@ -34,6 +34,7 @@ from gridctl.runbook.engine.events import (
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, resolve
 from gridctl.runbook.engine.watch import Told, wants
+from gridctl.runbook.registry import CHECKS
 
 RETRY_S = 0.5
 #: An agent's own deadline comes first; only then is its silence a failure of the call.
@@ -49,7 +50,7 @@ class Driver:
 
     def __init__(self, fleet: FleetState, run: str, plan: Plan, who: str) -> None:
         _, progress = fleet.ledger.runs.get(run, ("", None))
-        state = RunState(run=run, plan=plan)
+        state = RunState(checks=CHECKS, run=run, plan=plan)
         self.state = state if progress is None else msgspec.structs.replace(state, progress=progress)
         self.halted: Halted | None = None  #: why this driver let go of a run that has not ended
         self._fleet = fleet

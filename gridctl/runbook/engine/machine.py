@@ -7,13 +7,12 @@ always before the effects that they announce, so a fold over any prefix of the j
 from which `Started` goes on; operation ids derive from run and step, so nothing is done twice.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from gridctl.model.plans import CUTS, NOT_TAKEN, Call, Plan, Step
-from gridctl.runbook import reset
+from gridctl.model.plans import NOT_TAKEN, Call, Plan, Step
 from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.checks import Context, Problem
 from gridctl.runbook.engine.events import (
@@ -38,12 +37,17 @@ from gridctl.runbook.engine.events import (
 from gridctl.runbook.engine.progress import Progress, fold
 from gridctl.runbook.engine.watch import judge
 
-CHECKS = {**checks.CHECKS, **reset.CHECKS}
-SETTLED = {**dict.fromkeys(CUTS, checks.settled), "reset": reset.settled}
 #: A run that ends with one of these left as it is has not reached what it was for.
 MISSED = ("job-lost", "not-back")
 RECHECK_S = 0.5
 UNDO_DEADLINE_S = 60.0
+
+
+class Checks(msgspec.Struct, frozen=True):
+    """What the engine calls to judge a step."""
+
+    by_name: Mapping[str, checks.Check]  #: the prechecks and verifications that plans name
+    settled: Mapping[str, Callable[..., Problem | None]]  #: by runbook: what became of a lost commit
 
 
 class RunState(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,6 +55,7 @@ class RunState(msgspec.Struct, frozen=True, kw_only=True):
 
     run: str
     plan: Plan
+    checks: Checks
     progress: Progress = Progress()
     stage: str = "idle"  #: idle, precheck, calls, verify, settle, undo, stopped
     step: str = ""
@@ -197,8 +202,10 @@ def _observed(state: RunState, event: Observed) -> Advance:
         failure=next(iter(state.failures.values()), None),
     )
     if state.stage == "settle":
-        return _settled(state, SETTLED[state.plan.runbook](context, final=state.problem is not None))
-    problem = CHECKS[step.precheck if state.stage == "precheck" else step.verify](context)
+        return _settled(
+            state, state.checks.settled[state.plan.runbook](context, final=state.problem is not None)
+        )
+    problem = state.checks.by_name[step.precheck if state.stage == "precheck" else step.verify](context)
     if problem is None:
         return _begin(state, step) if state.stage == "precheck" else _complete(state, context.values)
     if problem.final or state.stage == "precheck":

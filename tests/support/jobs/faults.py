@@ -175,8 +175,8 @@ class Regroup:
                 attempts.apply()
             registry.switch(inners, store)
 
-        session.jobs.put(switch)
-        session.go_on()
+        session.runtime.jobs.put(switch)
+        session.runtime.go_on()
 
     def store(self, number: int) -> TCPStore:
         if self.session.rank == 0:

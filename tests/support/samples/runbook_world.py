@@ -39,6 +39,7 @@ from gridctl.runbook.engine.events import (
 )
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.progress import Progress, fold
+from gridctl.runbook.registry import CHECKS
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import select
 
@@ -239,7 +240,7 @@ class World:
 
     def drive(self, first: Event, late: Event | None = None, late_at: int = 0) -> RunState | None:
         """One driver's life. None: it was killed. `late` is an event that arrives after so many others."""
-        state = RunState(run="r1", plan=self.plan, progress=self.progress())
+        state = RunState(checks=CHECKS, run="r1", plan=self.plan, progress=self.progress())
         events: deque[Event] = deque([first])
         token = ""
         for turn in range(2000):

@@ -9,6 +9,7 @@ from gridctl.model.runs import ENDS
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.events import BackAsked, Halted, OpEnded, Started
 from gridctl.runbook.engine.machine import RunState, advance
+from gridctl.runbook.registry import CHECKS
 from support.samples.runbook_world import World, fleet, plan_for, rank, spare
 
 PLAN = plan_for(fleet())
@@ -223,7 +224,7 @@ def test_an_abort_at_any_moment_undoes_all_or_comes_too_late(at: int) -> None:
 )
 def test_a_step_that_fails_after_a_person_has_aborted_is_not_why_the_run_ends(end: str, says: str) -> None:
     """The step in hand is waited for; it may fail because of the very abort."""
-    state, _ = advance(RunState(run="r1", plan=PLAN), START)
+    state, _ = advance(RunState(checks=CHECKS, run="r1", plan=PLAN), START)
     assert (state.step, state.stage) == ("preflight", "calls")
     state, _ = advance(state, BackAsked("bob", "x", end))
     state, _ = advance(state, OpEnded("r1.preflight.0", False, code="op-failed", text="no boundary came"))

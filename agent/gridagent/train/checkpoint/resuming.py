@@ -16,14 +16,15 @@ from msgspec.structs import replace
 
 from gridagent import wire
 from gridagent.checkpoint.rpc import CheckpointError, Line
-from gridagent.train.checkpoint.saving import provenance
+from gridagent.train.checkpoint.saving import Saver, provenance
 from gridagent.train.context import CONTEXT
+from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import hold_s, requeue
+from gridagent.train.runtime import Runtime
 from gridagent.train.step.ddp import show_buckets
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import Loaded
-    from gridagent.train.session import Session
 
 #: A static graph is known after three.
 WARMUP_STEPS = 4
@@ -34,8 +35,8 @@ _COMMAND_S = 3600.0
 class Resuming:
     """`load`, `probe` and `resume` are commands; they raise `CheckpointError`."""
 
-    def __init__(self, session: "Session") -> None:
-        self._session = session
+    def __init__(self, runtime: Runtime, feeds: Feeds, saver: Saver) -> None:
+        self._runtime, self._feeds, self._saver = runtime, feeds, saver
         self._left = WARMUP_STEPS
         self._loaded: Loaded | None = None
         self._probed: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -46,11 +47,11 @@ class Resuming:
         """A step has ended. In the training thread."""
         self._left -= 1
         if self._left == 0:
-            self._session.feeds.rehearse_now()
-            show_buckets(self._session.state)
-            if self._session.rank == 0 and CONTEXT.link:
+            self._feeds.rehearse_now()
+            show_buckets(self._runtime.state)
+            if self._runtime.rank == 0 and CONTEXT.link:
                 print(
-                    f"gridagent: waits for `gridctl checkpoint restore {self._session.job}`", file=sys.stderr
+                    f"gridagent: waits for `gridctl checkpoint restore {self._runtime.job}`", file=sys.stderr
                 )
         if self._left <= 0:
             self._wait("" if loss is None else repr(loss))
@@ -59,7 +60,7 @@ class Resuming:
         """The script has no step left to try: the checkpoint is of its last one."""
         if self._left > 0:
             requeue(
-                self._session, f"to resume, a script must do {WARMUP_STEPS} steps from its own start first"
+                self._runtime, f"to resume, a script must do {WARMUP_STEPS} steps from its own start first"
             )
         self._over = True
         self._wait("")
@@ -69,13 +70,13 @@ class Resuming:
         from gridagent.train.checkpoint.loading import Loaded, vitals
         from gridagent.train.checkpoint.reader import VaultReader
 
-        session = self._session
+        runtime = self._runtime
 
         def work() -> wire.Vitals:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
             with contextlib.closing(Line(args["vault"])) as line:
-                reader = VaultReader(line, args["offer"], session.tenant)
-                loaded = Loaded(reader, session.state, session.rank, session.world_size)
+                reader = VaultReader(line, args["offer"], runtime.tenant)
+                loaded = Loaded(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._over and loaded.shard.step != before:
                 raise CheckpointError(
                     "the script has left its loop for a later checkpoint: start the job anew"
@@ -94,53 +95,53 @@ class Resuming:
             if self._over:
                 return ""
             self._probed = queue.SimpleQueue()
-            self._session.jobs.put(None)
+            self._runtime.jobs.put(None)
             return self._probed.get(timeout=_COMMAND_S)
 
     def resume(self, args: dict[str, Any]) -> Any:
         """The commit: it trains from here on."""
-        session, told = self._session, msgspec.convert(args, wire.Resume)
+        runtime, told = self._runtime, msgspec.convert(args, wire.Resume)
 
         def work() -> None:
             loaded, self._loaded = self._loaded, None
             if loaded is None or loaded.shard.checkpoint != told.checkpoint:
                 raise CheckpointError(f"this process has not loaded {told.checkpoint}")
             self._install(loaded)
-            session.resuming, session.first_epoch = None, told.epoch
-            session.saver.taken = [(loaded.shard.step, told.checkpoint)]
-            session.saver.status = wire.Saving(told.order)
-            session.own(told.epoch)
-            session.jobs.put(None)
+            runtime.resuming, runtime.first_epoch = False, told.epoch
+            self._saver.taken = [(loaded.shard.step, told.checkpoint)]
+            self._saver.status = wire.Saving(told.order)
+            runtime.own(told.epoch)
+            runtime.jobs.put(None)
 
         self._do(work)
         return {}
 
     def _do(self, work: Any) -> Any:
         with self._one:
-            if self._session.resuming is None:
+            if not self._runtime.resuming:
                 raise CheckpointError("this process trains already")
-            return self._session.at_boundary(work, _COMMAND_S)
+            return self._runtime.at_boundary(work, _COMMAND_S)
 
     def _install(self, loaded: "Loaded") -> None:
-        self._session.state.poison()
-        loaded.install(self._session.feeds.reopen)
-        self._session.take_over(loaded.shard.step)
+        self._runtime.state.poison()
+        loaded.install(self._feeds.reopen)
+        self._runtime.take_over(loaded.shard.step)
 
     def _wait(self, loss: str) -> None:
         self._probed.put(loss)
         CONTEXT.warm.set()
         until_s = time.monotonic() + hold_s()
         try:
-            while (job := self._session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
+            while (job := self._runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))) is not None:
                 job()
                 until_s = time.monotonic() + hold_s()
         except queue.Empty:
-            requeue(self._session, f"nobody has restored a checkpoint within {hold_s():g} s")
+            requeue(self._runtime, f"nobody has restored a checkpoint within {hold_s():g} s")
 
     def _notes(self, shard: wire.Shard) -> list[str]:
         """Why later losses may not be those of the run that it is of."""
-        facts, size = provenance(), self._session.world_size
-        lacking = [*shard.caveats, *(text for _, text, _ in self._session.feeds.blockers())]
+        facts, size = provenance(), self._runtime.world_size
+        lacking = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
         notes = [f"NOT bit-identical: {text}" for text in lacking]
         if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
             notes.append(f"not as when it was taken: {', '.join(other)}")

@@ -19,12 +19,12 @@ from gridagent.redact import redacted_argv
 from gridagent.train.checkpoint.schedule import Clock
 from gridagent.train.collectives.sockets import TELLTALES
 from gridagent.train.context import CONTEXT
+from gridagent.train.runtime import Runtime
 from gridagent.train.transport import partial
 
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.staging import Room, Stager
     from gridagent.train.checkpoint.writer import VaultWriter
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 #: Training waits so long for the checkpoint before, and once for each: peers wait in a collective meanwhile.
@@ -42,10 +42,10 @@ def provenance() -> dict[str, str]:
 class Saver:
     """`status` is None until there is an order."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, runtime: Runtime) -> None:
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints that the state has come by
-        self._session, self._clock, self._lock = session, Clock(session.rank), threading.Lock()
+        self._runtime, self._clock, self._lock = runtime, Clock(runtime.rank), threading.Lock()
         self._line: Line | None = None
         self._room: Room | None = None
         self._staged, self._free = threading.Event(), threading.Event()
@@ -63,21 +63,21 @@ class Saver:
             self.status = replace(self.status, order=order) if self.status else wire.Saving(order)
         if not order.schedule.every_steps and self._free.wait(PATIENCE_S):
             self._let_go()
-        self._session.greet()
+        self._runtime.greet()
         return {}
 
     def ended(self, loss: float | None, step_s: float) -> None:
         """A step has ended. In the training thread."""
-        status, session = self.status, self._session
+        status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
         try:
             if not self._prepared:
                 self._prepare()
-            if (number := self._clock.due(status.order.schedule, session.step)) is not None:
+            if (number := self._clock.due(status.order.schedule, runtime.step)) is not None:
                 self._take(self._shard(status.order, loss, step_s), number)
         except Exception as error:  # also of a registered object's own code
-            self._missed(session.step, error)
+            self._missed(runtime.step, error)
 
     def settle(self, *_: Any) -> None:
         """Returns once the optimizers' state may be written."""
@@ -89,7 +89,7 @@ class Saver:
     def close(self) -> None:
         """Waits until the last one is on the disk."""
         if not self._free.wait(PATIENCE_S):
-            _log.warning("rank %d waits for its last checkpoint to be written", self._session.rank)
+            _log.warning("rank %d waits for its last checkpoint to be written", self._runtime.rank)
             self._free.wait(_LAST_S)
         self._let_go()
 
@@ -101,7 +101,7 @@ class Saver:
     def _prepare(self) -> None:
         """Fresh memory is several times slower to write than used one: it is had before the first is due."""
         self._prepared = True
-        for optimizer in self._session.state.optimizers.values():
+        for optimizer in self._runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self.settle)
 
         def reserve(size_bytes: int) -> None:
@@ -118,9 +118,9 @@ class Saver:
         from gridagent.train.checkpoint.shards import Placement
         from gridagent.train.checkpoint.staging import Stager
 
-        session = self._session
-        placement = Placement(session.state, session.rank, session.world_size)
-        return Stager(partial.undisturbed(session.state), placement, overlap=self._overlap)
+        runtime = self._runtime
+        placement = Placement(runtime.state, runtime.rank, runtime.world_size)
+        return Stager(partial.undisturbed(runtime.state), placement, overlap=self._overlap)
 
     def _room_for(self, size_bytes: int) -> "Room":
         from gridagent.train.checkpoint.staging import Room
@@ -130,16 +130,16 @@ class Saver:
         return room
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
-        session = self._session
-        if session.sharing.absent:
+        runtime = self._runtime
+        if runtime.absent:
             raise CheckpointError("a job that has shrunk takes no checkpoints")
         self._wait()
-        self.taken = [its for its in self.taken if its[0] < session.step][-_PARENTS_MAX:]
+        self.taken = [its for its in self.taken if its[0] < runtime.step][-_PARENTS_MAX:]
         return wire.Shard(
-            *(session.job, order, session.epoch, session.step, session.rank, session.world_size, time.time()),
+            *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",
             facts=provenance(),
-            caveats=[text for _, text, _ in session.state.caveats()[:_CAVEATS_MAX]],
+            caveats=[text for _, text, _ in runtime.state.caveats()[:_CAVEATS_MAX]],
             loss="" if loss is None else repr(loss),
             step_s=step_s,
         )
@@ -206,5 +206,5 @@ class Saver:
                 old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **news
             )
         if bool(new.trouble) != bool(old.trouble):
-            _log.warning("checkpoints of rank %d: %s", self._session.rank, new.trouble or "all is well again")
-        self._session.greet()
+            _log.warning("checkpoints of rank %d: %s", self._runtime.rank, new.trouble or "all is well again")
+        self._runtime.greet()

@@ -45,7 +45,7 @@ class AccelerateSession(Session):
         super().__init__(**objects)
         if self._loader is not None:
             wrap(type(self._loader), "__iter__", self._iterate)
-        if self.is_owner and self._link is not None:
+        if self.is_owner and self.runtime.link is not None:
             NOTICES.say(
                 f"serving accelerate {version_of('accelerate')}: rank {self.rank} of {self.job} can move"
             )

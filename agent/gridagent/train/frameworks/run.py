@@ -170,7 +170,7 @@ class Run:
         self._callbacks.apply()
         self._globals.apply()
         rng.put_back()
-        if not self.session.repeats_effects:
+        if not self.session.runtime.repeats_effects:
             self.unmute()
 
 

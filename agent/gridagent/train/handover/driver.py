@@ -10,7 +10,7 @@ import os
 import queue
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
@@ -51,6 +51,7 @@ from gridagent.train.handover.events import (
 )
 from gridagent.train.handover.membership import NextEpoch
 from gridagent.train.handover.messages import Entry, Party, Plan, Report, TransactionError, from_wire, to_wire
+from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.protocol import Chair, Member
 from gridagent.train.handover.records import RecordFile
 from gridagent.train.handover.recovery import align, deputies, tell_shadow
@@ -60,22 +61,33 @@ from gridagent.train.transport.encrypted import PeerGoneError, SealedError
 from gridagent.train.transport.fault_injection import Damage, of_environment
 from gridagent.train.transport.transfer import TransferError, TransferReport
 
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
-
 #: A channel that ends is told so much later than its end: by then whoever ended it has said why.
 _SYMPTOM_S = 0.5
+
+
+class Ending(Protocol):
+    """Ends a process that a handover has left without a rank."""
+
+    def freeze(self) -> None: ...
+    def left(self, bound_s: float) -> None: ...
+    def stay(self) -> None: ...
 
 
 class Driver:
     """One hand-over in this process."""
 
     def __init__(
-        self, session: "Session", handover: str, epoch_from: int, members: list[wire.Member], ttl_s: float
+        self,
+        parts: Parts,
+        ending: Ending,
+        handover: str,
+        epoch_from: int,
+        members: list[wire.Member],
+        ttl_s: float,
     ) -> None:
         self.handover = handover
         self.live = True
-        self._session = session
+        self._parts, self._runtime, self._ending = parts, parts.runtime, ending
         self._epoch_from = epoch_from
         self._members = members
         self._expires_s = time.monotonic() + ttl_s
@@ -125,7 +137,7 @@ class Driver:
         assert link is not None
         self._damage = Damage(order.damage or of_environment(link))
         self._member = Member(plan, me)
-        self._cargo = Cargo(self._session, order, self._damage)
+        self._cargo = Cargo(self._parts, order, self._damage)
         self._groups_made = registry.created
         if order.me.session != order.chair.session:
             self._channels.call(link, order.chair, "star", order.me)
@@ -134,9 +146,9 @@ class Driver:
             self._become_deputy(order, plan, deputy)
         store = self._next.store(order.epoch_to)
         if order.standing and me.role == "target":
-            tell_shadow(self._session, store)
+            tell_shadow(self._runtime, self._parts.shadows.follower, store)
         elif order.standing:
-            self._boundary = align(self._session, store, order.members, self._trouble)
+            self._boundary = align(self._runtime, self._parts.attempts, store, order.members, self._trouble)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
@@ -177,7 +189,7 @@ class Driver:
                 "member", Refuse("process groups were made or destroyed after the hand-over was prepared")
             )
         leaves = self._member is not None and self._member.me.role == "source"
-        if leaves and not self._session.attempts.void and (why := self._session.script.objection(step)):
+        if leaves and not self._parts.attempts.void and (why := self._parts.script.objection(step)):
             self.post("member", Refuse(why))
         for name in ("member", *self._deputies):
             self.post(name, ReachedBoundary(step))
@@ -198,7 +210,7 @@ class Driver:
             if (came := self._channels.wait_star(others, order.arm_deadline_s)) < others:
                 raise HandoverError(f"only {came} of {others} members reached the chair")
             self._chair = Chair(plan)
-            now = self._boundary - plan.lead_steps if self._boundary >= 0 else self._session.step
+            now = self._boundary - plan.lead_steps if self._boundary >= 0 else self._runtime.step
             self.post("chair", Start(now))
             for party in self._gone:  # before there was a chair to hear it
                 self.post("chair", Lost(party))
@@ -269,7 +281,7 @@ class Driver:
             if self._member.phase in (Phase.ABORTED, Phase.LEFT):
                 self._next.forget()
             elif self._member.phase == Phase.RUNNING and self._member.me.role == "source":
-                self._session.handovers.left(self._frozen_s)
+                self._ending.left(self._frozen_s)
 
     def _feed(self, name: str, event: Any) -> None:
         machine = {"chair": self._chair, "member": self._member, **self._deputies}[name]
@@ -279,14 +291,14 @@ class Driver:
         if isinstance(machine, Member) and isinstance(event, Received):
             # The order matters: first the flag, so that a thread that ends its step from here on
             # comes to the lock; then, under the lock, the step that it is in.
-            self._session.attention = True
-            with self._session.lock:
+            self._runtime.attention = True
+            with self._runtime.lock:
                 effects = machine.on(Received(event.msg, CHAIR, self._begun()), time.monotonic())
                 for effect in effects:
                     if isinstance(effect, StopAt):
-                        self._session.stop_at = effect.boundary
-            if self._boundary >= 0 and self._session.standing and self._session.step == self._session.stop_at:
-                self.post(name, ReachedBoundary(self._session.step))  # it stood there before it was told to
+                        self._runtime.stop_at = effect.boundary
+            if self._boundary >= 0 and self._runtime.standing and self._runtime.step == self._runtime.stop_at:
+                self.post(name, ReachedBoundary(self._runtime.step))  # it stood there before it was told to
         else:
             effects = machine.on(event, time.monotonic())
         if machine.phase != phase:
@@ -295,9 +307,9 @@ class Driver:
             self._carry_out(name, effect)
 
     def _begun(self) -> int:
-        if not self._session.is_owner:
+        if not self._runtime.is_owner:
             return -1
-        return self._session.step - 1 if self._boundary >= 0 else self._session.step  # a spoilt step is none
+        return self._runtime.step - 1 if self._boundary >= 0 else self._runtime.step  # a spoilt step is none
 
     def _entered(self, name: str, phase: Phase) -> None:
         """A machine changed its phase: noted for the report, the agent's spool and the crash matrix."""
@@ -330,45 +342,45 @@ class Driver:
             case Freeze():
                 self._freeze()
             case Discard():
-                end_process(self._session, "retired", 0)
+                end_process(self._runtime, "retired", 0)
             case Die(why):
-                requeue(self._session, why)
+                requeue(self._runtime, why)
             case _:
                 self._steer(name, effect)
 
     def _steer(self, name: str, effect: Effect) -> None:
         """Effects that the training thread carries out."""
-        session = self._session
+        runtime = self._runtime
         match effect:
             case StartCapture():
-                session.jobs.put(lambda: self._capture(name))
+                runtime.jobs.put(lambda: self._capture(name))
             case StartRestore():
-                session.jobs.put(self._restore)
+                runtime.jobs.put(self._restore)
             case StartGather(epoch):
-                session.jobs.put(lambda: self._gather(epoch))
+                runtime.jobs.put(lambda: self._gather(epoch))
             case ContinueOld():
-                session.go_on()
+                runtime.go_on()
             case ContinueNew(epoch):
-                session.jobs.put(lambda: self._enter(epoch))
-                session.go_on()
+                runtime.jobs.put(lambda: self._enter(epoch))
+                runtime.go_on()
             case ContinueReturned(epoch):
-                session.jobs.put(lambda: self._return(epoch))
-                session.go_on()
+                runtime.jobs.put(lambda: self._return(epoch))
+                runtime.go_on()
 
     def _record(self, entry: Entry) -> None:
         assert self._records is not None
         try:
             self._records.append(to_wire(entry))
         except OSError as error:  # nobody may be told what is not on disk; see the machine's docstring
-            requeue(self._session, f"the record of hand-over {self.handover} cannot be written: {error}")
+            requeue(self._runtime, f"the record of hand-over {self.handover} cannot be written: {error}")
         self.post("chair", Recorded(entry))
 
     def _freeze(self) -> None:
-        session = self._session
-        session.handovers.freeze()
-        session.is_owner = False
+        runtime = self._runtime
+        self._ending.freeze()
+        runtime.is_owner = False
         if CONTEXT.link is not None:
-            CONTEXT.link.send(session.hello())
+            CONTEXT.link.send(runtime.hello())
 
     def _send(self, name: str, party: str, msg: Any) -> None:
         if name == "chair" and (party == self._me or party in self._deputies):
@@ -421,10 +433,10 @@ class Driver:
     def _restore(self) -> None:
         assert self._member is not None
         assert self._cargo is not None
-        session, plan = self._session, self._member.plan
+        runtime, plan = self._runtime, self._member.plan
         try:
             # It is told to restore before the source has come to the boundary.
-            channel = self._channels.state(session.rank, plan.arm_deadline_s + plan.cut_deadline_s)
+            channel = self._channels.state(runtime.rank, plan.arm_deadline_s + plan.cut_deadline_s)
             report = self._cargo.take(channel, self._member.boundary)
         except TransferError as error:
             self._drop_transfer(tuple(error.found))
@@ -445,21 +457,21 @@ class Driver:
     def _gather(self, epoch: int) -> None:
         assert self._member is not None
         why = self._next.gather(epoch, self._member.boundary, self._member.plan.resume_deadline_s)
-        why = why or self._session.sharing.shrink(self._adopters, self._member.boundary)
+        why = why or self._parts.sharing.shrink(self._adopters, self._member.boundary)
         self.post("member", GatherFailed(why) if why else GatherDone())
 
     def _enter(self, epoch: int) -> None:
         assert self._cargo is not None
-        self._session.stores = self._next.enter()
+        self._runtime.stores = self._next.enter()
         self._cargo.go_back()
-        self._session.own(epoch)
+        self._runtime.own(epoch)
 
     def _return(self, epoch: int) -> None:
         """The old members go on, over the old groups, as a new epoch."""
         self._next.turn_back()
-        self._session.sharing.shrink({}, -1)
-        self._session.handovers.frozen = False
-        self._session.own(epoch)
+        self._parts.sharing.shrink({}, -1)
+        self._runtime.frozen = False
+        self._runtime.own(epoch)
 
     # ------------------------------------------------------------------------------------ the end
 
@@ -468,9 +480,9 @@ class Driver:
         self._close()
         self._next.forget()
         if self._cargo and self._cargo.heir and self._idle():
-            self._session.handovers.stay()
+            self._ending.stay()
         elif self._me.startswith("target:"):
-            end_soon(self._session, "retired")
+            end_soon(self._runtime, "retired")
 
     def _close(self) -> None:
         self.live = False

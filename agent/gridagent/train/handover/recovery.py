@@ -9,16 +9,15 @@ come to stand here.
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from torch.distributed import Store
 
 from gridagent import wire
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.rendezvous import await_keys
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
+from gridagent.train.replication.follower import Follower
+from gridagent.train.runtime import Runtime
+from gridagent.train.step.attempt import Attempts
 
 
 def deputies(me: wire.Member, members: list[wire.Member]) -> list[wire.Member]:
@@ -37,25 +36,26 @@ def standing_ranks(members: list[wire.Member]) -> list[int]:
     ]
 
 
-def tell_shadow(session: "Session", store: Store) -> None:
+def tell_shadow(runtime: Runtime, follower: Follower | None, store: Store) -> None:
     """A target's part in `align`: its rank may have been the only one to hear that a vote had succeeded."""
-    follower = session.shadows.follower
-    store.set(f"shadow/{session.rank}", str(follower.voted if follower else -1))
+    store.set(f"shadow/{runtime.rank}", str(follower.voted if follower else -1))
 
 
-def align(session: "Session", store: Store, members: list[wire.Member], trouble: Callable[[], str]) -> int:
+def align(
+    runtime: Runtime, attempts: Attempts, store: Store, members: list[wire.Member], trouble: Callable[[], str]
+) -> int:
     """All who live come to stand before one step; returns it, once all have said where they are.
 
     Whoever has applied a step had the gradients of all: then all have entered its vote, and those that do
     not know yet that it succeeded apply it too. Raises `HandoverError` where that does not hold, and as
     soon as `trouble` returns a reason.
     """
-    attempts, ranks = session.attempts, standing_ranks(members)
+    ranks = standing_ranks(members)
     shadows = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
-    if not attempts.void and not session.standing:
-        raise HandoverError(f"rank {session.rank} does not stand: nothing is to be recovered here")
-    step, entered = session.step, attempts.void and attempts.entered
-    store.set(f"stand/{session.rank}", f"{step} {int(entered)}")
+    if not attempts.void and not runtime.standing:
+        raise HandoverError(f"rank {runtime.rank} does not stand: nothing is to be recovered here")
+    step, entered = runtime.step, attempts.void and attempts.entered
+    store.set(f"stand/{runtime.rank}", f"{step} {int(entered)}")
     await_keys(store, [*shadows, *(f"stand/{rank}" for rank in ranks)], trouble)
     told = {rank: store.get(f"stand/{rank}").decode().split() for rank in ranks}
     boundary = max([*(int(at) for at, _ in told.values()), *(int(store.get(key)) for key in shadows)])
@@ -67,9 +67,9 @@ def align(session: "Session", store: Store, members: list[wire.Member], trouble:
                 f"rank {rank} stands before step {at} and another one before step {boundary}: no vote can"
                 " have led there, the job must be requeued"
             )
-    if session.rank in behind:
-        with session.lock:
-            session.stop_at = boundary
-            session.attention = True
+    if runtime.rank in behind:
+        with runtime.lock:
+            runtime.stop_at = boundary
+            runtime.attention = True
         attempts.apply()
     return boundary

@@ -3,7 +3,7 @@
 import codecs
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -15,12 +15,9 @@ from gridagent.train.exit import end_process, end_soon, hold_s, say
 from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
+from gridagent.train.handover.parts import Parts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.transport.encrypted import KeyPair
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
-
 
 #: A source hears of the commit within this time after the others run, unless it is not frozen at all.
 _COMMIT_S = 10.0
@@ -41,14 +38,13 @@ def refuse_other(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
 class Handovers:
     """What the agent may ask of this process about hand-overs. At most one is live at a time."""
 
-    def __init__(self, session: "Session") -> None:
-        self._session = session
+    def __init__(self, parts: Parts) -> None:
+        self._parts, self._runtime = parts, parts.runtime
         self._driver: Driver | None = None
         KeyPair()  # the first time these cost 20 ms: not while a job stands
         known_hashes()
         codecs.lookup("idna")  # what connecting to an address imports
         self._changed = threading.Condition()
-        self.frozen = False  #: this process gave its rank away and waits to be released
         self.handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
             "open": self._open,
             "meet": self._meet,
@@ -66,7 +62,7 @@ class Handovers:
         """The training thread stands before `step`."""
         driver = self._driver
         if driver is None or not driver.live:  # dropped in this very moment
-            self._session.go_on()
+            self._runtime.go_on()
         else:
             driver.reached(step)
 
@@ -95,14 +91,14 @@ class Handovers:
 
     def _unneeded(self, last: Driver | None) -> None:
         if self._driver is last:
-            end_process(self._session, "retired", 0)
+            end_process(self._runtime, "retired", 0)
 
     def _unreleased(self, bound_s: float) -> None:
         say(
-            f"rank {self._session.rank} trains elsewhere, and nobody released its old process"
+            f"rank {self._runtime.rank} trains elsewhere, and nobody released its old process"
             f" within {bound_s:g} s: it ends by itself"
         )
-        end_process(self._session, "released", 0)
+        end_process(self._runtime, "released", 0)
 
     # Called by threads of the link.
 
@@ -127,7 +123,7 @@ class Handovers:
     def _open(self, args: dict[str, Any]) -> Any:
         order = msgspec.convert(args, wire.HandoverOpen)
         self._check_epoch(order.epoch_from)
-        driver = Driver(self._session, order.handover, order.epoch_from, order.members, order.ttl_s)
+        driver = Driver(self._parts, self, order.handover, order.epoch_from, order.members, order.ttl_s)
         offer = driver.open_chair()
         try:
             self._start(driver)
@@ -139,14 +135,14 @@ class Handovers:
     def _meet(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.MeetRequest)
         if request.purpose == "shadow":
-            return wire.plain(self._session.shadows.meet(request))
+            return wire.plain(self._parts.shadows.meet(request))
         return wire.plain(self._get(request.handover, wait_s=MEET_TIMEOUT_S).meet(request))
 
     def _join(self, args: dict[str, Any]) -> Any:
         order = msgspec.convert(args, wire.HandoverJoin)
         self._check_epoch(order.epoch_from)
         if order.me.session != order.chair.session:
-            driver = Driver(self._session, order.handover, order.epoch_from, order.members, order.ttl_s)
+            driver = Driver(self._parts, self, order.handover, order.epoch_from, order.members, order.ttl_s)
             self._start(driver)
         else:
             driver = self._get(order.handover)
@@ -155,18 +151,18 @@ class Handovers:
         except Exception as error:  # also of the script's own loader
             driver.drop()
             raise HandoverError(f"cannot join hand-over {order.handover}: {error}") from error
-        modules = self._session.state.modules.values()
+        modules = self._runtime.state.modules.values()
         made_up = CONTEXT.registry.recording.unverified(modules) if order.me.role == "target" else []
         return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *made_up]))
 
     def _check_epoch(self, epoch: int) -> None:
-        if self._session.shadows.follower is not None:  # other ranks may have moved since it warmed up
-            self._session.epoch = epoch
-        if epoch != self._session.epoch:
+        if self._parts.shadows.follower is not None:  # other ranks may have moved since it warmed up
+            self._runtime.epoch = epoch
+        if epoch != self._runtime.epoch:
             raise HandoverError(
-                f"this process is in epoch {self._session.epoch}, not {epoch}: make a new plan"
+                f"this process is in epoch {self._runtime.epoch}, not {epoch}: make a new plan"
             )
-        if self.frozen:
+        if self._runtime.frozen:
             raise HandoverError("this process has given its rank away and is frozen")
 
     def _cut(self, args: dict[str, Any]) -> Any:
@@ -180,7 +176,7 @@ class Handovers:
     def freeze(self) -> None:
         """The rank is given away."""
         with self._changed:
-            self.frozen = True
+            self._runtime.frozen = True
             self._changed.notify_all()
 
     def _release(self, args: dict[str, Any]) -> Any:
@@ -188,26 +184,26 @@ class Handovers:
         if driver is not None and driver.handover == args.get("handover"):
             # The others run without asking the old process: it may be told to go before it heard of Commit.
             with self._changed:
-                self._changed.wait_for(lambda: self.frozen, timeout=_COMMIT_S)
-        if not self.frozen:
+                self._changed.wait_for(lambda: self._runtime.frozen, timeout=_COMMIT_S)
+        if not self._runtime.frozen:
             raise HandoverError("this process holds its rank: only a frozen source can be released")
-        say(f"rank {self._session.rank} has moved to another process; this one ends")
-        end_soon(self._session, "released")
+        say(f"rank {self._runtime.rank} has moved to another process; this one ends")
+        end_soon(self._runtime, "released")
         return {}
 
     def _interrupt(self, args: dict[str, Any]) -> Any:
-        session = self._session
-        if not session.attempts.on:
+        runtime = self._runtime
+        if not self._parts.attempts.on:
             raise HandoverError("its steps are no attempts: it would end, and not stand")
-        if session.step > int(args["step"]) + 1:
-            raise HandoverError(f"it does not hang: it has come to step {session.step}")
-        if not session.attempts.broken:
+        if runtime.step > int(args["step"]) + 1:
+            raise HandoverError(f"it does not hang: it has come to step {runtime.step}")
+        if not self._parts.attempts.broken:
             sockets.sever(sockets.of(group.inner for group in CONTEXT.registry.groups()))
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:
         refuse_other(CONTEXT.spare, args)
-        if self._session.is_owner or self.frozen:
+        if self._runtime.is_owner or self._runtime.frozen:
             raise HandoverError("this process is no spare: it holds or held a rank")
-        end_soon(self._session, "retired")
+        end_soon(self._runtime, "retired")
         return {}

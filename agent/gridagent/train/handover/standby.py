@@ -2,22 +2,22 @@
 
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from gridagent import wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.data import preview
+from gridagent.train.data.feeds import Feeds
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.channels import MEET_TIMEOUT_S, Channels
 from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
+from gridagent.train.runtime import Runtime
+from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapped
 from gridagent.train.transport.encrypted import SealedSocket
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _LOOK_S = 0.1
 
@@ -25,13 +25,13 @@ _LOOK_S = 0.1
 class Shadows:
     """This process's part in one: it leads at most one spare, or follows one rank."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
         self.given_up: list[str] = []  #: sessions of spares; a frozen one cannot say so itself
         self.found = wire.Joined()  #: what a follower has compared with its rank as it began
         self._led = ""
-        self._session = session
+        self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
         self._channels: Channels | None = None
         self._expects = threading.Event()
 
@@ -47,14 +47,14 @@ class Shadows:
         channels.call(CONTEXT.link, target, "shadow", source)
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
         try:
-            feeds = self._session.feeds
+            feeds = self._feeds
             if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan says so, and can be applied")
-            leader: Leader = self._session.at_boundary(
+            leader: Leader = self._runtime.at_boundary(
                 lambda: self._lead(channel, target.session), order.ttl_s
             )
             while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
-                if self._session.attempts.broken:  # the recovery waits for this run's end
+                if self._attempts.broken:  # the recovery waits for this run's end
                     raise HandoverError("the job has come to stand before the shadow was equal")
             if not leader.settled.is_set() or leader.why:
                 raise HandoverError(f"the shadow did not become equal: {leader.why or 'too few steps came'}")
@@ -76,7 +76,7 @@ class Shadows:
         if self.leader.why:
             self.close()
             self.given_up.append(self._led)
-            self._session.greet()
+            self._runtime.greet()
 
     def close(self) -> None:
         """Leads nobody any more."""
@@ -86,29 +86,29 @@ class Shadows:
 
     def _lead(self, channel: SealedSocket, spare: str) -> Leader:
         if self.leader is not None:
-            raise HandoverError(f"rank {self._session.rank} has a shadow already")
-        if hidden := wrapped(self._session.state):
+            raise HandoverError(f"rank {self._runtime.rank} has a shadow already")
+        if hidden := wrapped(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register that one")
-        self.leader, self._led = Leader(self._session, channel), spare
+        self.leader, self._led = Leader(self._runtime, channel, lambda: self._attempts.broken), spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:
-        session, source = self._session, order.members[0]
-        if session.is_owner or self._channels is not None:
+        runtime, source = self._runtime, order.members[0]
+        if runtime.is_owner or self._channels is not None:
             raise HandoverError("this process holds or follows a rank already")
         self._channels = channels
         self._expects.set()
         status = wire.Following(
             handover=order.handover,
-            job=session.job,
+            job=runtime.job,
             rank=source.rank,
             leader=source.session,
             standby=order.standby,
         )
         try:
             channel = channels.state(source.rank, MEET_TIMEOUT_S)
-            self.found = preview.follow(channel, session.check_loaders)
-            self.follower = Follower(session, channel, status)
+            self.found = preview.follow(channel, self.check_loaders)
+            self.follower = Follower(runtime, self._feeds, channel, status)
         finally:
             channels.stop_listening()
         self.follower.start()
@@ -116,3 +116,15 @@ class Shadows:
         if (status := self.follower.status).state != "hot":
             raise HandoverError(f"the shadow did not become equal: {status.why or 'too few steps came'}")
         return status
+
+    def check_loaders(self, offered: preview.Preview) -> wire.Joined:
+        """In a warm spare: `Feeds.check`, in the training thread."""
+
+        def check() -> wire.Joined:
+            self._runtime.step = min(
+                (probe.step for probe in offered.probes.values()), default=self._runtime.step
+            )
+            return self._feeds.check(offered.positions, offered.probes)
+
+        found: wire.Joined = self._runtime.at_boundary(check, preview.SKIP_S)
+        return found

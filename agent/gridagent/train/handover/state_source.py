@@ -7,7 +7,6 @@ snapshot  the target has it from a file, and so has everybody else: all go back 
 """
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -15,17 +14,17 @@ from gridagent import wire
 from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue
+from gridagent.train.handover.parts import Parts
 from gridagent.train.replication.reconstruct import deputy_state, own_state
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import Entry, StateError, digests
+from gridagent.train.step.attempt import Attempts
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import SealedSocket
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.transfer import TransferError, TransferReport, receive_state, send_state
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 
 class Cargo:
@@ -34,53 +33,54 @@ class Cargo:
     Raises `StateError`, `TransferError` and `SealedError`.
     """
 
-    def __init__(self, session: "Session", order: wire.HandoverJoin, damage: Damage) -> None:
-        self._session, self._damage = session, damage
+    def __init__(self, parts: Parts, order: wire.HandoverJoin, damage: Damage) -> None:
+        runtime = parts.runtime
+        self._parts, self._runtime, self._damage = parts, runtime, damage
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
         self._standing = order.standing
         self.found = wire.Joined()  #: what a target has compared with its source
-        _check_between(session, order)
+        _check_between(runtime, parts.attempts, order)
         #: Read and verified before anybody stops for it.
-        self._snapshot = session.snapshots.load(order.back_to) if order.back_to else None
-        follower = session.shadows.follower
+        self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None
+        follower = self._parts.shadows.follower
         living = {member.session for member in order.members if member.role == "survivor"}
         #: It is the standby of a dead rank, and perhaps the only one who has its state.
-        self.heir = follower is not None and self._sources[session.rank].session in living
-        if follower and (order.standing or self._sources[session.rank].state_from != "shadow"):
+        self.heir = follower is not None and self._sources[runtime.rank].session in living
+        if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
             follower.stop()
 
     def offer(self, channel: SealedSocket, rank: int, boundary: int) -> None:
         """The source's part before the pause, for our own rank or for a dead one. In the joining thread."""
         if not self._sources[rank].state_from:
-            preview.offer(channel, self._session.feeds, lambda: self._preview(rank, boundary))
+            preview.offer(channel, self._parts.feeds, lambda: self._preview(rank, boundary))
 
     def prepare(self, channel: Callable[[], SealedSocket]) -> None:
         """The target's part before the pause. In the joining thread."""
-        session = self._session
-        if not self._sources[session.rank].state_from:
-            self.found = preview.follow(channel(), session.check_loaders)
+        runtime = self._runtime
+        if not self._sources[runtime.rank].state_from:
+            self.found = preview.follow(channel(), self._parts.shadows.check_loaders)
         elif snapshot := self._snapshot:
-            session.at_boundary(lambda: session.feeds.follow(snapshot[1]), preview.SKIP_S)
-            self.found = session.feeds.findings()
+            runtime.at_boundary(lambda: self._parts.feeds.follow(snapshot[1]), preview.SKIP_S)
+            self.found = self._parts.feeds.findings()
         else:
-            first, now = session.shadows.found, session.feeds.findings()
+            first, now = self._parts.shadows.found, self._parts.feeds.findings()
             pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
             self.found = wire.Joined(*(list(dict.fromkeys([*one, *two])) for one, two in pairs))
 
     def _preview(self, rank: int, boundary: int) -> preview.Preview:
-        feeds, keeper = self._session.feeds, self._session.attempts.memory.keeper
-        if rank == self._session.rank and not self._standing:
+        feeds, keeper = self._parts.feeds, self._parts.attempts.memory.keeper
+        if rank == self._runtime.rank and not self._standing:
             return preview.of_rank(feeds)
         if keeper is None:
             return preview.Preview(last=True)
-        if rank == self._session.rank:
+        if rank == self._runtime.rank:
             return preview.Preview(keeper.ended.loaders if keeper.ended else {}, last=True)
         ward = keeper.wards.get(boundary)
         return preview.Preview(ward.letter.loaders if ward else {}, keeper.probes(boundary), last=True)
 
     def give(self, channel: SealedSocket, rank: int, boundary: int) -> TransferReport:
         """The source's part, for our own rank or for a dead one."""
-        session = self._session
+        runtime = self._runtime
         if not self._sources[rank].state_from:
             entries, rng_entries = self._state(rank, boundary)
             return send_state(channel, self._damage.entries(entries), rng_entries, self._damage.sending)
@@ -88,11 +88,11 @@ class Cargo:
         has = partial.receive(channel)
         if has.digests:
             # Nobody knows a dead rank's state but by what it has said itself, to its shadow or into its file.
-            leader = session.shadows.leader if rank == session.rank else None
+            leader = self._parts.shadows.leader if rank == runtime.rank else None
             return TransferReport((leader.said if leader else has).digests, 0, key_id=channel.key_id)
         entries, _ = self._state(rank, boundary)
         sums = partial.checksums(entries, boundary)
-        if rank != session.rank and session.attempts.memory.sharded:
+        if rank != runtime.rank and self._parts.attempts.memory.sharded:
             if has.kind != "tail":
                 raise StateError(
                     f"rank {rank} has no replica, and its shadow has not come to step {boundary}"
@@ -108,46 +108,46 @@ class Cargo:
 
     def take(self, channel: SealedSocket, boundary: int) -> TransferReport:
         """The target's part: afterwards this process is the rank."""
-        session = self._session
-        if not self._sources[session.rank].state_from:
-            report = receive_state(channel, session.state, session.feeds.reopen)
+        runtime = self._runtime
+        if not self._sources[runtime.rank].state_from:
+            report = receive_state(channel, runtime.state, self._parts.feeds.reopen)
         else:
             partial.receive(channel)  # the source has come to the boundary
             if self._snapshot:
                 said, came = self._snapshot
                 partial.send(channel, Head("whole", digests=said.digests))
-                parts, boundary = partial.settle(came, partial.residents(session.state)), said.step
+                parts, boundary = partial.settle(came, partial.residents(runtime.state)), said.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
                 parts, report = self._of_shadow(channel, boundary)
-            partial.install(session.state, parts, session.feeds.reopen)
+            partial.install(runtime.state, parts, self._parts.feeds.reopen)
             self._snapshot = None
-        if (differs := session.feeds.findings().differs) and not (self._standing or self.found.differs):
+        if (differs := self._parts.feeds.findings().differs) and not (self._standing or self.found.differs):
             raise TransferError(differs)
-        mark = self._sources[session.rank].mark
-        session.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
-        session.take_over(boundary)
+        mark = self._sources[runtime.rank].mark
+        runtime.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
+        runtime.take_over(boundary)
         return report
 
     def go_back(self) -> None:
         """A survivor's part where all go back to a snapshot, once the new epoch runs: it has no inverse."""
         if self._snapshot is None:
             return
-        session, (said, came), self._snapshot = self._session, self._snapshot, None
+        runtime, (said, came), self._snapshot = self._runtime, self._snapshot, None
         try:
-            session.saver.settle()
-            session.attempts.abandon()
-            session.feeds.rehearse_now()
-            parts = partial.settle(came, partial.residents(session.state))
-            partial.install(session.state, parts, session.feeds.reopen)
+            self._parts.saver.settle()
+            self._parts.attempts.abandon()
+            self._parts.feeds.rehearse_now()
+            parts = partial.settle(came, partial.residents(runtime.state))
+            partial.install(runtime.state, parts, self._parts.feeds.reopen)
         except Exception as error:  # of the script's own load_state_dict
-            requeue(session, f"it cannot go back to step {said.step}: {error}")
-        session.take_over(said.step)
-        if session.shadows.leader:
-            session.shadows.ended()
+            requeue(runtime, f"it cannot go back to step {said.step}: {error}")
+        runtime.take_over(said.step)
+        if self._parts.shadows.leader:
+            self._parts.shadows.ended()
 
     def _of_shadow(self, channel: SealedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
-        follower = self._session.shadows.follower
+        follower = self._parts.shadows.follower
         if follower is None:
             raise StateError("this spare has followed nobody")
         follower.stop()
@@ -156,7 +156,7 @@ class Cargo:
             proof = partial.proof(follower.parts.values(), follower.sums)
             return follower.parts, TransferReport(proof, 0, key_id=channel.key_id)
         tail = follower.catch_up(boundary)
-        live = partial.residents(self._session.state)
+        live = partial.residents(self._runtime.state)
         sums = partial.checksums(live.values(), boundary)
         partial.send(channel, Head("tail" if tail else "behind", sums=sums))
         head = partial.receive(channel)
@@ -169,28 +169,27 @@ class Cargo:
         return parts, TransferReport(proof, sum(e.nbytes for e in came.values()), key_id=channel.key_id)
 
     def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-        session, source = self._session, self._sources[rank]
-        if rank == session.rank:
-            live = not session.attempts.void
+        runtime, source = self._runtime, self._sources[rank]
+        if rank == runtime.rank:
+            live = not self._parts.attempts.void
             return (
-                (session.state.inventory(), session.state.rng_entries)
+                (runtime.state.inventory(), runtime.state.rng_entries)
                 if live
-                else own_state(session, boundary)
+                else own_state(runtime, self._parts.attempts, boundary)
             )
-        memory = session.attempts.memory
+        memory = self._parts.attempts.memory
         if rank != memory.ward or (memory.sharded and not source.state_from):
-            raise StateError(f"rank {session.rank} has not what rank {rank} had before step {boundary}")
-        return deputy_state(session, boundary, source.mark)
+            raise StateError(f"rank {runtime.rank} has not what rank {rank} had before step {boundary}")
+        return deputy_state(runtime, self._parts.attempts, boundary, source.mark)
 
 
-def _check_between(session: "Session", order: wire.HandoverJoin) -> None:
+def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:
     """Raises `HandoverError` if this rank could not repeat what lies between two steps with the others."""
-    attempts = session.attempts
     if order.back_to and attempts.blocked_between and not attempts.restarts:
         raise HandoverError(
-            f"rank {session.rank} is blocked in a collective between two steps, from where it cannot go back"
+            f"rank {runtime.rank} is blocked in a collective between two steps, from where it cannot go back"
             " to a snapshot: requeue the job"
         )
     new_process = any(member.role == "target" for member in order.members)
     if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):
-        raise HandoverError(f"on rank {session.rank} {why}")
+        raise HandoverError(f"on rank {runtime.rank} {why}")

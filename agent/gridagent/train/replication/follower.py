@@ -2,13 +2,15 @@
 
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from msgspec.structs import replace
 
 from gridagent import wire
+from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import end_process, hold_s
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import (
     Entry,
     StateError,
@@ -22,33 +24,30 @@ from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import SealedError, SealedSocket
 from gridagent.train.transport.partial import Head
 
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
-
 
 class Follower:
     """Follows in a thread of its own; others touch the rank's state only after `stop`."""
 
-    def __init__(self, session: "Session", channel: SealedSocket, status: wire.Following) -> None:
+    def __init__(self, runtime: Runtime, feeds: Feeds, channel: SealedSocket, status: wire.Following) -> None:
         self.status = status
         self.settled = threading.Event()  #: it is hot, or orphaned
         self.said = Head("ended")  #: by the rank, of the last boundary that came whole
         self.parts: dict[str, Entry] = {}  #: the state there
         self.sums: dict[str, str] = {}  #: our own, there
-        self._session, self._channel = session, channel
+        self._runtime, self._feeds, self._channel = runtime, feeds, channel
         self._update: tuple[str, dict[str, Entry]] | None = None  #: that waits for its vote
         self._gradients: dict[str, dict[str, Entry]] = {}  #: optimizer -> where they land
         self._commits = 0  #: since that boundary
         self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
         #: One update a step has always been all that changed parameters and moments.
-        self._enough = len(session.state.optimizers) == 1
+        self._enough = len(runtime.state.optimizers) == 1
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
         channel.settimeout(None)  # a rank may evaluate for an hour
 
     def start(self) -> None:
         """Begins to follow."""
-        self._session.greet()
+        self._runtime.greet()
         self._thread.start()
 
     def stop(self) -> None:
@@ -92,7 +91,7 @@ class Follower:
                 self._tell("orphaned", str(error))
             if self._stopped.wait(hold_s()):  # as long as a job stands for it
                 return
-        end_process(self._session, "retired", 0)
+        end_process(self._runtime, "retired", 0)
 
     def _take(self, head: Head) -> None:
         sums: dict[str, str] = {}
@@ -104,18 +103,18 @@ class Follower:
                 self._commit()
                 return
             case "compare":
-                live = partial.residents(self._session.state)
+                live = partial.residents(self._runtime.state)
                 sums = partial.checksums(live.values(), head.step)
                 self._compared = (live, sums)
             case "ended":
                 self._ended(head, partial.land(self._channel, head))
         partial.send(self._channel, Head("done", sums=sums))
         if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
-            self._session.feeds.follow(self.parts)
+            self._feeds.follow(self.parts)
 
     def _places(self, head: Head) -> dict[str, Entry]:
         """Gradients lie as their parameters do, in the same memory step after step."""
-        parameters = indexed(self._session.state.optimizers[head.about])
+        parameters = indexed(self._runtime.state.optimizers[head.about])
         places = self._gradients.setdefault(head.about, {})
         for wanted in head.manifest:
             if wanted.name.isdecimal() and wanted.name not in places:
@@ -127,7 +126,7 @@ class Follower:
         assert self._update is not None, "a vote follows its gradients"
         (name, came), self._update = self._update, None
         self._commits += 1
-        optimizer = self._session.state.optimizers[name]
+        optimizer = self._runtime.state.optimizers[name]
         groups, scaled = received_tree("settings", came)
         put_back_groups(optimizer, groups)
         parameters = indexed(optimizer)
@@ -154,7 +153,7 @@ class Follower:
         self.parts = {name: live[name] for name in head.kept} | came
         self.sums = sums | partial.checksums(came.values(), head.step)
         partial.check_fit(self.parts, live)
-        self._session.state.apply_optimizers(self.parts)
+        self._runtime.state.apply_optimizers(self.parts)
         if head.digests and partial.proof(self.parts.values(), self.sums) != head.digests:
             raise StateError(f"what it has before step {head.step} is not what was sent")
         self.said, self._commits, self._update = head, 0, None
@@ -164,5 +163,5 @@ class Follower:
     def _tell(self, state: str, why: str = "") -> None:
         step = self.said.step if self.said.digests else -1
         self.status = replace(self.status, state=state, step=step, tail=self._tail, why=why)
-        self._session.greet()
+        self._runtime.greet()
         self.settled.set()

@@ -12,24 +12,22 @@ equality. A shadow that fails or lags is given up, and training goes on.
 
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from gridagent.train.context import CONTEXT
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
 from gridagent.train.state.optimizers import OF_THE_SCALER, indexed, plain_groups
 from gridagent.train.transport import partial as parcel
 from gridagent.train.transport.encrypted import SealedError, SealedSocket
 from gridagent.train.transport.partial import Head
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 #: The first copy is spread over so many steps, but no finer than this.
@@ -41,20 +39,20 @@ _PATIENCE_S, _PATIENCE_BYTES = 10.0, 100e6
 class Leader:
     """Lives in the training thread. `settled` is set once the shadow is hot, or given up (`why`)."""
 
-    def __init__(self, session: "Session", channel: SealedSocket) -> None:
+    def __init__(self, runtime: Runtime, channel: SealedSocket, broken: Callable[[], bool]) -> None:
         self.why = ""
         self.settled = threading.Event()
         self.said = Head("ended")  #: at the last boundary
-        self._session, self._channel = session, channel
+        self._runtime, self._channel, self._broken = runtime, channel, broken
         self._groups = CONTEXT.registry.created
-        self._waiting = _units(session.state)
+        self._waiting = _units(runtime.state)
         self._heat: dict[int, tuple[int, int]] = {}  #: parameter -> its last gradient's step and bytes
         self._offered = self._stepping = ""  #: names of optimizers
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
         self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
         channel.settimeout(_PATIENCE_S + state_bytes / _PATIENCE_BYTES)
         self._hooks: list[Any] = []
-        for name, optimizer in session.state.optimizers.items():
+        for name, optimizer in runtime.state.optimizers.items():
             offer = partial(self._offer, name)
             offer.__module__ = __name__  # by which a pre-flight knows that it is not the script's
             first = optimizer.register_step_pre_hook(offer)
@@ -68,9 +66,9 @@ class Leader:
         with self._giving_up():
             if self._groups != CONTEXT.registry.created:
                 raise StateError("process groups were made or destroyed since it warmed up")
-            step = self._session.step
+            step = self._runtime.step
             parcel.send(self._channel, Head("compare", step))
-            entries = parcel.undisturbed(self._session.state)
+            entries = parcel.undisturbed(self._runtime.state)
             ours = parcel.checksums(entries, step)
             theirs = self._answer().sums
             self._copy_next()
@@ -104,13 +102,13 @@ class Leader:
     def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._offered = ""
         closure = kwargs.get("closure") or any(args[1:])
-        if self.why or self._stepping or closure or self._session.attempts.broken:
+        if self.why or self._stepping or closure or self._broken():
             return
         with self._giving_up():
             scaled = {key: value for key in OF_THE_SCALER if (value := vars(optimizer).get(key)) is not None}
             entries = tree_entries("settings", "other", [plain_groups(optimizer), scaled])
             entries += self._gradients(optimizer)
-            parcel.send(self._channel, Head("update", self._session.step, name), entries)
+            parcel.send(self._channel, Head("update", self._runtime.step, name), entries)
             self._answer()
             self._offered = name
 
@@ -118,7 +116,7 @@ class Leader:
         for index, parameter in enumerate(indexed(optimizer)):
             if parameter.grad is not None and parameter.grad.layout == torch.strided:
                 entry = Entry(str(index), "buffers", local(parameter.grad))
-                self._heat[id(parameter)] = (self._session.step, entry.nbytes)
+                self._heat[id(parameter)] = (self._runtime.step, entry.nbytes)
                 if id(parameter) not in self._waiting:
                     yield entry
 
@@ -144,7 +142,7 @@ class Leader:
             yield
         except Exception as error:  # also of a registered object's own code: training must not notice
             if not self.why:
-                _log.warning("rank %d has no shadow any more: %s", self._session.rank, error)
+                _log.warning("rank %d has no shadow any more: %s", self._runtime.rank, error)
             self._stop(str(error) or type(error).__name__)
 
     def _stop(self, why: str) -> None:

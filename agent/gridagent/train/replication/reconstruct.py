@@ -2,22 +2,20 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import msgspec
 from torch import Tensor
 
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, attribute_entries, rng_entries_of
 from gridagent.train.state.rng import Rng
+from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.buddy import Boundary, Keeper, Packed, Ward, packed
 from gridagent.train.step.undo import Kept, Window
 
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
-
 
 def deputy_state(
-    session: "Session", step: int, mark: str = ""
+    runtime: Runtime, attempts: Attempts, step: int, mark: str = ""
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """The whole state of this rank's ward at the start of `step`, for `transfer.send_state`.
 
@@ -26,21 +24,20 @@ def deputy_state(
     process wrote down last ("STEP DIGEST"), "" where nobody knows. Raises `StateError`, also if that is of
     this step and of another state.
     """
-    attempts = session.attempts
     window, keeper = attempts.window, attempts.memory.keeper
-    whose = (session.rank - attempts.memory.shift) % session.world_size
+    whose = (runtime.rank - attempts.memory.shift) % runtime.world_size
     ward = keeper.wards.get(step) if keeper is not None else None
     if keeper is None or ward is None:
         raise StateError(
-            f"rank {session.rank} holds no memory of rank {whose} for step {step}: the first is sent in the"
+            f"rank {runtime.rank} holds no memory of rank {whose} for step {step}: the first is sent in the"
             " first vote after the start"
         )
-    if step != session.step:
-        raise StateError(f"rank {session.rank} is at step {session.step} and cannot tell the state of {step}")
+    if step != runtime.step:
+        raise StateError(f"rank {runtime.rank} is at step {runtime.step} and cannot tell the state of {step}")
     try:
         if attempts.void:
             attempts.rewind()
-        put_together = assemble(session.state, window, keeper, ward)
+        put_together = assemble(runtime.state, window, keeper, ward)
         if digest_at(mark, step) not in ("", ward_digest(window, keeper, ward)):
             keeper.refuted[step] = (
                 "what is known of it here is not what it had: after its last vote the script changed"
@@ -52,20 +49,19 @@ def deputy_state(
         raise StateError(f"rank {whose} at step {step}: {error}") from None
 
 
-def objection(session: "Session") -> str:
+def objection(runtime: Runtime, attempts: Attempts) -> str:
     """Why this rank, which stands, cannot speak for its ward, as far as that is known now; "" if it may."""
-    attempts = session.attempts
     keeper = attempts.memory.keeper
-    ward = keeper.wards.get(session.step) if keeper is not None else None
+    ward = keeper.wards.get(runtime.step) if keeper is not None else None
     if keeper is None or ward is None:
         return ""  # it is not asked for
     if why := attempts.spoilt() or attempts.window.moved_on():
         return why
     try:
-        _own_parts(session.state, attempts.window, keeper, ward)
+        _own_parts(runtime.state, attempts.window, keeper, ward)
     except StateError as error:
         return str(error)
-    return keeper.refuted.get(session.step, "")
+    return keeper.refuted.get(runtime.step, "")
 
 
 def digest_at(mark: str, step: int) -> str:
@@ -87,18 +83,19 @@ def ward_digest(window: Window, keeper: Keeper, ward: Ward) -> str:
     return keeper.digest(letter.rng, keeper.buffers.replaced(ward.copy, live), objects)
 
 
-def own_state(session: "Session", step: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
+def own_state(
+    runtime: Runtime, attempts: Attempts, step: int
+) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """This rank's own state at the start of the void step `step`, which can then only be repeated.
 
     In a void step the live objects do not tell it, even after `rewind`: the loader has given out the
     window's batches. As `deputy_state`.
     """
-    attempts = session.attempts
     keeper = attempts.memory.keeper
     if keeper is None or keeper.ended is None or keeper.ended.step != step:
-        raise StateError(f"rank {session.rank} did not keep its state at the start of step {step}")
+        raise StateError(f"rank {runtime.rank} did not keep its state at the start of step {step}")
     attempts.rewind()
-    return of_boundary(session.state, attempts.window, keeper, keeper.ended)
+    return of_boundary(runtime.state, attempts.window, keeper, keeper.ended)
 
 
 def of_boundary(

@@ -8,7 +8,7 @@ import logging
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import Any, BinaryIO
 
 import msgspec
 import torch
@@ -17,13 +17,11 @@ from torch import Tensor
 from gridagent import wire
 from gridagent.train.agent_link import LinkError
 from gridagent.train.context import CONTEXT
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, StateError, digests
 from gridagent.train.transport import partial
 from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 #: An agent that says nothing holds training up for so long, and a second for each so many bytes.
@@ -51,9 +49,9 @@ class FileFrames:
 class Snapshots:
     """Of one session. One that cannot be taken is told, and training goes on."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, runtime: Runtime) -> None:
         self.replication: wire.Replication | None = None
-        self._session = session
+        self._runtime = runtime
         self._folder = Path()
         self._copying: threading.Thread | None = None
         self.trouble = ""  #: why the last one was not kept as it should be
@@ -64,21 +62,21 @@ class Snapshots:
         if order.cadence.memory_steps:
             self._folder = _folder(order.series)
         self.replication = order if order.cadence.memory_steps else None
-        self._session.greet()
+        self._runtime.greet()
         return {}
 
     def ended(self) -> None:
         """A step has ended. In the training thread."""
-        session, replication = self._session, self.replication
-        if replication is None or session.step % replication.cadence.memory_steps:
+        runtime, replication = self._runtime, self.replication
+        if replication is None or runtime.step % replication.cadence.memory_steps:
             return
         self.settle()
-        taken = wire.Snapshot(replication.series, session.rank, session.epoch, session.step)
-        draft = self._folder / f"{session.rank}.draft"
+        taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
+        draft = self._folder / f"{runtime.rank}.draft"
         try:
             draft.unlink(missing_ok=True)  # an agent that was late may read that one yet
             with draft.open("xb") as file:
-                size_bytes = write(file, taken, partial.undisturbed(session.state))
+                size_bytes = write(file, taken, partial.undisturbed(runtime.state))
         except Exception as error:  # memory is full, or a registered object's own code fails
             draft.unlink(missing_ok=True)
             self._tell(str(error))
@@ -115,9 +113,9 @@ class Snapshots:
 
     def _tell(self, trouble: str) -> None:
         if bool(trouble) != bool(self.trouble):
-            _log.warning("snapshots of rank %d: %s", self._session.rank, trouble or "they are kept again")
+            _log.warning("snapshots of rank %d: %s", self._runtime.rank, trouble or "they are kept again")
             self.trouble = trouble
-            self._session.greet()
+            self._runtime.greet()
 
 
 def write(file: BinaryIO, taken: wire.Snapshot, entries: list[Entry]) -> int:

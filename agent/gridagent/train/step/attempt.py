@@ -13,17 +13,19 @@ import logging
 import queue
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from gridagent.train.collectives.failures import StepAborted, Tolerance
 from gridagent.train.context import CONTEXT
-from gridagent.train.data.feeds import Feed
+from gridagent.train.data.feeds import Feed, Feeds
+from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
 from gridagent.train.exit import hold_s, requeue
 from gridagent.train.outputs import OUTPUTS
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
@@ -33,9 +35,6 @@ from gridagent.train.step.ddp import add_exits, can_disarm, disarm
 from gridagent.train.step.eligibility import all_fit, unfit
 from gridagent.train.step.fsdp import evaluation_ender, forget_step
 from gridagent.train.step.undo import Window
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 #: Steps of a process that are looked at for what would keep them from being repeated.
@@ -51,13 +50,13 @@ class Attempts:
     entered that step's vote. `apply()`: the step is to be applied, not repeated.
     """
 
-    def __init__(self, session: "Session") -> None:
-        self.void = False
+    def __init__(self, runtime: Runtime, feeds: Feeds, loops: Loops, before_vote: Callable[[], None]) -> None:
+        self._feeds, self._loops, self._before_vote = feeds, loops, before_vote
         self.entered = False
         self.used = False  #: the script calls `attempt`
         self.off = ""  #: why steps are no attempts although the script asks for it
-        self.memory = Memory(session)
-        self._session = session
+        self.memory = Memory(runtime, lambda: feeds.fetched)
+        self._runtime = runtime
         self._window: Window | None = None
         self._tolerance: Tolerance | None = None
         self._inside = False
@@ -71,7 +70,7 @@ class Attempts:
         self._fed = 0  #: attempts of the window that had a batch from `batches`
         self._fed_now = False
         self._ended = False  #: a step has ended in this process since its state was last replaced
-        self._batches = StepBatches(session.state)
+        self._batches = StepBatches(runtime.state)
         self._between: CollectiveLog | None = None
         self._kept_at_vote = 0
         self._repeats = False  #: the step was aborted, and has not begun again yet
@@ -85,6 +84,11 @@ class Attempts:
     # -------------------------------------------------------------------- what is asked of it
 
     @property
+    def void(self) -> bool:
+        """Is the training thread blocked in an aborted step?"""
+        return self._runtime.aborted
+
+    @property
     def window(self) -> Window:
         """What was kept of the step that runs. Raises `StateError` before there is anything."""
         if self._window is None:
@@ -94,7 +98,7 @@ class Attempts:
     @property
     def on(self) -> bool:
         """Does this rank stand when a peer dies?"""
-        return self._window is not None and not self._session.sharing.absent
+        return self._window is not None and not self._runtime.absent
 
     @property
     def broken(self) -> bool:
@@ -124,7 +128,7 @@ class Attempts:
         if not self.void or not self.entered or self._rewound:
             raise SessionError("this rank does not stand in a vote whose step could still be applied")
         self._apply = True
-        self._session.leave()
+        self._runtime.leave()
 
     def spoilt(self) -> str:
         """Why the step that runs cannot be repeated by this process; "" if it can, as far as is known."""
@@ -150,7 +154,7 @@ class Attempts:
         if self._inside:
             raise SessionError("session.attempt() inside session.attempt(): one for each batch")
         self.used = self._inside = True
-        self._session.micro = self._micros
+        self._runtime.micro = self._micros
         if self._active():
             assert self._tolerance is not None
             self._fed_now = self._batches.use()
@@ -184,7 +188,7 @@ class Attempts:
         if active:
             self._polled()
         again = self._batches.again(feed.loader)
-        batch = again.value if again else self._session.feeds.next(feed)
+        batch = again.value if again else self._feeds.next(feed)
         if active:
             self._begin(again.rng if again else None)
             self._batches.add(feed.loader, batch, in_attempt=self._inside and self._open)
@@ -204,8 +208,8 @@ class Attempts:
             self.vote()
             if self._tolerance.spoilt:
                 requeue(
-                    self._session,
-                    f"a collective failed after step {self._session.step} was applied"
+                    self._runtime,
+                    f"a collective failed after step {self._runtime.step} was applied"
                     f" ({self._tolerance.failure}), which cannot be repeated",
                 )
             if self.on:
@@ -230,7 +234,7 @@ class Attempts:
         if self.used and self._active():
             assert self._between is not None
             self._between.begin()
-            self._rngs = [Rng.read(self._session.state.generators)]
+            self._rngs = [Rng.read(self._runtime.state.generators)]
 
     def stop(self) -> None:
         """The training has ended: later collectives fail as they would without us."""
@@ -242,7 +246,7 @@ class Attempts:
         self._open = self._voted = self._apply = self._aborted = self._rewound = self.entered = False
         self._abandoned = self._repeats = False
         self._micros = self._fed = 0
-        self._batches = StepBatches(self._session.state)
+        self._batches = StepBatches(self._runtime.state)
 
     def vote(self) -> None:
         """Called before anything is applied. Returns if the step is to be applied, else raises."""
@@ -252,7 +256,7 @@ class Attempts:
             raise StepAborted("this step is void and will be repeated")
         assert self._tolerance is not None
         if not self._tolerance.failure:
-            self._session.snapshots.settle()
+            self._before_vote()
             self.entered = True
             self._kept_at_vote = len(self._batches.kept)
             if why := self._failed_vote():  # by now nothing holds the works that failed
@@ -263,7 +267,7 @@ class Attempts:
                 self._aborted = True
                 raise StepAborted("this step is void and will be repeated")
         self._voted = True
-        self.memory.applied(self._session.step)
+        self.memory.applied(self._runtime.step)
         self._look()
 
     def _look(self) -> None:
@@ -278,14 +282,14 @@ class Attempts:
 
     def _active(self) -> bool:
         """Are the steps of this process attempts by now?"""
-        session = self._session
-        if self._window is not None or self.off or not session.is_owner:
-            return self._window is not None and session.is_owner
-        self.off = unfit(session)
+        runtime = self._runtime
+        if self._window is not None or self.off or not runtime.is_owner:
+            return self._window is not None and runtime.is_owner
+        self.off = unfit(runtime)
         if (
-            session.epoch == session.first_epoch
-            and session.world_size > 1
-            and not all_fit(session, not self.off)
+            runtime.epoch == runtime.first_epoch
+            and runtime.world_size > 1
+            and not all_fit(runtime, not self.off)
         ):
             self.off = self.off or "another rank says that its steps cannot be attempts"
         if self.off:
@@ -293,19 +297,19 @@ class Attempts:
                 _log.warning("a step that a dead peer spoils is lost with the job: %s", self.off)
             return False
         self._tolerance = CONTEXT.registry.tolerate()
-        give_up = functools.partial(requeue, session)
+        give_up = functools.partial(requeue, runtime)
         self._tolerance.between = self._between = CollectiveLog(self._tolerance, self._block, give_up)
-        self._window = Window(session.state)
-        self._end_evaluation = evaluation_ender(session.state)
-        session.feeds.sampling = True
-        for optimizer in session.state.optimizers.values():
+        self._window = Window(runtime.state)
+        self._end_evaluation = evaluation_ender(runtime.state)
+        self._feeds.sampling = True
+        for optimizer in runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
-        add_exits(session.state, self._tolerance)
-        for tree in session.state.trees.values():
+        add_exits(runtime.state, self._tolerance)
+        for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
                 # It passes over the optimizer, and so over the vote, where it finds an infinity.
                 vars(tree)["update"] = self._after_vote(tree.update)
-        session.greet()
+        runtime.greet()
         return True
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -331,14 +335,14 @@ class Attempts:
         """The script asks for the step's first batch, or begins a step without one."""
         if self._micros:
             return
-        rng = Rng.read(self._session.state.generators)
+        rng = Rng.read(self._runtime.state.generators)
         if not self._repeats:
             self._rngs = [*self._rngs, rng][:2]
             return
         # What it has drawn since the abort, it may use in the step.
         if not any(map(rng.same, self._rngs)):
             requeue(
-                self._session, "the script draws random numbers before it takes a batch, each time other ones"
+                self._runtime, "the script draws random numbers before it takes a batch, each time other ones"
             )
         self._repeats = False
         self._undo_between()
@@ -365,11 +369,11 @@ class Attempts:
             self._window.rewind()
         except StateError as error:
             requeue(
-                self._session, f"step {self._session.step} cannot be repeated, between two attempts: {error}"
+                self._runtime, f"step {self._runtime.step} cannot be repeated, between two attempts: {error}"
             )
         if self._contents != self._window.contents():
             requeue(
-                self._session,
+                self._runtime,
                 "the script changes parameters or the optimizers' state between two attempts, which cannot be"
                 " undone: do that within session.attempt()",
             )
@@ -379,11 +383,11 @@ class Attempts:
         """Why the window's batches cannot be given out once more; "" if they can, as far as is known."""
         if self.restarts:
             return self._batches.trouble()
-        counted = self._session.loops.counts_steps
+        counted = self._loops.counts_steps
         if counted and max(self._micros, self._micros_before) > 1:
             return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
         # Nothing makes a loop without batches begin a step anew, unless that is one attempt.
-        repeated_anyway = self._micros == 1 and (counted or not self._session.feeds.used)
+        repeated_anyway = self._micros == 1 and (counted or not self._feeds.used)
         if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
         return self._batches.trouble()
@@ -393,8 +397,8 @@ class Attempts:
             return False
         if self._voted:
             requeue(
-                self._session,
-                f"a collective failed after step {self._session.step} was applied ({tolerance.failure}),"
+                self._runtime,
+                f"a collective failed after step {self._runtime.step} was applied ({tolerance.failure}),"
                 " which cannot be repeated",
             )
         if error is not None and not isinstance(error, StepAborted):
@@ -407,7 +411,7 @@ class Attempts:
         try:
             self.rewind()
         except StateError as cause:
-            requeue(self._session, f"step {self._session.step} cannot be repeated: {cause}")
+            requeue(self._runtime, f"step {self._runtime.step} cannot be repeated: {cause}")
         batches = self._batches.for_repeat()
         self._close()
         self._batches, self._repeats = batches, True
@@ -416,15 +420,15 @@ class Attempts:
         self._between.repeat()
         if (ended := self.memory.ended) and self._ended and not self.restarts:
             self.window.rewind_further(ended.buffers)
-        self._session.loops.resume(self._session.step, restored=False)
-        self._rngs = self._rngs or [Rng.read(self._session.state.generators)]
+        self._loops.resume(self._runtime.step, restored=False)
+        self._rngs = self._rngs or [Rng.read(self._runtime.state.generators)]
         self._rngs[0].put_back()
         return True
 
     def _start_over(self) -> None:
         """The state is that of an earlier boundary."""
         self._close()
-        self._session.loops.resume(self._session.step, restored=True)
+        self._loops.resume(self._runtime.step, restored=True)
         self.between_steps()
 
     def _block(self) -> None:
@@ -438,10 +442,10 @@ class Attempts:
 
     def _failure_of(self, exchange: Callable[[int], None]) -> str:
         try:
-            exchange(self._session.step)
+            exchange(self._runtime.step)
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
             self.memory.sending()
-            return f"the end of step {self._session.step}: {error}"
+            return f"the end of step {self._runtime.step}: {error}"
         return ""
 
     def _failed_vote(self) -> str:
@@ -452,7 +456,7 @@ class Attempts:
         tolerance = CONTEXT.registry.tolerate()
         try:
             if self.on:
-                self.memory.exchange(self._session.step)
+                self.memory.exchange(self._runtime.step)
             world: Any = dist.group.WORLD
             tolerance.patience_s = _VOTE_PATIENCE_S
             works = [world.inner.barrier(), *self.memory.sending()]
@@ -460,55 +464,55 @@ class Attempts:
             tolerance.patience_s = _TAIL_PATIENCE_S
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
             self.memory.sending()
-            return f"the vote on step {self._session.step}: {error}"
+            return f"the vote on step {self._runtime.step}: {error}"
         return ""
 
     # ------------------------------------------------------------------------------ standing
 
     def _stand(self, *, midway: bool = False) -> None:
         """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
-        session, tolerance = self._session, self._tolerance
+        runtime, tolerance = self._runtime, self._tolerance
         assert tolerance is not None
         until_s = time.monotonic() + hold_s()
         why = tolerance.failure
         if not self.on:
-            requeue(session, f"a job that has shrunk cannot lose another rank ({why})")
+            requeue(runtime, f"a job that has shrunk cannot lose another rank ({why})")
         if tolerance.buckets_spoilt:
-            requeue(session, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
+            requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
         if trouble := self.spoilt():
-            requeue(session, f"step {session.step} is void ({why}) and cannot be repeated: {trouble}")
+            requeue(runtime, f"step {runtime.step} is void ({why}) and cannot be repeated: {trouble}")
         if not tolerance.terminal(hold_s()):
-            requeue(session, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
-        _log.warning("step %d is void, rank %d stands: %s", session.step, session.rank, why)
-        self.void = True
-        session.stand(True)  # what is posted from now on waits for what follows
+            requeue(runtime, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
+        _log.warning("step %d is void, rank %d stands: %s", runtime.step, runtime.rank, why)
+        runtime.aborted = True
+        runtime.stand(True)  # what is posted from now on waits for what follows
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
-            forget_step(session.state)
+            forget_step(runtime.state)
         tolerance.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
-        for replica in filter(can_disarm, session.state.replicas if midway or tolerance.left_early else []):
+        for replica in filter(can_disarm, runtime.state.replicas if midway or tolerance.left_early else []):
             disarm(replica)
         self._obey(tolerance, until_s)
-        self.void = False
-        session.stand(False)
+        runtime.aborted = False
+        runtime.stand(False)
 
     def _obey(self, tolerance: Tolerance, until_s: float) -> None:
-        session, why = self._session, tolerance.failure
+        runtime, why = self._runtime, tolerance.failure
         while True:
             try:
-                job = session.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
+                job = runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
             except queue.Empty:
-                if session.handovers.frozen:  # its rank is given away, and whoever releases it is late
+                if runtime.frozen:  # its rank is given away, and whoever releases it is late
                     until_s = time.monotonic() + hold_s()
                     continue
-                requeue(session, f"nobody made the groups anew within {hold_s():g} s ({why})")
+                requeue(runtime, f"nobody made the groups anew within {hold_s():g} s ({why})")
             if job is not None:
                 job()
             elif self._apply or not tolerance.failure:
                 break
             else:  # meant for a hand-over that was under way: nobody can go on without groups
-                session.stand(True)
+                runtime.stand(True)
 
 
 def _passes(error: BaseException | None) -> bool:

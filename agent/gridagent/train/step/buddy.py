@@ -12,8 +12,9 @@ import hashlib
 import logging
 import os
 import weakref
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 import torch
@@ -22,15 +23,13 @@ from torch import Tensor
 
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN, MarkFile, fingerprint
 from gridagent.train.state.inventory import Entry, RankState, StateError, tree_entries
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import replica_shift
 from gridagent.train.step.undo import BufferCopy, Buffers, Kept, changed_attributes, digest_of, keep_trees
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
@@ -340,12 +339,12 @@ def _packed_entries(entries: list[Entry]) -> Packed:
 class Memory:
     """The memory of one session: sends our letter to the buddy and receives the ward's."""
 
-    def __init__(self, session: "Session") -> None:
-        self._session = session
+    def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
+        self._runtime, self._fetched = runtime, fetched
         self._sending: list[Any] = []
         self.keeper: Keeper | None = None
-        replica = replica_shift(session.state, session.world_size)
-        self.shift = replica or shift(session.world_size)
+        replica = replica_shift(runtime.state, runtime.world_size)
+        self.shift = replica or shift(runtime.world_size)
         self.sharded = replica == 0  #: our parameters and optimizer are not the ward's
         self._group: weakref.ref[Any] | None = None  #: over which the last letter went
         self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: of the message that we send, of the one that comes
@@ -356,23 +355,23 @@ class Memory:
     @property
     def buddy(self) -> int:
         """The rank that keeps this one's memory."""
-        return (self._session.rank + self.shift) % self._session.world_size
+        return (self._runtime.rank + self.shift) % self._runtime.world_size
 
     @property
     def ward(self) -> int:
         """The rank whose memory this one keeps; -1 while it has none."""
         if self.keeper is None or not self.keeper.wards:
             return -1
-        return (self._session.rank - self.shift) % self._session.world_size
+        return (self._runtime.rank - self.shift) % self._runtime.world_size
 
     def exchange(self, step: int) -> None:
         """Returns once the ward's letter is here. Raises `RuntimeError` of the group if a peer is gone.
 
         Whether ours has arrived does not matter to us: the buddy does not vote before.
         """
-        session = self._session
+        runtime = self._runtime
         if self.keeper is None:
-            self.keeper = Keeper(session.state)
+            self.keeper = Keeper(runtime.state)
         inner = dist.group.WORLD.inner  # type: ignore[union-attr]
         if self._group is None or self._group() is not inner:
             self._group = weakref.ref(inner)  # weak: whoever holds it holds its sockets
@@ -380,11 +379,11 @@ class Memory:
             self._recorded_bytes = 0
             self.keeper.forget_sent()
         del inner
-        letter = self.keeper.write(step, session.feeds.fetched)
+        letter = self.keeper.write(step, self._fetched())
         try:
             self.keeper.take(step, self._swap_with_recording(letter))
         except StateError as error:
-            _log.warning("rank %s: %s", session.rank, error)
+            _log.warning("rank %s: %s", runtime.rank, error)
 
     def sending(self) -> list[Any]:
         """Gives away the works that send our letter: they hold the group's sockets."""
@@ -440,8 +439,8 @@ class Memory:
 
     def _swap_with_recording(self, letter: bytes) -> bytes:
         """`_swap`, followed by the start-up recording where that has grown: a dead rank's spare needs it."""
-        session, recording = self._session, CONTEXT.registry.recording
-        ward, grown = (session.rank - self.shift) % session.world_size, recording.size_bytes
+        runtime, recording = self._runtime, CONTEXT.registry.recording
+        ward, grown = (runtime.rank - self.shift) % runtime.world_size, recording.size_bytes
         ours = recording.dump() if grown != self._recorded_bytes else b""
         self._recorded_bytes = grown
         data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter, receive=True)
@@ -456,8 +455,8 @@ class Memory:
 
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
         """Sends a letter to the buddy and returns the ward's. One message where the room suffices."""
-        session, letter = self._session, sent or b""
-        buddy, ward = self.buddy, (session.rank - self.shift) % session.world_size
+        runtime, letter = self._runtime, sent or b""
+        buddy, ward = self.buddy, (runtime.rank - self.shift) % runtime.world_size
         out, came = (
             torch.empty((_HEAD_BYTES + room) * wanted, dtype=torch.uint8)
             for room, wanted in zip(self._room, (sent is not None, receive), strict=True)

@@ -3,19 +3,17 @@
 import logging
 import os
 import time
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import SessionError
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.step.undo import Buffers
 from gridagent.train.unsupported import unsupported
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _log = logging.getLogger("gridagent.train")
 #: So long the ranks may come one after the other to the first attempt before that is told.
@@ -24,15 +22,15 @@ _MEET_S = 20.0
 _LARGE_BUFFERS_BYTES_MAX = 16 << 20
 
 
-def all_fit(session: "Session", fit: bool) -> bool:
+def all_fit(runtime: Runtime, fit: bool) -> bool:
     """Are all ranks fit? One that votes alone would wait for ever.
 
     Asked over the store and not by a collective: a rank whose script does not call `attempt` would meet that
     with a collective of its own. Raises `SessionError` if a rank does not come within the group's time-out.
     """
     store, world = c10d._get_default_store(), cast(Any, dist.group.WORLD)
-    keys = {rank: f"gridagent/attempt/{rank}" for rank in range(session.world_size)}
-    store.set(keys[session.rank], str(int(fit)))
+    keys = {rank: f"gridagent/attempt/{rank}" for rank in range(runtime.world_size)}
+    store.set(keys[runtime.rank], str(int(fit)))
     begun_s, told = time.monotonic(), False
     while missing := [rank for rank, key in keys.items() if not store.check([key])]:
         waited_s = time.monotonic() - begun_s
@@ -46,25 +44,25 @@ def all_fit(session: "Session", fit: bool) -> bool:
     return all(store.get(key) == b"1" for key in keys.values())
 
 
-def unfit(session: "Session") -> str:
+def unfit(runtime: Runtime) -> str:
     """Why a step of this session cannot be repeated; "" if it can."""
     if CONTEXT.link is None:
         return "there is no agent here"
     if os.environ.get("GRIDAGENT_RECOVERY") == "0":
         return "GRIDAGENT_RECOVERY is 0"
-    if session.world_size < 2:
+    if runtime.world_size < 2:
         return "there is only one rank"
-    if library := unsupported_library(session.state):
+    if library := unsupported_library(runtime.state):
         return library
-    if sharded := _cannot_reset(session.state):
+    if sharded := _cannot_reset(runtime.state):
         return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
-    if hidden := wrapped(session.state):
+    if hidden := wrapped(runtime.state):
         return f"{hidden} is a wrapper around another optimizer: register that one"
     try:
-        session.state.inventory(loaders=False)
+        runtime.state.inventory(loaders=False)
     except StateError as error:
         return str(error)
-    large_bytes = Buffers(session.state).large_bytes
+    large_bytes = Buffers(runtime.state).large_bytes
     if large_bytes > _LARGE_BUFFERS_BYTES_MAX:
         return f"{large_bytes >> 20} MiB of large buffers are too much to compare in each step"
     return ""

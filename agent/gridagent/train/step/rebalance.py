@@ -13,17 +13,15 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import torch
 import torch.distributed as dist
 
 from gridagent.train.errors import SessionError
+from gridagent.train.runtime import Runtime
 from gridagent.wire import MICRO_BATCHES_MAX, Portions
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
 
 _ORDER = MICRO_BATCHES_MAX + 1
 _IN_FORCE_S = 3600.0
@@ -32,11 +30,11 @@ _IN_FORCE_S = 3600.0
 class Portioning:
     """Of one session."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, runtime: Runtime) -> None:
         self.counts: list[int] = []  #: by rank, in the last step
         self.uneven = 0  #: ours, unless they were dealt out evenly
-        self._session = session
-        self._agreed = self._wanted = [0] * session.world_size
+        self._runtime = runtime
+        self._agreed = self._wanted = [0] * runtime.world_size
         self._changed = threading.Condition()
         self._took_s: deque[float] = deque(maxlen=32)
 
@@ -55,23 +53,23 @@ class Portioning:
             self._wanted = wanted = [number * _ORDER + count for count in counts]
             if not self._changed.wait_for(lambda: self._agreed >= wanted, _IN_FORCE_S):
                 raise SessionError("no step has begun since")
-        return {"step": self._session.step}
+        return {"step": self._runtime.step}
 
     def of(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
         """See `Session.portion`."""
-        session, total = self._session, len(micro_batches)
-        if not session.state.replicas or not session.world_size <= total <= MICRO_BATCHES_MAX:
+        runtime, total = self._runtime, len(micro_batches)
+        if not runtime.state.replicas or not runtime.world_size <= total <= MICRO_BATCHES_MAX:
             raise SessionError(
-                f"session.portion() takes DDP and {session.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
+                f"session.portion() takes DDP and {runtime.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
                 f" it got {total}"
             )
         self._deal(total)
-        first, weight = sum(self.counts[: session.rank]), session.world_size / total
-        last = first + self.counts[session.rank] - 1
+        first, weight = sum(self.counts[: runtime.rank]), runtime.world_size / total
+        last = first + self.counts[runtime.rank] - 1
         for at in range(first, last):
             began_s = time.perf_counter()
             with ExitStack() as unreduced:
-                for module in session.state.replicas:
+                for module in runtime.state.replicas:
                     unreduced.enter_context(module.no_sync())
                 yield micro_batches[at], weight
             self._took_s.append(time.perf_counter() - began_s)
@@ -79,13 +77,13 @@ class Portioning:
 
     def _deal(self, total: int) -> None:
         """Counts that were meant for another total, as an epoch's last batch has, do not hold."""
-        session, told = self._session, torch.tensor(max(self._agreed, self._wanted))
+        runtime, told = self._runtime, torch.tensor(max(self._agreed, self._wanted))
         dist.all_reduce(told, dist.ReduceOp.MAX)
-        ordered, even = (told % _ORDER).tolist(), Portions.even(total, session.world_size).counts
+        ordered, even = (told % _ORDER).tolist(), Portions.even(total, runtime.world_size).counts
         self.counts = ordered if sum(ordered) == total else even
-        before, self.uneven = self.uneven, self.counts[session.rank] * (self.counts != even)
+        before, self.uneven = self.uneven, self.counts[runtime.rank] * (self.counts != even)
         if before != self.uneven:
-            session.greet()
+            runtime.greet()
         with self._changed:
             self._agreed = told.tolist()
             self._changed.notify_all()

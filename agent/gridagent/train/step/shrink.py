@@ -8,7 +8,7 @@ another one, so later losses differ in their last bits.
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch.distributed as dist
 
@@ -16,11 +16,10 @@ from gridagent.train.collectives.group import COLLECTIVES, GroupError
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import adapt
+from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
-
-if TYPE_CHECKING:
-    from gridagent.train.session import Session
+from gridagent.train.step.buddy import Memory
 
 #: What has a meaning without a place for every rank.
 _POSSIBLE = frozenset(("allreduce", "allreduce_coalesced", "barrier", "broadcast"))
@@ -61,27 +60,26 @@ class _Adopted:
 class Shares:
     """Of one session."""
 
-    def __init__(self, session: "Session") -> None:
+    def __init__(self, runtime: Runtime, memory: Memory) -> None:
         self.loader_of: Callable[[int], Any] | None = None
-        self.absent: list[int] = []
         self.adopted: _Adopted | None = None
-        self._session = session
+        self._runtime, self._memory = runtime, memory
         self._reduced = False  #: the gradients of the batch before
 
     @property
     def possible(self) -> bool:
         """Could this rank go on among fewer, as far as its script has shown?"""
-        state, registry = self._session.state, CONTEXT.registry
+        state, registry = self._runtime.state, CONTEXT.registry
         if self.loader_of is None or not state.replicas:
             return False
         return len(state.loaders) == registry.created == 1 and registry.methods <= _POSSIBLE
 
     def shrink(self, adopters: dict[int, int], boundary: int) -> str:
         """From `boundary` on: rank that is absent -> who takes its batches. Returns why not, or ""."""
-        self.absent, self.adopted = sorted(adopters), None
+        self._runtime.absent, self.adopted = sorted(adopters), None
         try:
             for rank, adopter in adopters.items():
-                if adopter == self._session.rank:
+                if adopter == self._runtime.rank:
                     self.adopted = self._adopt(rank, boundary)
         except Exception as error:  # also of the script's own code
             return f"it cannot take another rank's batches on: {error}"
@@ -89,7 +87,7 @@ class Shares:
 
     def _adopt(self, rank: int, boundary: int) -> _Adopted:
         """Opens the ward's loader where that was."""
-        state, memory = self._session.state, self._session.attempts.memory
+        state, memory = self._runtime.state, self._memory
         ward = memory.keeper.wards.get(boundary) if memory.keeper and memory.ward == rank else None
         if ward is None or ward.letter.unusable or self.loader_of is None:
             raise StateError(f"nobody knows where the loader of rank {rank} was before step {boundary}")
@@ -106,9 +104,9 @@ class Shares:
 
     def of(self, batch: Any) -> Iterator[Any]:
         """See `Session.shares`."""
-        state, adopted = self._session.state, self.adopted
+        state, adopted = self._runtime.state, self.adopted
         if adopted is not None:
-            if self._session.micro and self._reduced:
+            if self._runtime.micro and self._reduced:
                 # Every rank brings the mean so far into the next sum, and this process is two of them.
                 for parameter in (its for module in state.replicas for its in module.parameters()):
                     if parameter.grad is not None:

@@ -3,7 +3,6 @@
 import io
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -35,7 +34,6 @@ class Rank:
 
     def __init__(self, name: str, **options: Any) -> None:
         self.name, self.step, self.rank = name, 0, 0
-        self.attempts = SimpleNamespace(broken=False)
         tables = [nn.Embedding(rows, 64, sparse=name == "SparseAdam") for rows in (200, 100, 70)]
         self.model = nn.ModuleList(tables)
         groups = [{"params": its.parameters(), "lr": 0.01 / (at + 1)} for at, its in enumerate(tables)]
@@ -81,8 +79,10 @@ class Pair:
         ours = connect(
             listener.host, listener.port, keys, listener.meet(keys.public, "shadow"), "h", "shadow"
         )
-        self.leader = Leader(self.rank, ours)
-        self.follower = Follower(self.spare, listener.accept(60)[1], wire.Following("h", "j", 0, "s", True))
+        self.leader = Leader(self.rank, ours, lambda: False)
+        self.follower = Follower(
+            self.spare, self.spare.feeds, listener.accept(60)[1], wire.Following("h", "j", 0, "s", True)
+        )
         listener.close()
         self.follower.start()
 

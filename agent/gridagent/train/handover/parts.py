@@ -1,0 +1,26 @@
+"""The parts of a session that a handover works with."""
+
+from dataclasses import dataclass
+
+from gridagent.train.checkpoint.saving import Saver
+from gridagent.train.data.feeds import Feeds
+from gridagent.train.handover.standby import Shadows
+from gridagent.train.replication.snapshots import Snapshots
+from gridagent.train.runtime import Runtime
+from gridagent.train.script.watch import ScriptWatch
+from gridagent.train.step.attempt import Attempts
+from gridagent.train.step.shrink import Shares
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """Whatever holds some of the rank's state, or may object to its move."""
+
+    runtime: Runtime
+    feeds: Feeds
+    attempts: Attempts
+    shadows: Shadows
+    snapshots: Snapshots
+    saver: Saver
+    sharing: Shares
+    script: ScriptWatch

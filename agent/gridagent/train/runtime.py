@@ -1,0 +1,121 @@
+"""What the parts of a session share: the rank's place and step, and the training thread's mailbox."""
+
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+
+from gridagent import wire
+from gridagent.train.agent_link import Link
+from gridagent.train.context import CONTEXT
+from gridagent.train.errors import SessionError
+from gridagent.train.state.inventory import RankState
+
+
+class Runtime:
+    """It knows none of the parts.
+
+    Args:
+        hello: returns the status that the agent gets whenever it changes.
+        own: called with the generation that has started with this process in it.
+    """
+
+    def __init__(self, state: RankState, hello: Callable[[], wire.Hello], own: Callable[[int], None]) -> None:
+        self.state, self.hello, self.own = state, hello, own
+        self.rank, self.world_size = (
+            (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        )
+        self.job = os.environ.get("GRIDAGENT_JOB", "job")
+        self.tenant = os.environ.get("GRIDAGENT_TENANT") or wire.DEFAULT_TENANT
+        self.link: Link | None = None
+        spare = CONTEXT.spare
+        self.resuming = os.environ.get("GRIDAGENT_RESUME") == "1" and not spare  #: it waits for a checkpoint
+        self.first_epoch = 0  #: in which all processes of the job have begun together
+        self.epoch = spare.epoch if spare else 0
+        self.step = spare.step if spare else 0
+        self.micro = 0
+        self.is_owner = not (spare or self.resuming)
+        self.takeovers = 0
+        self.repeats_effects = False  #: the dead process had done what follows the step that ended last
+        self.frozen = False  #: this process gave its rank away and waits to be released
+        self.aborted = False  #: the training thread is blocked in an aborted step
+        self.absent: list[int] = []  #: ranks without which the job has gone on
+        self.boundary_s = time.perf_counter()  #: when the running step began
+        self.stores: list[Any] = []  #: the live epoch's store, and its server where we host it
+        # The training thread's mailbox. `attention` is the one thing that end_step looks at.
+        self.attention = False
+        self.stop_at = -1
+        self.standing = False  #: the training thread waits at the boundary, or in an aborted step
+        self.lock, self._greeting = threading.Lock(), threading.Lock()
+        self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self.boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+
+    def go_on(self) -> None:
+        """Lifts the stop: the training thread leaves the boundary, or never comes to it."""
+        with self.lock:
+            self.stop_at = -1
+            if self.standing or not self.is_owner or self.frozen:
+                self.standing = False
+                self.jobs.put(None)
+
+    def stand(self, standing: bool) -> None:
+        """The training thread stands in a void step, or goes on from there."""
+        with self.lock:
+            self.standing = standing
+            while standing and not self.boundary_jobs.empty():
+                self.jobs.put(self.boundary_jobs.get())
+        self.greet()
+
+    def leave(self) -> None:
+        """Lets the training thread go from where it stands, unless it has been told to already."""
+        with self.lock:
+            if self.standing:
+                self.standing = False
+                self.jobs.put(None)
+
+    def obey(self) -> None:
+        """The training thread carries out what the hand-over posts, until it is told to go on."""
+        while (job := self.jobs.get()) is not None:
+            job()
+
+    def at_boundary(self, work: Callable[[], Any], timeout_s: float = 60.0) -> Any:
+        """Runs `work` in the training thread at the next boundary; at once where it stands in a void step."""
+        done: queue.SimpleQueue[tuple[bool, Any]] = queue.SimpleQueue()
+
+        def job() -> None:
+            try:
+                done.put((True, work()))
+            except Exception as error:
+                done.put((False, error))
+
+        with self.lock:
+            void = self.standing and self.aborted
+            if void or not self.is_owner or self.frozen:
+                self.jobs.put(job)
+            else:
+                self.boundary_jobs.put(job)
+                self.attention = True
+        try:
+            ok, value = done.get(timeout=timeout_s)
+        except queue.Empty:
+            raise SessionError(f"no step boundary came within {timeout_s:.0f} s") from None
+        if not ok:
+            raise value
+        return value
+
+    def take_over(self, step: int) -> None:
+        """Everything of the rank is in place: from here on this process is the rank."""
+        self.step = step
+        self.takeovers += 1
+        self.boundary_s = time.perf_counter()
+
+    def greet(self) -> None:
+        """Tells the agent that something in `hello` has changed. From any thread."""
+        if (link := self.link) is not None:
+            with self._greeting:  # else an older word might come last
+                link.flush()  # first: the agent takes the step from what it hears last
+                link.send(self.hello())
