@@ -125,7 +125,7 @@ def train(name: str) -> None:
     if dist.get_rank() == 0:
         tell(name, statistics.median(with_s[1:]), statistics.median(without_s[1:]), parts, BLOCKS * steps)
     session.close()
-    CONTEXT.link = CONTEXT.registry.tolerance = None
+    CONTEXT.link = CONTEXT.registry.failures = None
 
 
 def watched(attempts: Any) -> Parts:

@@ -57,13 +57,13 @@ class Fleet:
         ]
         for at in range(nodes):
             self._tell_status(at)
-        self.controller.sentinel.nodes_changed(self.controller.fleet.nodes.values())
+        self.controller.monitor.nodes_changed(self.controller.fleet.nodes.values())
         hear, self._hear = self._hear, self.controller._heard  # once detection hears of all of them
         for at in range(nodes):
             self._tell_samples(at)
         self._hear = hear
         for at in range(0, nodes, FAULTY):
-            self.controller.sentinel.feed(self._record(at, "log", {"source": "kmsg", "line": BUS_ERROR}))
+            self.controller.monitor.feed(self._record(at, "log", {"source": "kmsg", "line": BUS_ERROR}))
 
     def turn(self, part: int) -> None:
         """A part of what a second brings."""

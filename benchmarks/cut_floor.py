@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from gridagent.train.state.hashes import hasher as hasher_by
 from gridagent.train.state.hashes import known_hashes
-from gridagent.train.transport.encrypted import KeyPair, Listener, SealedSocket, connect
+from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, connect
 from gridagent.train.transport.transfer import receive_state, send_state
 
 CHUNK_BYTES = 4 << 20
@@ -317,7 +317,7 @@ class Source:
         pair = KeyPair()
         self.pipe.send(pair.public)
         public, port = self.pipe.recv()
-        channel: SealedSocket = connect("127.0.0.1", port, pair, public, HANDOVER, "state")
+        channel: EncryptedSocket = connect("127.0.0.1", port, pair, public, HANDOVER, "state")
         channel.receive()
         began_s, cpu_s = time.perf_counter(), time.process_time()
         report = send_state(channel, self.state.inventory(), self.state.rng_entries)

@@ -161,7 +161,7 @@ def summary(score: Score, outcomes: list[Outcome], command: str, cpu_s: float) -
         f" (with 95 % confidence not more than {most} of all preemptions).",
         f"* Unnecessary preemptions for each node-month: {row['unnecessary']} / {row['node_months']:.1f}.",
         f"* The slowest decisive fault that a line tells of: {row['streamed_decisive_max_s']} s;"
-        f" that values or silence tell of: {row['polled_decisive_max_s']} s.",
+        f" that values or silence tell of: {row['polled_decisive_max_s'] or 0:.1f} s.",
         f"* Time in which a node was blind: {100 * (row['blind_share'] or 0):.3f} % of all.",
         "",
         *forecasts(outcomes),

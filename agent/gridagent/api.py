@@ -18,7 +18,7 @@ from gridagent.home import Home
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.names import job_flaw
 from gridagent.ops.checkpoints import Checkpoints
-from gridagent.ops.dispatcher import Desk
+from gridagent.ops.dispatcher import Dispatcher
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.freeze import Freezes
 from gridagent.ops.handover import Handovers, jobs_of, meet_here
@@ -66,7 +66,7 @@ class Node(Protocol):
     handovers: Handovers
     meetings: Meetings
     log: OpLog
-    desk: Desk
+    dispatcher: Dispatcher
     evidence: CollectEvidence
     snapshots: Snapshots
     checkpoints: Checkpoints
@@ -80,7 +80,7 @@ Answerer = Callable[[web.Request, identity.Peer], Awaitable[web.StreamResponse]]
 
 
 class Service:
-    """The endpoints of docs/architecture.md, "Contracts"."""
+    """The endpoints of docs/api.md."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -188,12 +188,12 @@ class Service:
     async def _submit(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         op = await _body(request, OpRequest)
         jobs = jobs_of(op, self._node.sessions)
-        return _json(await self._node.desk.submit(op, _actor(peer), jobs))
+        return _json(await self._node.dispatcher.submit(op, _actor(peer), jobs))
 
     async def _op(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         wait_s = _number(request, "wait_s", 0.0)
         op = request.match_info["id"]
-        return _json(await self._node.desk.wait(op, min(max(wait_s, 0.0), WAIT_S_MAX)))
+        return _json(await self._node.dispatcher.wait(op, min(max(wait_s, 0.0), WAIT_S_MAX)))
 
     async def _evidence(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         part = self._node.evidence.part(request.match_info["id"], _number(request, "offset", 0))

@@ -20,7 +20,7 @@ from gridagent.launcher.registry import supervisors_in
 from gridagent.launcher.spec import Launches
 from gridagent.ops import Effect, checkpoints, maintenance
 from gridagent.ops.cordon import Cordon, Cordons, Uncordon
-from gridagent.ops.dispatcher import Desk
+from gridagent.ops.dispatcher import Dispatcher
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.fence import KillRank
 from gridagent.ops.freeze import Freezes
@@ -29,7 +29,7 @@ from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.power import PowerCaps
 from gridagent.ops.reset import ResetNode
-from gridagent.ops.snapshot_store import Shelf
+from gridagent.ops.snapshot_store import SnapshotStore
 from gridagent.ops.snapshots import KINDS, Snapshots
 from gridagent.ops.spares import SpareEnd, SparePark
 from gridagent.ops.supervisors import SupervisorEnd
@@ -97,9 +97,11 @@ class Daemon:
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
         self.meetings = Meetings(self._client_tls, home.trust, self.handovers)
-        self.snapshots = Snapshots(Shelf(home, config), config.node, self.spool, self._client_tls, home.trust)
+        self.snapshots = Snapshots(
+            SnapshotStore(home, config), config.node, self.spool, self._client_tls, home.trust
+        )
         self.checkpoints = checkpoints.Checkpoints(home, config, self.sessions)
-        self.desk = Desk(
+        self.dispatcher = Dispatcher(
             self.log, self.lease, self.freezes, self.spool, self._effects(), allow_damage=allow_damage
         )
         self._service = Service(self)
@@ -159,7 +161,7 @@ class Daemon:
             spares=self.sessions.spares(),
             complete=self.sessions.complete,
             marks=self.sessions.marks(),
-            running_op=self.desk.running,
+            running_op=self.dispatcher.running,
             resets=[name for name, command in commands.items() if command],
             power_caps=list(self._caps.caps.values()),
             series=sorted(self.snapshots.shelf.series),
@@ -191,7 +193,7 @@ class Daemon:
         gc.freeze()  # what was imported stays: no collection need look at it while a job stands
         print(f"gridagent: node {self._config.node} serves {self._url}", file=sys.stderr, flush=True)
         await self._until_one_ends(stop, tasks)
-        await self.desk.stop(PATIENCE_S)
+        await self.dispatcher.stop(PATIENCE_S)
         await self._service.stop()
         await runner.cleanup()
         await self.sessions.stop()

@@ -6,31 +6,31 @@ from functools import partial
 
 from gridagent.wire import StreamRecord
 from gridctl.config import detect_policy
-from gridctl.control.archive.signer import Notary
+from gridctl.control.archive.signer import JournalSigner
 from gridctl.control.archive.taps import Taps
-from gridctl.control.archive.telemetry import Keeper
-from gridctl.control.checkpoints.manager import Curator
+from gridctl.control.archive.telemetry import TelemetryArchiver
+from gridctl.control.checkpoints.manager import CheckpointManager
 from gridctl.control.fleet.freezes import relay_missed
 from gridctl.control.fleet.inventory import journal_facts
-from gridctl.control.fleet.peer_probes import Witnesses
-from gridctl.control.fleet.poll_timer import Alarm
+from gridctl.control.fleet.peer_probes import PeerProbes
+from gridctl.control.fleet.poll_timer import PollTimer
 from gridctl.control.fleet.poller import POLL_S
-from gridctl.control.fleet.preconnect import Introducer
+from gridctl.control.fleet.preconnect import Preconnector
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.streams import Followers
-from gridctl.control.incidents.monitor import Sentinel
-from gridctl.control.incidents.notifier import Herald
+from gridctl.control.fleet.streams import NodeStreams
+from gridctl.control.incidents.monitor import IncidentMonitor
+from gridctl.control.incidents.notifier import Notifier
 from gridctl.control.incidents.risk import Assessor
-from gridctl.control.maintenance.manager import Maintainer
-from gridctl.control.maintenance.node import Visitor
-from gridctl.control.maintenance.quarantine import Warden
+from gridctl.control.maintenance.manager import MaintenanceManager
+from gridctl.control.maintenance.node import NodeMaintenance
+from gridctl.control.maintenance.quarantine import QuarantineManager
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
 from gridctl.control.services import turn_for_ever
-from gridctl.control.slurm.manager import Scheduler
+from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
 from gridctl.home import Home
 from gridctl.journal.state import close_incident
@@ -44,46 +44,46 @@ class Controller:
         self.fleet: FleetState = FleetState(
             home,
             read_only=read_only,
-            on_policy=lambda policy: self.sentinel.follow(detect_policy(policy)),
+            on_policy=lambda policy: self.monitor.follow(detect_policy(policy)),
             on_lease_lost=lambda code, text: self.runs.halt(code, text),
         )
         fleet = self.fleet
-        self.sentinel: Sentinel = Sentinel(
+        self.monitor: IncidentMonitor = IncidentMonitor(
             fleet.ledger,
             fleet.steps,
             lambda incident, decision: self.autopilot.propose(incident, decision),
             detect_policy(fleet.policy),
         )
-        self.assessor = Assessor(fleet, self.sentinel)
-        self.herald = Herald(fleet)
-        self.notary = Notary(home, fleet.ledger)
-        self.curator = Curator(fleet)
-        self.alarm = Alarm(fleet.poll, lambda: self.sentinel.nodes_changed(fleet.nodes.values()))
-        self.witnesses = Witnesses(fleet.agents, self.sentinel.unheard_s)
-        self.introducer = Introducer(fleet.agents)
+        self.assessor = Assessor(fleet, self.monitor)
+        self.notifier = Notifier(fleet)
+        self.signer = JournalSigner(home, fleet.ledger)
+        self.checkpoint_manager = CheckpointManager(fleet)
+        self.alarm = PollTimer(fleet.poll, lambda: self.monitor.nodes_changed(fleet.nodes.values()))
+        self.peer_probes = PeerProbes(fleet.agents, self.monitor.unheard_s)
+        self.preconnector = Preconnector(fleet.agents)
         self.taps = Taps(self._heard)
-        self.keeper = Keeper(home, self.taps)
-        self.followers = Followers(fleet.agents, self.taps.feed)
+        self.keeper = TelemetryArchiver(home, self.taps)
+        self.followers = NodeStreams(fleet.agents, self.taps.feed)
 
-        spares = partial(candidates, fleet, self.sentinel, self.assessor)
-        planner = Planner(fleet, self.sentinel, self.assessor, spares)
-        self.runs: RunManager = RunManager(fleet, planner, self.sentinel)
+        spares = partial(candidates, fleet, self.monitor, self.assessor)
+        planner = Planner(fleet, self.monitor, self.assessor, spares)
+        self.runs: RunManager = RunManager(fleet, planner, self.monitor)
         self.autopilot: Autopilot = Autopilot(fleet, self.assessor, self.runs)
-        self.scheduler = Scheduler(fleet, spares)
+        self.scheduler = SlurmManager(fleet, spares)
 
         plans, quarantine = MaintenancePlans(fleet, self.scheduler), QuarantineRecords(fleet)
         visitor = partial(
-            Visitor, fleet, plans, quarantine, self.runs, self.scheduler, self.sentinel, self.followers
+            NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.followers
         )
-        self.maintainer = Maintainer(fleet, plans, quarantine, visitor)
-        self.warden = Warden(fleet, plans, quarantine)
+        self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, visitor)
+        self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self._turning: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Begins to ask the nodes and to follow those that answer; waits for the first answers."""
         for run, (plan, _) in self.fleet.ledger.runs.items():
             known = self.fleet.ledger.plans[plan]
-            self.sentinel.expect(known.handover, known.incident, run)
+            self.monitor.expect(known.handover, known.incident, run)
         self.fleet.poll.keep(self.fleet.config.node)
         await self.fleet.poll.first()
         self.keeper.start()
@@ -96,12 +96,12 @@ class Controller:
             ),
             ("taking up what was interrupted", self.autopilot.take_up),
             ("watching the time", self._let_time_pass),
-            ("telling people", self.herald.turn),
-            ("signing the journal", self.notary.turn),
-            ("looking after checkpoints", self.curator.turn),
+            ("telling people", self.notifier.turn),
+            ("signing the journal", self.signer.turn),
+            ("looking after checkpoints", self.checkpoint_manager.turn),
             ("telling Slurm of cordons", self.scheduler.turn),
-            ("walking maintenances", self.maintainer.turn),
-            ("keeping quarantines", self.warden.turn),
+            ("walking maintenances", self.maintenance_manager.turn),
+            ("keeping quarantines", self.quarantine_manager.turn),
             ("keeping the history", self.keeper.turn),
         )
         self._turning = asyncio.create_task(turn_for_ever(parts, POLL_S))
@@ -119,49 +119,49 @@ class Controller:
         """Lets go of everything. Runs in hand stay as they are in the journal: interrupted."""
         if self._turning:
             self._turning.cancel()
-        await self.maintainer.close()  # before the runs, which it would take up again
-        await self.warden.close()
+        await self.maintenance_manager.close()  # before the runs, which it would take up again
+        await self.quarantine_manager.close()
         await self.runs.close()
         if self._turning:
             await asyncio.gather(self._turning, return_exceptions=True)
-        await self.herald.close()
-        await self.curator.close()
+        await self.notifier.close()
+        await self.checkpoint_manager.close()
         await self.scheduler.close()
         await self.fleet.poll.close()
-        await self.witnesses.close()
-        await self.introducer.close()
+        await self.peer_probes.close()
+        await self.preconnector.close()
         await self.followers.close()
         await self.alarm.close()
         await self.keeper.close()
-        await self.sentinel.close()
+        await self.monitor.close()
         await self.fleet.agents.close()
         self.fleet.ledger.close()
 
     def _heard(self, record: StreamRecord) -> None:
         self.alarm.feed(record)
         self.fleet.devices.feed(record)
-        self.sentinel.feed(record)
+        self.monitor.feed(record)
 
     async def _follow(self) -> None:
         self.fleet.refresh()
-        self.sentinel.nodes_changed(self.fleet.nodes.values())
+        self.monitor.nodes_changed(self.fleet.nodes.values())
         self.followers.keep(self.fleet.nodes)
         if not self.fleet.read_only:
-            self.introducer.turn(self.fleet.nodes)
+            self.preconnector.turn(self.fleet.nodes)
         journal_facts(self.fleet.ledger, self.fleet.devices, self.fleet.nodes.values())
 
     async def _tend_trust(self) -> None:
-        for act in self.fleet.trustee.acts():
+        for act in self.fleet.tls_identity.acts():
             if tuple(act["key"]) not in self.fleet.ledger.said:
                 self.fleet.ledger.append("audit", act)
-        await self.fleet.trustee.turn(
+        await self.fleet.tls_identity.turn(
             self.fleet.agents, list(self.fleet.nodes.values()), read_only=bool(self.fleet.read_only)
         )
 
     async def _let_time_pass(self) -> None:
-        self.witnesses.turn(self.fleet.nodes)
+        self.peer_probes.turn(self.fleet.nodes)
         self.fleet.ledger.settle()
-        self.sentinel.tick()
+        self.monitor.tick()
         self.assessor.turn()
         for incident in self.fleet.ledger.incidents.forgotten(time.time(), self.fleet.ledger.plans):
             close_incident(self.fleet.ledger, incident.id, "no plan of it was applied, and all have expired")

@@ -12,10 +12,10 @@ from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.detect.hardware.gpu import Cleared, Device
 from gridctl.detect.hardware.gpu_log import KernelLog, suppressed, told_late
-from gridctl.detect.hardware.host_log import Surroundings
+from gridctl.detect.hardware.host_log import HostLog
 from gridctl.detect.hardware.job_log import printed
 from gridctl.detect.hardware.memory import Memory
-from gridctl.detect.hardware.repeats import Relapses
+from gridctl.detect.hardware.repeats import RepeatFaults
 from gridctl.detect.hardware.stale import Stale
 from gridctl.detect.hardware.thresholds import Levels
 from gridctl.detect.liveness.heartbeat import gone, unheard
@@ -72,7 +72,7 @@ class NodeWatch:
         #: When something was last said that may end a job, by the reader's clock.
         self.explained_unix_s = float("-inf")
         self._stale = Stale()
-        self._relapses = Relapses()
+        self._relapses = RepeatFaults()
         self._forget()
 
     def _forget(self) -> None:
@@ -236,16 +236,16 @@ class NodeWatch:
             if not isinstance(found, Cleared):
                 yield found if isinstance(found, Suppressed) else suppressed(found, because, rule="stale")
 
-    def _surroundings(self) -> Surroundings:
+    def _surroundings(self) -> HostLog:
         window_s = self._policy.thresholds.chain.window_s
-        return Surroundings(self.facts.name, self._device_of, self.findings, window_s)
+        return HostLog(self.facts.name, self._device_of, self.findings, window_s)
 
     def _noted(self, t_unix_s: float, action: str) -> None:
         """A person's hold lasts until its own end; whoever ends it says that the node is sound."""
         if self.holds.noted(t_unix_s, action):
             self._forget()
             self._stale.repaired(t_unix_s)
-            self._relapses = Relapses()
+            self._relapses = RepeatFaults()
 
     def _sample(self, t_unix_s: float, name: str, v: dict[str, Any]) -> Iterable[Finding | Cleared]:
         values = v.get("v")

@@ -14,7 +14,7 @@ from gridctl.model.maintenance import Case, Maintenance, Visit
 from gridctl.model.plans import Gate
 
 
-class Book:
+class MaintenanceRecords:
     """Everything that a controller needs to go on where another has ended."""
 
     def __init__(self) -> None:

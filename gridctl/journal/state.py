@@ -14,7 +14,7 @@ from gridctl.detect.job.dead_ranks import Death
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
-from gridctl.journal.maintenance import Book
+from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Incident, Run
@@ -27,7 +27,7 @@ from gridctl.runbook.engine.progress import Progress
 POLICY = "policy"
 
 
-class Ledger:
+class JournalState:
     """The only writer of the home's journal. Raises `GridctlError` if another one is at work."""
 
     def __init__(self, home: Home, actor: str) -> None:
@@ -46,7 +46,7 @@ class Ledger:
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.drains: dict[str, dict[str, Any]] = {}  #: node -> how Slurm was told of its cordon
         self.marks = Marks()
-        self.upkeep = Book()
+        self.upkeep = MaintenanceRecords()
         self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
         self.said: set[tuple[Any, ...]] = set()  #: what was journaled of the stream: never twice
@@ -231,7 +231,7 @@ class Ledger:
         return (run for run, (_, state) in self.runs.items() if state.state not in ENDS)
 
 
-def close_incident(ledger: Ledger, incident: str, why: str) -> None:
+def close_incident(ledger: JournalState, incident: str, why: str) -> None:
     """The reason of an incident is gone. Raises `Refused` if the journal cannot be written."""
     found = ledger.incidents.get(incident)
     if found and found.state == "open":

@@ -1,4 +1,4 @@
-"""The nodes' agents, over HTTPS with client certificates (docs/architecture.md, "Contracts")."""
+"""The nodes' agents, over HTTPS with client certificates (docs/api.md)."""
 
 import ssl
 from collections.abc import AsyncIterator, Callable

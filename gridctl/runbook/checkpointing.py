@@ -11,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, several
 from gridctl.model.plans import Call, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.replication import buddies
 from gridctl.runbook.swap.selection import members_of, status_of
 
@@ -93,7 +93,7 @@ def in_words(schedule: Schedule) -> str:
 
 def build(
     job: Job, new: Checkpointing, nodes: Mapping[str, Node], report: SessionReport, escrow: str
-) -> Errand:
+) -> JobCommand:
     """`report`: of any rank. `escrow`: where its key is. Raises `Refused`."""
     members, schedule = members_of(job, nodes), new.schedule
     names = {member.node for member in members}
@@ -108,7 +108,7 @@ def build(
             raise Refused("not-now", f"{job.name} takes no checkpoints")
         wanted = replace(wanted, schedule=replace(job.checkpointing.schedule, every_steps=0, every_s=0.0))
         stop = steps(job.name, members, nodes, wanted, strict=False)[1:]
-        return Errand(members=members, steps=stop, notes=["those that it has taken stay"])
+        return JobCommand(members=members, steps=stop, notes=["those that it has taken stay"])
     if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
         text = (
             f"{width} fragments take as many nodes, {_FRAGMENTS_MAX} at most, and {job.name} has {len(names)}"
@@ -127,4 +127,6 @@ def build(
     if not (schedule.erasure_each or schedule.object_each):
         lost = "a lost disk and its buddy's reboot" if schedule.memory_each else "one lost disk"
         notes.append(f"with {lost} all are lost: see --erasure-each and --object-each")
-    return Errand(members=members, steps=steps(job.name, members, nodes, wanted, strict=True), notes=notes)
+    return JobCommand(
+        members=members, steps=steps(job.name, members, nodes, wanted, strict=True), notes=notes
+    )

@@ -9,7 +9,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, at_work
 from gridctl.model.plans import Call, Request, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import status_of
 
 
@@ -37,7 +37,7 @@ def lost_share(counts: Sequence[int], rank: int, speed: float) -> float:
     return 1 - math.ceil(sum(counts) / len(counts)) / longest
 
 
-def shares(request: Request, members: list[Member], own: SessionReport, peer: SessionReport) -> Errand:
+def shares(request: Request, members: list[Member], own: SessionReport, peer: SessionReport) -> JobCommand:
     """`own`: of the slow rank; without one (-1) the shares become even again. Raises `Refused`."""
     job, rank, now = request.job, request.rank, own.portions
     if not now:
@@ -67,10 +67,10 @@ def shares(request: Request, members: list[Member], own: SessionReport, peer: Se
         deadline_s=deadline_s + 15.0,
     )
     bits = "the same batch and an unbiased gradient, but summed in another order: not bit-identical"
-    return Errand(members=members, steps=[step], notes=[*notes, bits])
+    return JobCommand(members=members, steps=[step], notes=[*notes, bits])
 
 
-def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Errand:
+def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> JobCommand:
     """Without a limit, the GPUs get back what they had before their first cap. Raises `Refused`."""
     capped, limit_w = {its.device: its for its in status_of(node).power_caps}, request.limit_w
     uuids = {device: its.uuid for device, its in capped.items()}
@@ -96,10 +96,10 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Er
         inverse=[call(device, capped[device].limit_w if device in capped else 0.0) for device in devices],
     )
     if not limit_w:
-        return Errand(members=[], steps=[step], notes=["a limit that somebody else has set since stays"])
+        return JobCommand(members=[], steps=[step], notes=["a limit that somebody else has set since stays"])
     drawn_w = max(number(samples[device].values.get("power_w")) or 0.0 for device in devices)
     back = f"it stays until a reboot, or `gridctl degrade power {node.name} --restore`"
-    return Errand(members=[], steps=[step], notes=[_cost_of_a_cap(limit_w, drawn_w), back])
+    return JobCommand(members=[], steps=[step], notes=[_cost_of_a_cap(limit_w, drawn_w), back])
 
 
 def _cost_of_a_cap(limit_w: float, drawn_w: float) -> str:

@@ -9,14 +9,14 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank
 from gridctl.model.plans import Request, Step
 from gridctl.runbook.engine.calls import GONE, to_session
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import member_of
 
 #: A job hangs once no step has ended for so many of its usual ones, and for so long.
 HANGS_STEPS, HANGS_S = 5, 3.0
 
 
-def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> Errand:
+def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
     """Raises `Refused` unless the job hangs, and would stand."""
     node = nodes[request.node]
     there = [r for r in job.ranks if r.node == node.name and request.rank in (-1, r.rank)]
@@ -44,7 +44,7 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> Errand:
         "ranks that wait outside of an attempt (in an evaluation, at a checkpoint) end instead of standing",
         f"afterwards: gridctl recover node {node.name}{'' if node.reachable else ' --assume-dead'}",
     ]
-    return Errand(members=members, steps=[Step(name="fence", text=text, calls=calls)], notes=notes)
+    return JobCommand(members=members, steps=[Step(name="fence", text=text, calls=calls)], notes=notes)
 
 
 def _quiet_s(rank: Rank, node: Node) -> float:

@@ -14,7 +14,7 @@ from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal
 
 
-class Errand(msgspec.Struct, frozen=True, kw_only=True):
+class JobCommand(msgspec.Struct, frozen=True, kw_only=True):
     """What such a runbook has to say."""
 
     members: list[Member]

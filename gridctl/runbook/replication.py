@@ -10,7 +10,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
 from gridctl.model.plans import Call, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import members_of
 
 
@@ -57,7 +57,7 @@ def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted
 
 def build(
     job: Job, cadence: Cadence, nodes: Mapping[str, Node], report: SessionReport, series: str
-) -> Errand:
+) -> JobCommand:
     """`report`: of any rank. `series`: for a job that has none yet. Raises `Refused`."""
     members = members_of(job, nodes)
     every = cadence.memory_steps
@@ -96,17 +96,17 @@ def build(
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
             notes.append(f"no snapshots go to {tier} any more: --{tier}-every keeps that")
     wanted = replace(before, cadence=cadence)
-    return Errand(members=members, steps=steps(job.name, members, nodes, wanted), notes=notes)
+    return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted), notes=notes)
 
 
-def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> Errand:
+def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:
     if job.replication is None:
         raise Refused("not-now", f"{job.name} takes no snapshots")
     series = job.replication.series
     stop = [to_session(m, "job.replicate", job.name, plain(Replication(series, Cadence()))) for m in members]
     names = sorted({member.node for member in members})
     free = [to_node(nodes[name], "snapshot.free", job.name, {"series": series}) for name in names]
-    return Errand(
+    return JobCommand(
         members=members,
         steps=[
             Step(name="replicate", text="no rank takes snapshots any more", calls=stop),

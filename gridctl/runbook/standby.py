@@ -9,7 +9,7 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, Rank, jobs, spares
 from gridctl.model.plans import Request, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import member_of
 from gridctl.runbook.swap.spares import standbys_of
 
@@ -49,7 +49,7 @@ def callees(nodes: Mapping[str, Node]) -> dict[str, set[str]]:
     return found
 
 
-def drop(request: Request, nodes: Mapping[str, Node]) -> Errand:
+def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
     """Also one whose job is over. Raises `Refused`."""
     found = [
         (spare, its)
@@ -72,7 +72,7 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> Errand:
         for s, _ in found
         if not s.seat.managed
     ]
-    return Errand(
+    return JobCommand(
         members=members,
         steps=[
             Step(name="retire", text="the standby's process ends; training goes on", calls=retire),

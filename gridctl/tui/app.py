@@ -21,8 +21,8 @@ from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.model.live import Live
 from gridctl.model.live_state import Picture
 from gridctl.tui.actions.commands import Commands
-from gridctl.tui.actions.flow import Acting
-from gridctl.tui.actions.palette import Ours
+from gridctl.tui.actions.flow import ActionFlow
+from gridctl.tui.actions.palette import PaletteProvider
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
 from gridctl.tui.data.feed import Feed, Lost, Lull, Told, in_thread
 from gridctl.tui.data.navigation import Trail
@@ -32,7 +32,7 @@ from gridctl.tui.settings.preferences import Seat
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
 from gridctl.tui.terminal.monochrome import Colourless, Letters
-from gridctl.tui.terminal.screen_diff import GlassApp
+from gridctl.tui.terminal.screen_diff import ScreenDiffApp
 from gridctl.tui.typeahead import at_once
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
@@ -60,11 +60,11 @@ OLD_S = 3.0
 _NAME_CELLS, _WHY_CELLS = 24, 60
 
 
-class ConsoleApp(GlassApp, inherit_bindings=False):
+class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     """`listen`: see `Feed`; `client`: a way to the controller, for one thread. `themes` by name, of
     which `seat` names one. `player`: what is shown first in the place of the fleet. `clock` gives seconds."""
 
-    COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {Ours}
+    COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {PaletteProvider}
     CSS = """
     Screen { overflow: hidden; layers: default above; }
     ContentSwitcher { height: 1fr; }
@@ -91,7 +91,7 @@ class ConsoleApp(GlassApp, inherit_bindings=False):
         self.player = player
         self.seat = seat or Seat()
         self.clock = clock
-        self.acting = Acting(self, self.seat.who, self.seat.why_not)
+        self.acting = ActionFlow(self, self.seat.who, self.seat.why_not)
         self.commands = Commands(self, self.acting)
         self.client = client
         self._told_s, self._counted = 0.0, ""

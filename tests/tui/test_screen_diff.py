@@ -10,7 +10,7 @@ from rich.segment import Segment
 from rich.style import Style
 from textual.strip import Strip
 
-from gridctl.tui.terminal.screen_diff import Glass
+from gridctl.tui.terminal.screen_diff import ScreenDiff
 
 WIDTH, HEIGHT = 12, 2
 CONSOLE = Console(color_system="truecolor")
@@ -29,7 +29,7 @@ def shown(sent: str) -> list[list[Any]]:
 
 @given(st.lists(st.dictionaries(st.integers(0, HEIGHT - 1), LINES), max_size=6))
 def test_like_sending_everything(frames: list[dict[int, Strip]]) -> None:
-    glass, little, everything = Glass(), "", ""
+    glass, little, everything = ScreenDiff(), "", ""
     for frame in frames:
         little += glass.send([(y, 0, strip) for y, strip in frame.items()], CONSOLE)
         everything += "".join(f"\x1b[{y + 1};1H{strip.render(CONSOLE)}" for y, strip in frame.items())
@@ -41,7 +41,7 @@ def test_pieces_of_lines_come_and_come_again(lines: list[Strip], data: st.DataOb
     """As where a question lies over a table, and is gone again."""
     plain = [line for line in lines if line.text.isascii()] or [Strip.blank(WIDTH)]
     pieces = st.tuples(st.sampled_from(plain), st.integers(0, WIDTH - 1), st.integers(1, WIDTH))
-    glass, little, everything = Glass(), "", ""
+    glass, little, everything = ScreenDiff(), "", ""
     for line, x, cells in data.draw(st.lists(pieces, max_size=8)):
         strip = line.crop(0, min(cells, WIDTH - x))  # the same object for the same cells
         little += glass.send([(0, x, strip)], CONSOLE)
@@ -55,7 +55,7 @@ def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
             [(0, 0, Strip([Segment(first, RED), Segment("node"), Segment(last, RED)]))], CONSOLE
         )
 
-    glass = Glass()
+    glass = ScreenDiff()
     assert "node" in line("1", "2")
     assert line("1", "2") == ""
     assert line("3", "4") == "\x1b[38;2;255;0;0m\x1b[1;1H3\x1b[1;6H4\x1b[0m"
@@ -64,7 +64,7 @@ def test_what_stands_there_is_not_sent_until_it_is_forgotten() -> None:
 
 
 def test_a_name_that_is_wider_on_the_terminal_spoils_nothing_else() -> None:
-    glass, sent = Glass(), ""
+    glass, sent = ScreenDiff(), ""
     for name in ("n1", "👍🏽", "n2"):  # two cells by Rich, four by most terminals
         strip = Strip([Segment(name), Segment(" faulty", RED)])
         sent += glass.send([(0, 0, strip)], CONSOLE).replace("👍🏽", "wwww")

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 
 from gridagent.checkpoint import rpc
-from gridagent.checkpoint.server import Vault
+from gridagent.checkpoint.server import CheckpointServer
 from gridagent.home import Home
 
 if __name__ == "__main__":
@@ -18,6 +18,6 @@ if __name__ == "__main__":
         Path("/proc/self/autogroup").write_text(str(rpc.NICE))
     rpc.give_way()
     listener = socket.socket(fileno=int(sys.argv[2]))
-    threading.Thread(target=Vault(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
+    threading.Thread(target=CheckpointServer(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
     sys.stdin.read()
     os._exit(0)

@@ -30,7 +30,7 @@ def _verb(method: Callable[..., Any]) -> Callable[..., Any]:
     return method
 
 
-class Vault:
+class CheckpointServer:
     """What all connections have in common."""
 
     def __init__(self, home: Home) -> None:
@@ -47,7 +47,7 @@ class Vault:
 class _Caller:
     """One connection. Keys end with it: the data key that it writes under, those that it has redeemed."""
 
-    def __init__(self, vault: Vault, connection: socket.socket) -> None:
+    def __init__(self, vault: CheckpointServer, connection: socket.socket) -> None:
         self._vault, self._places, self._connection = vault, vault.places, connection
         self._writer = Writer(vault.places)
         self._memory, self._inode = memoryview(b""), 0

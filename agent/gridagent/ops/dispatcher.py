@@ -93,7 +93,7 @@ class RunEnd:
         return {}
 
 
-class Desk:
+class Dispatcher:
     """The node's operations. `effects` maps every kind to what carries it out."""
 
     def __init__(

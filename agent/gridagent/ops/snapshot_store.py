@@ -31,7 +31,7 @@ _FILE = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9]{1,18})\.snapshot")
 _SERIES = re.compile(r"[0-9a-f]{8,32}")
 
 
-class Shelf:
+class SnapshotStore:
     """Methods raise `OSError`; those that may touch the remote store belong into a thread."""
 
     def __init__(self, home: Home, config: AgentConfig) -> None:

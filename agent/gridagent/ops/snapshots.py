@@ -14,7 +14,7 @@ import msgspec
 from gridagent import identity
 from gridagent.errors import OpFailed, Refused
 from gridagent.ops import arguments
-from gridagent.ops.snapshot_store import MEMORY_KEPT, Shelf, writing
+from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, writing
 from gridagent.peers import OnlyTo
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
@@ -55,7 +55,9 @@ KINDS: dict[str, type[msgspec.Struct]] = {
 class Snapshots:
     """The effect of all `KINDS`; it also answers ranks, and other nodes."""
 
-    def __init__(self, shelf: Shelf, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path) -> None:
+    def __init__(
+        self, shelf: SnapshotStore, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path
+    ) -> None:
         self.shelf = shelf
         self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier

@@ -23,7 +23,7 @@ from gridagent.train import CONTEXT
 from gridagent.train.agent_link import LinkError
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
-from gridagent.train.collectives.fake_group import StandInGroup, install_rendezvous
+from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.context import numeric_facts
 from gridagent.train.handover.requests import refuse_other
 from gridagent.train.handover.startup_transfer import Receiver
@@ -100,7 +100,7 @@ def become(order: wire.Specialise) -> int:
         torch.set_num_threads(int(threads))
     backend.take_over()
     buckets = _buckets(order.buckets)
-    CONTEXT.registry.standin = lambda rank, size: StandInGroup(rank, size, buckets)
+    CONTEXT.registry.standin = lambda rank, size: FakeGroup(rank, size, buckets)
     fake_dcp.install(lambda: CONTEXT.registry.standin is not None)
     install_rendezvous(launch.world_size, launch.rank)
     try:

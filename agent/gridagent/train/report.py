@@ -12,12 +12,12 @@ from gridagent.train.script.watch import Report
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
 from gridagent.train.step.eligibility import unsupported_library
-from gridagent.train.step.rebalance import Portioning
+from gridagent.train.step.rebalance import Rebalancer
 
 
 def describe(
     parts: Parts,
-    portioning: Portioning,
+    portioning: Rebalancer,
     *,
     buckets: str,
     unverified: list[str],

@@ -37,7 +37,7 @@ from gridagent.train.exit import close_at_exit, say
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
-from gridagent.train.handover.standby import Shadows
+from gridagent.train.handover.standby import Standbys
 from gridagent.train.hello import hello_of
 from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.replication.snapshots import Snapshots
@@ -48,7 +48,7 @@ from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.ddp import show_buckets
-from gridagent.train.step.rebalance import Portioning
+from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
 
@@ -93,9 +93,9 @@ class Session:
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self.loops = Loops()
         self.script = ScriptWatch(self, self.state)
-        self.snapshots, self.saver, self.portioning = Snapshots(runtime), Saver(runtime), Portioning(runtime)
+        self.snapshots, self.saver, self.portioning = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
         self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.settle)
-        self.shadows = Shadows(runtime, self.feeds, self.attempts)
+        self.shadows = Standbys(runtime, self.feeds, self.attempts)
         self.sharing = Shares(runtime, self.attempts.memory)
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(

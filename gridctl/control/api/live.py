@@ -79,13 +79,13 @@ class Pictures:
 
     def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
         """New ones of nodes whose state, verdict or findings have changed, and of those whose turn it is."""
-        sentinel, devices = self._controller.sentinel, self._controller.fleet.devices
+        monitor, devices = self._controller.monitor, self._controller.fleet.devices
         waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING}
         unclosed = {incident.node: incident.id for incident in self._controller.fleet.ledger.incidents.open()}
         before, self._grounds = self._grounds, {}
         for node in nodes:
             name = node.name
-            verdict, findings = sentinel.verdict(name), sentinel.findings(name)
+            verdict, findings = monitor.verdict(name), monitor.findings(name)
             incident, spare = unclosed.get(name, ""), waiting.get(name, "")
             self._grounds[name] = _Grounds(state_of(node), verdict, findings, incident, spare)
         changed = {name for name, its in self._grounds.items() if before.get(name) != its}

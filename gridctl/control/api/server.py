@@ -1,4 +1,4 @@
-"""The controller's socket: HTTP over a Unix socket, for the faces (docs/architecture.md, "Contracts")."""
+"""The controller's socket: HTTP over a Unix socket, for the faces (docs/api.md)."""
 
 import asyncio
 import logging
@@ -159,7 +159,7 @@ class Service:
     def _findings(self, node: str) -> list[Finding]:
         if node not in self._controller.fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
-        return self._controller.sentinel.findings(node)
+        return self._controller.monitor.findings(node)
 
     async def _events(self, request: web.Request) -> web.StreamResponse:
         try:
@@ -215,7 +215,9 @@ class Service:
     async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
         wish = await _body(request, Wish)
-        return _json(await _to_the_end(self._controller.curator.answer(request.match_info["verb"], wish)))
+        return _json(
+            await _to_the_end(self._controller.checkpoint_manager.answer(request.match_info["verb"], wish))
+        )
 
     async def _slurm(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
@@ -225,7 +227,11 @@ class Service:
     async def _upkeep(self, request: web.Request) -> web.StreamResponse:
         controller, wish = self._controller, await _body(request, UpkeepWish)
         controller.fleet.refresh()
-        asked = controller.maintainer if request.match_info["what"] == "maintain" else controller.warden
+        asked = (
+            controller.maintenance_manager
+            if request.match_info["what"] == "maintain"
+            else controller.quarantine_manager
+        )
         return _json(await _to_the_end(asked.answer(request.match_info["verb"], wish)))
 
     async def _latency(self, request: web.Request) -> web.StreamResponse:
@@ -272,16 +278,16 @@ class Service:
         return _json(await _to_the_end(self._controller.runs.uncordon(request.match_info["name"], gate)))
 
     async def _notify(self, request: web.Request) -> web.StreamResponse:
-        return _json(self._controller.herald.status())
+        return _json(self._controller.notifier.status())
 
     async def _silence(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.may_act()
-        return _json(self._controller.herald.silence(await _body(request, SilenceWanted)))
+        return _json(self._controller.notifier.silence(await _body(request, SilenceWanted)))
 
     async def _unsilence(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.may_act()
         gate = await _body(request, Gate)
-        return _json(self._controller.herald.unsilence(request.match_info["id"], gate.who, gate.reason))
+        return _json(self._controller.notifier.unsilence(request.match_info["id"], gate.who, gate.reason))
 
     async def _end(self, request: web.Request) -> web.StreamResponse:
         self._stop.set()

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 import msgspec
 
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.trust import TrustError
 from gridctl.trust.checkpoints import AuditKey, account, append
 
@@ -22,10 +22,10 @@ PATIENCE_S = 10.0
 log = logging.getLogger("gridctl.control")
 
 
-class Notary:
+class JournalSigner:
     """One for each controller. Without the key nothing is signed; `gridctl audit checkpoint` makes it."""
 
-    def __init__(self, home: Home, ledger: Ledger, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, home: Home, ledger: JournalState, clock: Callable[[], float] = time.monotonic) -> None:
         self._home, self._ledger = home, ledger
         self._clock = clock
         self._due_s = clock() + FIRST_S

@@ -26,7 +26,7 @@ BUSY = 5000
 log = logging.getLogger("gridctl.control")
 
 
-class Keeper:
+class TelemetryArchiver:
     """One for each controller. Never raises for a disk that is full."""
 
     def __init__(self, home: Home, taps: Taps, clock: Callable[[], float] = time.monotonic) -> None:

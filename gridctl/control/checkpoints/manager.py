@@ -31,7 +31,7 @@ _DROP_S = 600.0
 log = logging.getLogger("gridctl.control")
 
 
-class Curator:
+class CheckpointManager:
     """One for each controller. Raises `Refused`."""
 
     def __init__(self, fleet: FleetState) -> None:

@@ -7,10 +7,10 @@ from typing import Any
 from gridagent.wire import FreezeRequest
 from gridctl.config import load_fleet
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.tls import Trustee
+from gridctl.control.fleet.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Gate
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
@@ -45,7 +45,7 @@ def relayed(scope: str, answers: Sequence[Mapping[str, str]], unasked: Iterable[
 
 
 async def spread(
-    agents: Agents, ledger: Ledger, request: FreezeRequest, urls: Mapping[str, str]
+    agents: Agents, ledger: JournalState, request: FreezeRequest, urls: Mapping[str, str]
 ) -> list[dict[str, str]]:
     """Journals a freeze or thaw and relays it. Raises `Refused`: to set going again needs the journal."""
     what = "freeze" if request.frozen else "thaw"
@@ -60,7 +60,7 @@ async def spread(
     return answers
 
 
-async def relay_missed(agents: Agents, ledger: Ledger, nodes: Mapping[str, Node]) -> None:
+async def relay_missed(agents: Agents, ledger: JournalState, nodes: Mapping[str, Node]) -> None:
     """To those that answer again. Raises `Refused` for the journal."""
     for scope, missed in list(ledger.missed.items()):
         back = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
@@ -71,7 +71,7 @@ async def relay_missed(agents: Agents, ledger: Ledger, nodes: Mapping[str, Node]
                 ledger.append("audit", outcome)
 
 
-def _is_news(ledger: Ledger, outcome: dict[str, Any]) -> bool:
+def _is_news(ledger: JournalState, outcome: dict[str, Any]) -> bool:
     return bool(outcome["refused"]) or set(outcome["missed"]) != ledger.missed.get(outcome["scope"], set())
 
 
@@ -86,13 +86,15 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
         urls = {node.name: node.url for node in load_fleet(home).node}
         names = {url: name for name, url in urls.items()}
         try:
-            trustee = Trustee(home.trust)
+            tls_identity = TlsIdentity(home.trust)
         except (IdentityError, OSError) as error:
             raise ConfigError(str(error)) from None
-        if why := trustee.may_only_look:
+        if why := tls_identity.may_only_look:
             raise Refused("read-only", f"nothing was frozen: {why}")
         agents = Agents(
-            trustee.context, lambda url, tls: trustee.check(tls, names.get(url, "")), trustee.flaw
+            tls_identity.context,
+            lambda url, tls: tls_identity.check(tls, names.get(url, "")),
+            tls_identity.flaw,
         )
         try:
             return await relay(agents, request, urls)

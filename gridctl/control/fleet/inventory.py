@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from gridagent.wire import NodeStatus
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 
@@ -14,7 +14,7 @@ _ON = ("training", "standing")
 WRITTEN_A_TURN = 64
 
 
-def journal_facts(ledger: Ledger, devices: DeviceLog, nodes: Iterable[Node]) -> None:
+def journal_facts(ledger: JournalState, devices: DeviceLog, nodes: Iterable[Node]) -> None:
     """Writes down what is new of the nodes that answer, of so many at a time as `WRITTEN_A_TURN`.
 
     Raises `Refused` if the journal cannot be written.

@@ -28,7 +28,7 @@ def witnesses_of(silent: Node, heard: Sequence[Node]) -> list[Node]:
     return [*near[:1], *far, *near[1:]][:WITNESSES]
 
 
-class Witnesses:
+class PeerProbes:
     """`unheard_s`: for how long nothing was heard of a node; infinite for one that never spoke."""
 
     def __init__(self, agents: Agents, unheard_s: Callable[[str], float]) -> None:

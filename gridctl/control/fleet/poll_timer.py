@@ -14,7 +14,7 @@ from gridctl.model.fleet import Node, jobs
 _AGAIN_S = 0.1
 
 
-class Alarm:
+class PollTimer:
     """`changed` is called once the job stands as a whole."""
 
     def __init__(self, poll: Poll, changed: Callable[[], None]) -> None:

@@ -17,7 +17,7 @@ from gridctl.runbook.standby import callees
 AGAIN_S = INTRODUCED_S / 3
 
 
-class Introducer:
+class Preconnector:
     """A fleet without standbys is told nothing."""
 
     def __init__(self, agents: Agents) -> None:

@@ -10,10 +10,10 @@ from gridctl.config import load_fleet, load_policy
 from gridctl.control.fleet.lease import FleetLease
 from gridctl.control.fleet.poller import Poll
 from gridctl.control.fleet.step_cache import StepLog
-from gridctl.control.fleet.tls import Trustee
+from gridctl.control.fleet.tls import TlsIdentity
 from gridctl.errors import ConfigError, Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
@@ -47,10 +47,10 @@ class FleetState:
         self.config = load_fleet(home)
         self.policy = load_policy(home)
         self._read_only = read_only or self.config.fleet.read_only
-        self.trustee = Trustee(home.trust)
-        self.agents = Agents(self.trustee.context, self._check_peer, self.trustee.flaw)
+        self.tls_identity = TlsIdentity(home.trust)
+        self.agents = Agents(self.tls_identity.context, self._check_peer, self.tls_identity.flaw)
         holder = _holder(home)
-        self.ledger = Ledger(home, holder)
+        self.ledger = JournalState(home, holder)
         self.lease = FleetLease(self.agents, holder, lambda: self.urls, on_lease_lost)
         self.poll = Poll(self.agents)
         self.steps = StepLog()
@@ -67,7 +67,7 @@ class FleetState:
     @property
     def read_only(self) -> str:
         """Why this controller changes nothing; empty where it acts."""
-        return "it is read-only" if self._read_only else self.trustee.may_only_look
+        return "it is read-only" if self._read_only else self.tls_identity.may_only_look
 
     @property
     def nodes(self) -> dict[str, Node]:
@@ -125,7 +125,7 @@ class FleetState:
     def _check_peer(self, url: str, tls: Any) -> None:
         """Raises `AgentRefused` unless the node that fleet.toml has at `url` is at the other end."""
         name = next((name for name, its in self.urls.items() if its == url), "")
-        self.trustee.check(tls, name)
+        self.tls_identity.check(tls, name)
 
     def _reread_files(self) -> None:
         """Nodes that were enrolled since, another policy, a renewed certificate; unreadable ones again and
@@ -137,7 +137,7 @@ class FleetState:
         try:
             self.config, self.policy = load_fleet(self.home), load_policy(self.home)
             self._on_policy(self.policy)
-            self.trustee.reload()
+            self.tls_identity.reload()
         except ConfigError as error:
             self._misread = str(error)
         except (OSError, IdentityError) as error:  # half of a new pair, perhaps

@@ -22,7 +22,7 @@ TURN_S = 0.05
 log = logging.getLogger("gridctl.control")
 
 
-class Followers:
+class NodeStreams:
     """`feed` takes every record once; it may raise `Refused` where the journal cannot be written."""
 
     def __init__(self, agents: Agents, feed: Callable[[StreamRecord], None]) -> None:

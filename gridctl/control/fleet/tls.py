@@ -28,7 +28,7 @@ TEND_S = 3600.0
 log = logging.getLogger("gridctl.control")
 
 
-class Trustee:
+class TlsIdentity:
     """Works without the root key. Raises `IdentityError` where the trust folder is incomplete."""
 
     def __init__(self, trust: Path) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridctl.errors import Refused
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.runs import Act, Incident
 
 #: A record is read whole by everybody who reads the journal: what is larger belongs into a file, and a link.
@@ -20,7 +20,7 @@ VERDICTS = ("true_fault", "false_alarm", "unknown")
 _Record = tuple[str, dict[str, Any]]
 
 
-def act(ledger: Ledger, name: str, verb: str, its: Act) -> Incident:
+def act(ledger: JournalState, name: str, verb: str, its: Act) -> Incident:
     """The incident as it is then. Raises `Refused`; then nothing was written."""
     incident = ledger.incident(name)
     _check(verb, its)
@@ -54,12 +54,12 @@ def _changed(incident: Incident, its: Act, state: str, **more: str) -> _Record:
     return "incident", {**about, "job": incident.job, **said, **more}
 
 
-def _note(_: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _note(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     known = any((note["who"], note["reason"]) == (its.who, its.reason) for note in incident.notes)
     return None if known else _audit("note", incident, its)
 
 
-def _link(_: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _link(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     web = its.value.startswith(("https://", "http://"))
     if not web or not its.value.isprintable() or " " in its.value:
         raise Refused("bad-request", f"{its.value[:80]!a} is no address: write https://...")
@@ -67,19 +67,19 @@ def _link(_: Ledger, incident: Incident, its: Act) -> _Record | None:
     return None if known else _audit("link", incident, its)
 
 
-def _ack(_: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _ack(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     if incident.state != "open":
         raise Refused("not-now", f"{incident.id} is closed: there is nothing to take in hand")
     return None if incident.acked_by == its.who else _audit("ack", incident, its)
 
 
-def _assign(_: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _assign(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     if not its.value.strip():
         raise Refused("bad-request", "assign: to whom must be said")
     return None if incident.assigned_to == its.value else _audit("assign", incident, its)
 
 
-def _close(ledger: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _close(ledger: JournalState, incident: Incident, its: Act) -> _Record | None:
     """Also of one that is closed already: what it was is a person's to say, and often only later."""
     if its.value not in VERDICTS:
         raise Refused("bad-request", f"{its.value[:40]!a} is no verdict: {', '.join(VERDICTS)}")
@@ -88,11 +88,11 @@ def _close(ledger: Ledger, incident: Incident, its: Act) -> _Record | None:
     return None if same else _changed(incident, its, "closed", verdict=its.value)
 
 
-def _reopen(_: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _reopen(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     return None if incident.state == "open" else _changed(incident, its, "open")
 
 
-def _merge(ledger: Ledger, incident: Incident, its: Act) -> _Record | None:
+def _merge(ledger: JournalState, incident: Incident, its: Act) -> _Record | None:
     into = ledger.incident(its.value)
     if incident.merged_into == into.id:
         return None
@@ -110,13 +110,13 @@ def _merge(ledger: Ledger, incident: Incident, its: Act) -> _Record | None:
     return _changed(incident, its, "closed", merged_into=into.id)
 
 
-def _refuse_unended(ledger: Ledger, incident: Incident) -> None:
+def _refuse_unended(ledger: JournalState, incident: Incident) -> None:
     if unended := sorted(set(ledger.unended()).intersection(incident.runs)):
         run = unended[0]
         raise Refused("not-now", f"run {run} of {incident.id} has not ended: see `gridctl run show {run}`")
 
 
-VERBS: dict[str, Callable[[Ledger, Incident, Act], _Record | None]] = {
+VERBS: dict[str, Callable[[JournalState, Incident, Act], _Record | None]] = {
     "note": _note,
     "link": _link,
     "ack": _ack,

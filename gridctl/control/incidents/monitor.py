@@ -16,7 +16,7 @@ from gridctl.detect.ingest import Ingest
 from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, Standing
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
-from gridctl.journal.state import Ledger, close_incident
+from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.live import Saved
@@ -55,12 +55,12 @@ def watched(node: Node) -> WatchedNode:
     )
 
 
-class Sentinel:
+class IncidentMonitor:
     """Turns stream records into journal records. `propose` is called for a decision to swap."""
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: JournalState,
         steps: StepLog,
         propose: Callable[[Incident, Decision], Awaitable[bool]],
         policy: DetectPolicy | None = None,

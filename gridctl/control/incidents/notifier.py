@@ -46,7 +46,7 @@ class Trial(msgspec.Struct):
     text: str = ""
 
 
-class Herald:
+class Notifier:
     """One for each controller. A read-only one tells nobody: another controller may."""
 
     def __init__(self, fleet: FleetState) -> None:

@@ -19,7 +19,7 @@ from gridctl.assess.outlook import NodeRisk, outlook
 from gridctl.assess.rates import Base, base_of
 from gridctl.assess.risk import Known, indices, weights
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Finding
@@ -38,49 +38,49 @@ OURS = "gridctl"
 class Assessor:
     """Answers from the controller's present state; nothing is kept here."""
 
-    def __init__(self, fleet: FleetState, sentinel: Sentinel) -> None:
-        self._sentinel = sentinel
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
+        self._monitor = monitor
         self._fleet = fleet
         self._weights = weights()
 
     def all(self) -> list[NodeRisk]:
         """Of every node, by name."""
-        scene = _Scene(self._fleet, self._sentinel, time.time())
+        scene = _Scene(self._fleet, self._monitor, time.time())
         return [self._of(scene, name) for name in sorted(self._fleet.nodes)]
 
     def glance(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
         """Index, P(fault within 24 h) and what that rests on: as `all`, without the choice, which costs."""
-        scene = _Scene(self._fleet, self._sentinel, time.time())
+        scene = _Scene(self._fleet, self._monitor, time.time())
         return {name: self._glance(scene, name) for name in names}
 
     def judged(self, nodes: list[Node]) -> list[Node]:
         """These nodes with their verdicts and indices."""
-        glances, verdict = self.glance(node.name for node in nodes), self._sentinel.verdict
+        glances, verdict = self.glance(node.name for node in nodes), self._monitor.verdict
         return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=glances[n.name][0]) for n in nodes]
 
     def one(self, node: str) -> NodeRisk:
         """Raises `Refused` for a node that the fleet has not."""
         if node not in self._fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
-        return self._of(_Scene(self._fleet, self._sentinel, time.time()), node)
+        return self._of(_Scene(self._fleet, self._monitor, time.time()), node)
 
     def forecasts(self, names: Iterable[str]) -> dict[str, Forecast]:
         """The forecasts of these nodes of the fleet."""
-        scene = _Scene(self._fleet, self._sentinel, time.time())
+        scene = _Scene(self._fleet, self._monitor, time.time())
         return {name: scene.forecast(name) for name in names}
 
     def turn(self) -> None:
         """Writes down what changed in the choices about open incidents. Raises `Refused` if it cannot."""
         open_ones = [i for i in self._fleet.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
         if open_ones:
-            scene = _Scene(self._fleet, self._sentinel, time.time())
+            scene = _Scene(self._fleet, self._monitor, time.time())
             for incident in open_ones:
                 if incident.node in self._fleet.nodes:
                     self._weigh(scene, incident)
 
     def weigh(self, incident: Incident) -> Choice:
         """The choice about the node of an incident, journaled if it is another one than before."""
-        return self._weigh(_Scene(self._fleet, self._sentinel, time.time()), incident)
+        return self._weigh(_Scene(self._fleet, self._monitor, time.time()), incident)
 
     def _weigh(self, scene: "_Scene", incident: Incident) -> Choice:
         found = self._of(scene, incident.node, incident.job)
@@ -106,8 +106,8 @@ class Assessor:
 class _Scene:
     """The fleet at one moment: what is the same for all nodes is worked out once."""
 
-    def __init__(self, fleet: FleetState, sentinel: Sentinel, now_unix_s: float) -> None:
-        self._sentinel = sentinel
+    def __init__(self, fleet: FleetState, monitor: IncidentMonitor, now_unix_s: float) -> None:
+        self._monitor = monitor
         self.now_unix_s = now_unix_s
         self._fleet = fleet
         self._nodes = fleet.nodes
@@ -155,13 +155,13 @@ class _Scene:
         return self._fleet.ledger.record.node(name, self.now_unix_s)
 
     def verdict(self, name: str) -> str:
-        return "faulty" if name in self._decided else self._sentinel.verdict(name)
+        return "faulty" if name in self._decided else self._monitor.verdict(name)
 
     def forecast(self, name: str) -> Forecast:
         status = self._status(name)
         return forecast(
             self._base,
-            [f for f in self._sentinel.findings(name) if f.action != RECOVER],
+            [f for f in self._monitor.findings(name) if f.action != RECOVER],
             gpus=status.gpus if status else 0,
             node=self.history(name),
             faulty=self.verdict(name) == "faulty",
@@ -202,7 +202,7 @@ class _Scene:
 
     def findings(self, name: str, about: str = "") -> tuple[list[Finding], str]:
         """What is known of the node, and which job's standing is among it."""
-        found = self._sentinel.findings(name)
+        found = self._monitor.findings(name)
         stands = next((f.job for f in found if f.action == RECOVER and about in ("", f.job)), "")
         return [f for f in found if f.action != RECOVER or f.job == stands], stands
 
@@ -241,7 +241,7 @@ class _Scene:
         return 0, []
 
     def _is_quiet(self, name: str) -> bool:
-        return self.verdict(name) in ("healthy", "blind") and not self._sentinel.findings(name)
+        return self.verdict(name) in ("healthy", "blind") and not self._monitor.findings(name)
 
     def _pause_s(self, job: str) -> float:
         """From the newest plan for the job; before the first one the size of its state is not known."""

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.maintenance.node import Visitor
+from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, untouched
 from gridctl.errors import Refused
 from gridctl.model.fleet import several
@@ -28,7 +28,7 @@ _STEERS = {
 VERBS = ("list", "show", "plan", "replan", "apply", "done", *_STEERS)
 
 
-class Maintainer:
+class MaintenanceManager:
     """One for each controller. Raises `Refused`. All that it must remember is in the journal."""
 
     def __init__(
@@ -36,11 +36,11 @@ class Maintainer:
         fleet: FleetState,
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
-        new_visitor: Callable[[str, str], Visitor],
+        new_visitor: Callable[[str, str], NodeMaintenance],
     ) -> None:
         self._fleet, self._all = fleet, fleet.ledger.upkeep.maintenances
         self._plans, self._quarantine, self._new_visitor = plans, quarantine, new_visitor
-        self._visitors: dict[tuple[str, str], Visitor] = {}  #: by maintenance and node
+        self._visitors: dict[tuple[str, str], NodeMaintenance] = {}  #: by maintenance and node
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     async def answer(self, verb: str, wish: UpkeepWish) -> Any:
@@ -170,7 +170,7 @@ class Maintainer:
             self._tasks[its.id, visit.node] = asyncio.create_task(visitor.walk())
         return due
 
-    def _visitor(self, its: Maintenance, visit: Visit) -> Visitor:
+    def _visitor(self, its: Maintenance, visit: Visit) -> NodeMaintenance:
         if (key := (its.id, visit.node)) not in self._visitors:
             self._visitors[key] = self._new_visitor(*key)
         return self._visitors[key]

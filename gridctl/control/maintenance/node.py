@@ -20,13 +20,13 @@ from msgspec.structs import replace
 from gridagent.wire import LoadReport, NodeStatus, ResetReport
 from gridctl.assess import acceptance
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.fleet.streams import Followers
+from gridctl.control.fleet.streams import NodeStreams
 from gridctl.control.incidents import actions
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.operations import order
-from gridctl.control.slurm.manager import Scheduler
+from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import close_incident
 from gridctl.model.fleet import at_work, jobs
@@ -64,7 +64,7 @@ log = logging.getLogger("gridctl.control")
 Next = tuple[str, str]
 
 
-class Visitor:
+class NodeMaintenance:
     """`why`: what it waits for; `tries`: how often it has, in this phase."""
 
     def __init__(
@@ -73,15 +73,15 @@ class Visitor:
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
         runs: RunManager,
-        scheduler: Scheduler,
-        sentinel: Sentinel,
-        followers: Followers,
+        scheduler: SlurmManager,
+        monitor: IncidentMonitor,
+        followers: NodeStreams,
         maintenance: str,
         node: str,
     ) -> None:
         self._fleet, self._id, self._name = fleet, maintenance, node
         self._plans, self._quarantine, self._manager = plans, quarantine, runs
-        self._scheduler, self._sentinel, self._followers = scheduler, sentinel, followers
+        self._scheduler, self._monitor, self._followers = scheduler, monitor, followers
         self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
 
     async def walk(self) -> None:
@@ -229,8 +229,8 @@ class Visitor:
             if time.monotonic() > until_s:
                 raise _not_yet("the watchdog has not heard all that it has told")
             await asyncio.sleep(_LOOK_S)
-        if (verdict := self._sentinel.verdict(self._name)) in ("suspect", "faulty"):
-            found = [line for its in self._sentinel.findings(self._name) for line in its.why[:1]]
+        if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
+            found = [line for its in self._monitor.findings(self._name) for line in its.why[:1]]
             return "quarantined", f"the watchdog finds it {verdict} in its test: {'; '.join(found[:8])}"
         return (
             "returning",
@@ -248,7 +248,7 @@ class Visitor:
     async def _reopen(self) -> Next:
         fleet, visit = self._fleet, self._visit
         out = visit.cordoned or self._name in fleet.ledger.upkeep.cases
-        if out or self._sentinel.verdict(self._name) == "faulty":
+        if out or self._monitor.verdict(self._name) == "faulty":
             return "left", f"{visit.why}; its cordon stays as it is"
         return "left", visit.why + await self._open()
 

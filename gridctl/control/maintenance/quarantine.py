@@ -21,7 +21,7 @@ from gridctl.runbook.engine.calls import to_node
 VERBS = ("list", "add", "return", "release")
 
 
-class Warden:
+class QuarantineManager:
     """One for each controller. Raises `Refused`."""
 
     def __init__(self, fleet: FleetState, plans: MaintenancePlans, records: QuarantineRecords) -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from gridctl.assess.caps import HOUR_S
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.slurm.manager import Scheduler
+from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
 from gridctl.model.fleet import at_work
@@ -25,7 +25,7 @@ from gridctl.runbook.quarantine import hardware_of, not_replaced
 class MaintenancePlans:
     """Plan, confirm and journal maintenances. Raises `Refused`."""
 
-    def __init__(self, fleet: FleetState, scheduler: Scheduler) -> None:
+    def __init__(self, fleet: FleetState, scheduler: SlurmManager) -> None:
         self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.ledger.upkeep.maintenances
 
     async def scene(self) -> Scene:

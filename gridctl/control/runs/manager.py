@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.runs.cordons import uncordon
 from gridctl.control.runs.executor import Driver
 from gridctl.control.runs.planner import Planner
@@ -33,9 +33,9 @@ log = logging.getLogger("gridctl.control")
 class RunManager:
     """Starts a `Driver` for each run, one start at a time."""
 
-    def __init__(self, fleet: FleetState, planner: Planner, sentinel: Sentinel) -> None:
+    def __init__(self, fleet: FleetState, planner: Planner, monitor: IncidentMonitor) -> None:
         self._fleet, self._ledger = fleet, fleet.ledger
-        self._planner, self._sentinel = planner, sentinel
+        self._planner, self._monitor = planner, monitor
         self._drivers: dict[str, Driver] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
         self._applying = asyncio.Lock()
@@ -50,7 +50,7 @@ class RunManager:
     async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
         """Raises `Refused` with every blocker. `ask`: only these nodes are asked anew, not all."""
         self._fleet.refuse_unsound()
-        if why := self._fleet.trustee.may_only_look:
+        if why := self._fleet.tls_identity.may_only_look:
             raise Refused("forbidden", f"a plan asks the ranks themselves, which is for operators: {why}")
         return await self._planner.plan(request, ask)
 
@@ -146,7 +146,7 @@ class RunManager:
         driver = Driver(self._fleet, run, plan, who)
         self._drivers[run] = driver
         self._ledger.driven.add(run)
-        self._sentinel.expect(plan.handover, plan.incident, run)
+        self._monitor.expect(plan.handover, plan.incident, run)
         self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
         await asyncio.sleep(0)  # the run's first record
         if run not in self._ledger.runs:

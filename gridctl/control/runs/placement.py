@@ -11,7 +11,7 @@ from gridctl.assess.caps import DAY_S
 from gridctl.assess.spares import Candidate
 from gridctl.assess.topology import pairs, places
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.model.fleet import Node
 from gridctl.model.hostlist import expand
@@ -40,7 +40,7 @@ def placed(fleet: FleetState) -> list[Place]:
 
 
 def candidates(
-    fleet: FleetState, sentinel: Sentinel, assessor: Assessor, names: Iterable[str]
+    fleet: FleetState, monitor: IncidentMonitor, assessor: Assessor, names: Iterable[str]
 ) -> dict[str, Candidate]:
     """Those of these nodes that have ever answered."""
     forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
@@ -51,7 +51,7 @@ def candidates(
             found[name] = replace(
                 candidate(fleet.nodes[name]),
                 place=place,
-                verdict=sentinel.verdict(name),
+                verdict=monitor.verdict(name),
                 repaired_days_ago=None if repaired_h_ago is None else repaired_h_ago / 24,
                 faults_30d=len(record.faults_since(name, now_unix_s - 30 * DAY_S)),
                 p_24h=forecasts[name].p_24h,

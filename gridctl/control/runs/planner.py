@@ -18,7 +18,7 @@ from gridagent.wire import (
     Snapshot,
 )
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
 from gridctl.errors import Refused
@@ -28,7 +28,7 @@ from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby
 from gridctl.runbook.engine import gates
-from gridctl.runbook.job_command import Errand
+from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.plan import build
 from gridctl.runbook.swap.selection import Selection, located, members_of, refuse_if_fatal, select
@@ -42,9 +42,9 @@ class Planner:
     """Makes a plan for any runbook."""
 
     def __init__(
-        self, fleet: FleetState, sentinel: Sentinel, assessor: Assessor, candidates: Candidates
+        self, fleet: FleetState, monitor: IncidentMonitor, assessor: Assessor, candidates: Candidates
     ) -> None:
-        self._fleet, self._sentinel, self._assessor, self._candidates = fleet, sentinel, assessor, candidates
+        self._fleet, self._monitor, self._assessor, self._candidates = fleet, monitor, assessor, candidates
 
     async def plan(self, request: Request, ask: set[str] | None = None) -> Plan:
         """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written.
@@ -113,21 +113,21 @@ class Planner:
             now_unix_s=time.time(),
             rates=self._fleet.ledger.cut_rates(),
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
-            warnings=self._sentinel.warnings(job),
+            warnings=self._monitor.warnings(job),
         )
 
 
 async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, Node]) -> Plan:
     if request.runbook == "standby-drop":
-        errand = standby.drop(request, nodes)
-        request = msgspec.structs.replace(request, node=errand.members[0].node)
+        job_command = standby.drop(request, nodes)
+        request = msgspec.structs.replace(request, node=job_command.members[0].node)
     elif request.runbook == "power-cap":
         if (node := nodes.get(request.node)) is None:
             raise Refused(
                 "unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them"
             )
         refuse_if_fatal(list(preflight.of_node(node, "", fleet.policy)))
-        errand = degrade.power_cap(request, node, fleet.devices.of(node.name))
+        job_command = degrade.power_cap(request, node, fleet.devices.of(node.name))
     elif request.runbook == "shares":
         request, job = located(request, nodes)
         refuse_if_fatal(list(preflight.of_job(job)))
@@ -137,10 +137,10 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
             key=lambda its: (its.rank != request.rank, its.protection.portion, its.node != request.node),
         )
         reports = [await _describe(fleet, members[rank]) for rank in (request.rank, peer.rank)]
-        errand = degrade.shares(request, members, *reports)
+        job_command = degrade.shares(request, members, *reports)
     elif request.runbook == "fence":
         request, job = located(request, nodes)
-        errand = fence.build(request, job, nodes)
+        job_command = fence.build(request, job, nodes)
     else:
         request, job = located(request, nodes)
         begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
@@ -152,15 +152,15 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
         # A checkpoint starts all ranks anew, so their own counters agree; and a snapshot is better than none.
         refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
         if request.runbook == "checkpoint":
-            errand = _checkpointing(fleet, request, job, nodes, report)
+            job_command = _checkpointing(fleet, request, job, nodes, report)
         else:
-            errand = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
-    return errand.plan(request, nodes, fleet.policy, (_new("p"), _new("i")), time.time())
+            job_command = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
+    return job_command.plan(request, nodes, fleet.policy, (_new("p"), _new("i")), time.time())
 
 
 def _checkpointing(
     fleet: FleetState, request: Request, job: Job, nodes: Mapping[str, Node], report: SessionReport
-) -> Errand:
+) -> JobCommand:
     escrow = Escrow(fleet.home.trust, job.tenant)
     wanted = Checkpointing(
         secrets.token_hex(8), job.tenant, escrow.public(), request.schedule, hash=report.quick_hash

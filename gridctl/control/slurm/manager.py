@@ -31,7 +31,7 @@ _AGAIN_S = 15.0
 log = logging.getLogger("gridctl.control")
 
 
-class Scheduler:
+class SlurmManager:
     """One for each controller. Slurm is read right before each change; it offers nothing more atomic."""
 
     def __init__(self, fleet: FleetState, candidates: Candidates) -> None:

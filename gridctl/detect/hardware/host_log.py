@@ -47,7 +47,7 @@ _OF_ADAPTERS = ("slot_power", "nic_dead", "nic_back")
 _OF_PORTS = ("port_down", "port_up", "cable")
 
 
-class Surroundings:
+class HostLog:
     """One node's. `device_of` names the device at an address, `findings` is what holds for the node now."""
 
     def __init__(

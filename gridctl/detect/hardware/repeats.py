@@ -18,7 +18,7 @@ _KEPT_MAX = 256
 _DAY_S = 86400.0
 
 
-class Relapses:
+class RepeatFaults:
     """One node's, over its boots. Whoever has repaired it begins a new one."""
 
     def __init__(self) -> None:

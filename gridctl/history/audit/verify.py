@@ -114,20 +114,20 @@ def _contradiction(
 ) -> tuple[int | None, str]:
     """The first record that is not as it was, and what is wrong there. Every witness must fit: one that
     was added later, to a forged chain, takes nothing from the one before it."""
-    witnesses = [(one.seq, one.hash, f"a checkpoint of {_when(one)}") for one in sound]
+    peer_probes = [(one.seq, one.hash, f"a checkpoint of {_when(one)}") for one in sound]
     if sealed.sealed_seq:
-        witnesses.append((sealed.sealed_seq, sealed.sealed_hash, "the history beside it"))
-    wanted = {seq for seq, _, _ in witnesses}
+        peer_probes.append((sealed.sealed_seq, sealed.sealed_hash, "the history beside it"))
+    wanted = {seq for seq, _, _ in peer_probes}
     hashes = {
         r.seq: r.hash for r in read(journal, damaged=True) if r.seq in wanted and r.seq <= chain.records
     }
     hashes[0] = GENESIS  # of a chain that had no record yet
-    for seq, hash_, who in sorted(witnesses):
+    for seq, hash_, who in sorted(peer_probes):
         if seq <= chain.records and hashes.get(seq) != hash_:
             return seq, f"record {seq} was replaced: {who} has another hash of it"
     if not chain.ok:
         return chain.first_bad, chain.what
-    seq, _, who = max(witnesses, default=(0, "", ""))
+    seq, _, who = max(peer_probes, default=(0, "", ""))
     if seq > chain.records:
         return (
             chain.records + 1,

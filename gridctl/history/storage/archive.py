@@ -67,7 +67,7 @@ def line_of(seq: int, t_unix_s: float, kind: str, actor: str, data: str, prev: s
     return b'%s,"hash":"%s"}\n' % (body[:-1], digest.encode()), digest
 
 
-class Sealer:
+class Archiver:
     """Seals into a store, within its `writing()`. `database`: of this thread alone."""
 
     def __init__(self, store: Store, making: Path, database: "duckdb.DuckDBPyConnection") -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridctl.history.storage.archive import Sealer, SealError, check_same
+from gridctl.history.storage.archive import Archiver, SealError, check_same
 from gridctl.history.storage.base import Store, StoreError
 from gridctl.history.storage.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
 from gridctl.history.storage.locate import store_at
@@ -99,7 +99,7 @@ def retain(place: Place, kept: Kept) -> list[tuple[File, int]]:
 
 
 @contextmanager
-def working(place: Place) -> "Iterator[tuple[Sealer, Telemetry, duckdb.DuckDBPyConnection]]":
+def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBPyConnection]]":
     """A place as its one writer, with the database that both parts work through. Raises `StoreError`."""
     import duckdb
 
@@ -108,7 +108,7 @@ def working(place: Place) -> "Iterator[tuple[Sealer, Telemetry, duckdb.DuckDBPyC
         try:
             database.execute(f"SET temp_directory = {quoted(str(making / 'temp'))}; SET memory_limit = '1GB'")
             place.store.attach(database)
-            sealer = Sealer(place.store, making, database)
+            sealer = Archiver(place.store, making, database)
             yield sealer, Telemetry(place.store, sealer, database), database
         except duckdb.Error as error:
             raise StoreError(f"{place.store.where}: {error}") from None
@@ -118,7 +118,7 @@ def working(place: Place) -> "Iterator[tuple[Sealer, Telemetry, duckdb.DuckDBPyC
             database.close()
 
 
-def _seal(sealer: Sealer, journal: Path) -> str:
+def _seal(sealer: Archiver, journal: Path) -> str:
     """What is wrong with the journal behind what could be sealed."""
     try:
         sealer.seal(journal)
@@ -127,7 +127,7 @@ def _seal(sealer: Sealer, journal: Path) -> str:
     return ""
 
 
-def _take_up(store: Store, sealer: Sealer, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
+def _take_up(store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
     """The sealer builds on the store's catalog; where that is lost, on what the files say of themselves."""
     try:
         sealer.catalog = store.catalog()
@@ -147,7 +147,7 @@ def _rotten(store: Store, catalog: Catalog) -> bool:
     return not store.guarded and not all(store.sound(file) for file in mine)
 
 
-def _start_anew(place: Place, sealer: Sealer) -> list[File]:
+def _start_anew(place: Place, sealer: Archiver) -> list[File]:
     """Forgets what is sealed of the journal, and damaged telemetry; returns every damaged file."""
     check_same(sealer.catalog, place.journal, whole=True)
     damaged = [file for file in sealer.catalog.files if not place.store.sound(file)]

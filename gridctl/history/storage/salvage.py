@@ -10,7 +10,7 @@ from gridctl.history.storage.tables import parquet, quoted
 if TYPE_CHECKING:
     import duckdb
 
-#: As `Sealer.write` names them. Rises, and all of the journal, are made anew.
+#: As `Archiver.write` names them. Rises, and all of the journal, are made anew.
 _NAME = re.compile(
     r"(?P<table>samples|progress)/(?P<period>[0-9-]+)-(?P<span_s>[0-9]+)s-(?P<digest>[0-9a-f]{16})\.parquet"
 )

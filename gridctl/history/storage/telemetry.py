@@ -8,7 +8,7 @@ A day is in one tier at a time: it is put into the next as a whole, once all of 
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gridctl.history.storage.archive import Sealer, day_of
+from gridctl.history.storage.archive import Archiver, day_of
 from gridctl.history.storage.base import Store
 from gridctl.history.storage.catalog import Catalog, File
 from gridctl.history.storage.spool import spooled
@@ -37,7 +37,7 @@ _HOUR_S = 3600
 class Telemetry:
     """Works on a store, within its `writing()`, through the same database as the sealer."""
 
-    def __init__(self, store: Store, sealer: Sealer, database: "duckdb.DuckDBPyConnection") -> None:
+    def __init__(self, store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection") -> None:
         self._store = store
         self._sealer = sealer
         self._database = database

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain
 
 from gridctl.errors import UsageError
-from gridctl.tui.actions.flow import Acting
+from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.host import ActionHost
 from gridctl.tui.actions.registry import VERBS
 from gridctl.tui.views.base import View
@@ -18,9 +18,9 @@ _ACTS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for
 
 
 class Commands:
-    """Those of acts are `Acting`'s."""
+    """Those of acts are `ActionFlow`'s."""
 
-    def __init__(self, app: ActionHost, acting: Acting) -> None:
+    def __init__(self, app: ActionHost, acting: ActionFlow) -> None:
         self._acting = acting
         self._app = app
         self._with: dict[str, Callable[[str], None]] = {

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _SHOWN_MAX = 6
 
 
-class Acting:
+class ActionFlow:
     """`who` is the person at this terminal. `why_not`: why this console may never act, "": it may."""
 
     def __init__(self, app: ActionHost, who: str, why_not: Callable[[], str]) -> None:

@@ -14,7 +14,7 @@ from gridctl.visible import visible
 _HITS_MAX = 50
 
 
-class Ours(Provider):
+class PaletteProvider(Provider):
     """Says what the `:` line takes, and does it."""
 
     @property

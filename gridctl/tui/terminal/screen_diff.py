@@ -28,7 +28,7 @@ _UNSURE = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
 _TEXT = itemgetter(0)
 
 
-class Glass:
+class ScreenDiff:
     """The segments on a terminal as they were sent last. One is sent whole or not at all."""
 
     def __init__(self) -> None:
@@ -92,7 +92,7 @@ def _to(y: int, x: int) -> str:
 class _Difference(CompositorUpdate):
     """The glass learns of an update only when it is rendered: Textual drops some."""
 
-    def __init__(self, glass: Glass, update: ChopsUpdate | LayoutUpdate) -> None:
+    def __init__(self, glass: ScreenDiff, update: ChopsUpdate | LayoutUpdate) -> None:
         self._glass, self._update = glass, update
 
     def render_segments(self, console: Console) -> str:
@@ -120,12 +120,12 @@ def _parts(update: ChopsUpdate) -> Iterator[Piece]:
                 yield y, x, strip
 
 
-class GlassApp(App[None], inherit_bindings=False):
+class ScreenDiffApp(App[None], inherit_bindings=False):
     """An app that sends its terminal only what does not stand there already."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._glass = Glass()
+        self._glass = ScreenDiff()
 
     def on_resize(self) -> None:
         """Also to the size that it had, of which Textual takes no notice: between, it may have been 1x1."""

@@ -87,7 +87,7 @@ def test_whatever_is_wrong_with_a_receiver_is_said_and_waits(
         world.incident()
         await world.until(lambda: bool(world.told()))
         assert world.told() == [("to0", "opened", "failed")]
-        (late,) = world.herald.status().late
+        (late,) = world.notifier.status().late
         assert late.next_unix_s > time.time()
         assert "SECRET" not in late.why
         await world.close()

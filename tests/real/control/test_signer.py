@@ -19,15 +19,15 @@ from support.services.secret_service import clean_environment, secret_service
 
 _WORLD = """
 import asyncio, os, sys, time
-from gridctl.journal.state import Ledger
-from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, Notary
+from gridctl.journal.state import JournalState
+from gridctl.control.archive.signer import EVERY_S, FIRST_S, PATIENCE_S, JournalSigner
 from gridctl.home import Home
 from gridctl.trust.checkpoints import AuditKey, account
 
 home = Home.at(sys.argv[1])
-ledger = Ledger(home, "ctl")
+ledger = JournalState(home, "ctl")
 passed_s = 0.0
-notary = Notary(home, ledger, lambda: passed_s)
+signer = JournalSigner(home, ledger, lambda: passed_s)
 
 def later(seconds):
     global passed_s
@@ -39,8 +39,8 @@ def write():
 async def until(true):
     end_s = time.monotonic() + 60
     while not true():
-        assert time.monotonic() < end_s, notary.problem
-        await notary.turn()
+        assert time.monotonic() < end_s, signer.problem
+        await signer.turn()
         await asyncio.sleep(0.01)
 
 def signed():
@@ -87,24 +87,24 @@ def test_signs_soon_after_the_start_and_every_hour_if_anything_was_written(
         tmp_path,
         f"""
 write()
-await notary.turn()
+await signer.turn()
 assert signed() == 0, "not at once"
 later(FIRST_S)
-await until(lambda: notary.problem)
-assert "gridctl audit checkpoint" in notary.problem and signed() == 0, "it makes no key"
+await until(lambda: signer.problem)
+assert "gridctl audit checkpoint" in signer.problem and signed() == 0, "it makes no key"
 {KEY}
 later(EVERY_S)
 await until(lambda: signed() == 1)
-assert notary.problem == ""
+assert signer.problem == ""
 later(10 * EVERY_S)
 for _ in range(3):
-    await notary.turn()
+    await signer.turn()
 assert signed() == 1, "nothing was written since but the checkpoint itself"
 write()
 await until(lambda: signed() == 2)
 write()
 for _ in range(3):
-    await notary.turn()
+    await signer.turn()
 assert signed() == 2, "not before the hour is over"
 """,
     )
@@ -131,10 +131,10 @@ import threading
 write()
 for _ in range(5):
     later(EVERY_S)
-    await notary.turn()
+    await signer.turn()
     later(PATIENCE_S + 1)
-    await notary.turn()
-    assert "does not answer" in notary.problem
+    await signer.turn()
+    assert "does not answer" in signer.problem
 assert [t.name for t in threading.enumerate()].count("keyring") == 1, "it is asked once"
 assert signed() == 0
 """,
@@ -150,8 +150,8 @@ def test_without_a_keyring_it_says_so_and_goes_on(tmp_path: Path) -> None:
 write()
 for _ in range(2):
     later(EVERY_S)
-    notary.problem = ""
-    await until(lambda: notary.problem)
+    signer.problem = ""
+    await until(lambda: signer.problem)
 """,
     )
     assert "no keyring" in said
@@ -168,8 +168,8 @@ def test_a_file_of_checkpoints_that_cannot_be_written_is_said_and_tried_again(
 os.mkfifo(home.checkpoints)
 write()
 later(FIRST_S)
-await until(lambda: notary.problem)
-assert "checkpoints.jsonl cannot be written" in notary.problem
+await until(lambda: signer.problem)
+assert "checkpoints.jsonl cannot be written" in signer.problem
 home.checkpoints.unlink()
 later(EVERY_S)
 await until(lambda: signed() == 1)
@@ -191,7 +191,7 @@ def test_a_broken_chain_is_not_signed(keyring: dict[str, str], tmp_path: Path) -
         f"""
 {KEY}
 later(FIRST_S)
-await until(lambda: notary.problem)
+await until(lambda: signer.problem)
 assert signed() == 0
 """,
     )

@@ -13,7 +13,7 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridctl.control.archive.taps import Taps
-from gridctl.control.archive.telemetry import Keeper
+from gridctl.control.archive.telemetry import TelemetryArchiver
 from gridctl.history import History, HistoryError
 from gridctl.history.storage.compact import Place, compact, retain
 from gridctl.history.storage.spool import Spool, spooled
@@ -219,7 +219,7 @@ def test_a_full_disk_leaves_room_to_the_journal(tmp_path: Path) -> None:
 
 async def _kept(home: Home, taps: Taps, count: int) -> None:
     clock = [0.0]
-    keeper = Keeper(home, taps, lambda: clock[0])
+    keeper = TelemetryArchiver(home, taps, lambda: clock[0])
     keeper.start()
     place = place_in(home.state)
     while not taps.taps:

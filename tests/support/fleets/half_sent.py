@@ -51,13 +51,13 @@ def main(how: str, folder: str) -> None:
         store.wait(["ask"])
         dist.broadcast(large, 0)
         os._exit(1)
-    tolerance = registry.tolerate()
-    tolerance.armed, tolerance.patience_s = True, 0.0
+    failures = registry.tolerate()
+    failures.armed, failures.patience_s = True, 0.0
     slow = dist.barrier(async_op=True)
     with suppress(RuntimeError):
         slow.wait(timeout=timedelta(seconds=0.3))
     store.set("late", "")
-    assert (slow.wait(), dist.recv(torch.ones(1)), tolerance.failure) == (True, 1, "")
+    assert (slow.wait(), dist.recv(torch.ones(1)), failures.failure) == (True, 1, "")
     (descriptor,) = sockets.of([registry.groups()[0].inner]).values()
     before = received_bytes(descriptor)
     store.set("ask", "")
@@ -69,9 +69,9 @@ def main(how: str, folder: str) -> None:
     os.kill(child, signal.SIGKILL)
     with suppress(StepAborted):
         (work if how == "wait" else work.get_future()).wait()
-    assert "in the middle of a collective" in tolerance.failure, tolerance.failure
-    assert tolerance.spoilt
-    assert tolerance.terminal(600)
+    assert "in the middle of a collective" in failures.failure, failures.failure
+    assert failures.spoilt
+    assert failures.terminal(600)
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ import threading
 from typing import Any
 
 from gridagent.train.state.inventory import RankState
-from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.transfer import TransferError, receive_state, send_state
 
@@ -18,7 +18,10 @@ OTHER = bytes(range(1, 40))
 def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, Any]:
     """Transfers over a socket pair; (what the source returned or raised, what the target did)."""
     ends = socket.socketpair(socket.AF_UNIX)
-    near, far = SealedSocket(_tcp(ends[0]), KEY, OTHER, "ho"), SealedSocket(_tcp(ends[1]), OTHER, KEY, "ho")
+    near, far = (
+        EncryptedSocket(_tcp(ends[0]), KEY, OTHER, "ho"),
+        EncryptedSocket(_tcp(ends[1]), OTHER, KEY, "ho"),
+    )
     spoil = Damage(damage)
     sent: list[Any] = []
     state = source.rng_entries()

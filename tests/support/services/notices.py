@@ -12,9 +12,9 @@ from typing import Any
 from aiohttp import web
 
 from gridagent import journal
-from gridctl.control.incidents.notifier import Herald
+from gridctl.control.incidents.notifier import Notifier
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from support.fleets.agents import free_port
 
@@ -27,10 +27,10 @@ class World:
     def __init__(self, home: Path, config: str) -> None:
         self.home = Home.at(home)
         self.home.notify_file.write_text(config)
-        self.ledger = Ledger(self.home, "test")
+        self.ledger = JournalState(self.home, "test")
         self.nodes: dict[str, Node] = {}
         self.read_only = ""
-        self.herald = Herald(self)
+        self.notifier = Notifier(self)
 
     def incident(self, state: str = "open", title: str = "ecc on n1", **more: Any) -> None:
         about = {"incident": "i-1", "kind": "ecc", "node": "n1", "job": "llm"}
@@ -44,8 +44,8 @@ class World:
         """Lets the herald have its turns until that is so."""
         end_s = time.monotonic() + PATIENCE_S
         while not done():
-            assert time.monotonic() < end_s, (self.herald.trials, self.told())
-            await self.herald.turn()
+            assert time.monotonic() < end_s, (self.notifier.trials, self.told())
+            await self.notifier.turn()
             await asyncio.sleep(0.02)
 
     def told(self) -> list[tuple[str, str, str]]:
@@ -53,7 +53,7 @@ class World:
         return [(r.data["receiver"], r.data["event"], r.data["state"]) for r in records if r.kind == "notice"]
 
     async def close(self) -> None:
-        await self.herald.close()
+        await self.notifier.close()
         self.ledger.close()
 
 

@@ -15,10 +15,10 @@ from gridagent.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, act
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger, close_incident
+from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.runs import Act, Incident
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import World, fleet, plan_for
@@ -27,15 +27,15 @@ HOSTILE = "\x1b[2J\r\nok </script><img src=x onerror=1> [/red] | `x` \u202e\x00"
 
 
 @pytest.fixture
-def ledger(tmp_path: Path) -> Iterator[Ledger]:
-    made = Ledger(Home.at(tmp_path), "ctl")
+def ledger(tmp_path: Path) -> Iterator[JournalState]:
+    made = JournalState(Home.at(tmp_path), "ctl")
     for name in ("i1", "i2", "i3"):
         opened(made, name)
     yield made
     made.close()
 
 
-def opened(ledger: Ledger, name: str, node: str = "n1") -> None:
+def opened(ledger: JournalState, name: str, node: str = "n1") -> None:
     about = {
         "incident": name,
         "state": "open",
@@ -48,7 +48,7 @@ def opened(ledger: Ledger, name: str, node: str = "n1") -> None:
 
 
 def do(
-    ledger: Ledger, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
+    ledger: JournalState, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
 ) -> Incident:
     """Does it twice: the second time nothing is written."""
     found = act(ledger, name, verb, Act(who=who, reason=reason, value=value))
@@ -58,10 +58,10 @@ def do(
     return found
 
 
-def again(ledger: Ledger, tmp_path: Path) -> list[Incident]:
+def again(ledger: JournalState, tmp_path: Path) -> list[Incident]:
     """What another controller makes of the same journal."""
     ledger.close()
-    other = Ledger(Home.at(tmp_path), "ctl")
+    other = JournalState(Home.at(tmp_path), "ctl")
     try:
         return other.incidents.all()
     finally:
@@ -69,7 +69,7 @@ def again(ledger: Ledger, tmp_path: Path) -> list[Incident]:
 
 
 def refused(
-    ledger: Ledger, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
+    ledger: JournalState, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
 ) -> Refused:
     seq = ledger.seq
     with pytest.raises(Refused) as told:
@@ -78,7 +78,7 @@ def refused(
     return told.value
 
 
-def test_every_verb_is_in_the_journal_and_in_the_incident(ledger: Ledger, tmp_path: Path) -> None:
+def test_every_verb_is_in_the_journal_and_in_the_incident(ledger: JournalState, tmp_path: Path) -> None:
     do(ledger, "i1", "note", reason="the fan was loud")
     do(ledger, "i1", "link", "https://tickets.example/1", reason="the RMA")
     do(ledger, "i1", "ack")
@@ -104,7 +104,7 @@ def test_every_verb_is_in_the_journal_and_in_the_incident(ledger: Ledger, tmp_pa
     assert again(ledger, tmp_path)[0] == found
 
 
-def test_two_people_at_once_are_both_written(ledger: Ledger) -> None:
+def test_two_people_at_once_are_both_written(ledger: JournalState) -> None:
     do(ledger, "i1", "ack", who="ann")
     do(ledger, "i1", "ack", who="bob")
     do(ledger, "i1", "note", who="ann", reason="same words")
@@ -115,7 +115,9 @@ def test_two_people_at_once_are_both_written(ledger: Ledger) -> None:
     assert {"ann has it in hand: why", "bob has it in hand: why"} <= set(told)
 
 
-def test_what_closed_by_itself_gets_its_verdict_later_and_stays_closed_since_then(ledger: Ledger) -> None:
+def test_what_closed_by_itself_gets_its_verdict_later_and_stays_closed_since_then(
+    ledger: JournalState,
+) -> None:
     close_incident(ledger, "i1", "run r-1 is done")
     since = ledger.incident("i1").closed_unix_s
     found = do(ledger, "i1", "close", "false_alarm", reason="a loose cable")
@@ -123,7 +125,7 @@ def test_what_closed_by_itself_gets_its_verdict_later_and_stays_closed_since_the
     assert do(ledger, "i1", "close", "true_fault", reason="not the cable").verdict == "true_fault"
 
 
-def test_a_merged_one_stays_readable_and_both_say_so(ledger: Ledger, tmp_path: Path) -> None:
+def test_a_merged_one_stays_readable_and_both_say_so(ledger: JournalState, tmp_path: Path) -> None:
     found = do(ledger, "i1", "merge", "i2", reason="one switch")
     assert (found.state, found.merged_into) == ("closed", "i2")
     do(ledger, "i2", "merge", "i3")
@@ -160,14 +162,14 @@ def test_a_merged_one_stays_readable_and_both_say_so(ledger: Ledger, tmp_path: P
     ],
 )
 def test_a_no_writes_nothing_and_says_why(
-    ledger: Ledger, verb: str, value: str, who: str, reason: str, code: str, word: str
+    ledger: JournalState, verb: str, value: str, who: str, reason: str, code: str, word: str
 ) -> None:
     no = refused(ledger, "i1", verb, value, who, reason)
     assert no.code == code
     assert word in no.text
 
 
-def test_unknown_ids_and_closed_ones(ledger: Ledger) -> None:
+def test_unknown_ids_and_closed_ones(ledger: JournalState) -> None:
     for verb in VERBS:
         assert refused(ledger, "i9", verb).code == "unknown-incident"
     do(ledger, "i1", "close", "unknown")
@@ -190,7 +192,7 @@ def test_whatever_people_do_the_journal_tells_it_again_and_nothing_is_a_part_of_
     deeds: list[tuple[str, str, str, str]],
 ) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        ledger = Ledger(Home.at(folder), "ctl")
+        ledger = JournalState(Home.at(folder), "ctl")
         for name in ("i1", "i2", "i3"):
             opened(ledger, name)
         for name, verb, value, who in deeds:
@@ -209,7 +211,7 @@ def test_whatever_people_do_the_journal_tells_it_again_and_nothing_is_a_part_of_
 
 
 def test_what_a_person_reopened_is_not_closed_because_nobody_applied_a_plan(tmp_path: Path) -> None:
-    ledger = Ledger(Home.at(tmp_path), "ctl")
+    ledger = JournalState(Home.at(tmp_path), "ctl")
     about = {"incident": "i1", "kind": "manual", "node": "n1", "job": "lm", "title": "t"}
     ledger.append("incident", {**about, "state": "open"})
     assert [i.id for i in ledger.incidents.forgotten(2e9, {})] == ["i1"]
@@ -220,7 +222,7 @@ def test_what_a_person_reopened_is_not_closed_because_nobody_applied_a_plan(tmp_
     ledger.close()
 
 
-def test_hostile_text_is_kept_as_it_is(ledger: Ledger, tmp_path: Path) -> None:
+def test_hostile_text_is_kept_as_it_is(ledger: JournalState, tmp_path: Path) -> None:
     do(ledger, "i1", "note", who=HOSTILE, reason=HOSTILE)
     do(ledger, "i1", "assign", HOSTILE)
     found = again(ledger, tmp_path)[0]
@@ -229,7 +231,7 @@ def test_hostile_text_is_kept_as_it_is(ledger: Ledger, tmp_path: Path) -> None:
 
 def test_an_incident_whose_run_has_not_ended_is_neither_closed_nor_merged(tmp_path: Path) -> None:
     plan = plan_for(fleet())
-    ledger = Ledger(Home.at(tmp_path), "ctl")
+    ledger = JournalState(Home.at(tmp_path), "ctl")
     opened(ledger, plan.incident, plan.node)
     opened(ledger, "i2")
     ledger.append("plan", {"incident": plan.incident, "plan": msgspec.to_builtins(plan)})
@@ -249,8 +251,8 @@ def test_detection_adds_to_an_acked_one_and_a_closed_one_swallows_nothing(tmp_pa
     async def propose(*_: Any) -> bool:
         return True
 
-    ledger = Ledger(Home.at(tmp_path), "ctl")
-    watching = Sentinel(ledger, StepLog(), propose)
+    ledger = JournalState(Home.at(tmp_path), "ctl")
+    watching = IncidentMonitor(ledger, StepLog(), propose)
     seqs = iter(range(1, 100))
 
     def fails(gpu: int, t: float) -> None:

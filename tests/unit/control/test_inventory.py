@@ -10,7 +10,7 @@ from gridagent.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.inventory import WRITTEN_A_TURN, journal_facts
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from support.samples.runbook_world import rank, spare, status
@@ -36,12 +36,12 @@ def about(device: str, **more: Any) -> StreamRecord:
 
 
 def test_facts_are_written_once_and_when_they_change(home: Home) -> None:
-    ledger, devices = Ledger(home, "ann-1"), DeviceLog()
+    ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     at_work = node(ranks=[rank(1), rank(0), rank(2, state="frozen")])
     for _ in range(3):
         journal_facts(ledger, devices, [at_work])
     ledger.close()
-    ledger = Ledger(home, "ann-1")  # the next controller knows what was written
+    ledger = JournalState(home, "ann-1")  # the next controller knows what was written
     journal_facts(ledger, devices, [at_work])
     assert facts(home) == [
         {
@@ -70,14 +70,14 @@ def test_facts_are_written_once_and_when_they_change(home: Home) -> None:
 
 
 def test_a_node_of_which_nothing_certain_is_known_stays_what_it_was(home: Home) -> None:
-    ledger, devices = Ledger(home, "ann-1"), DeviceLog()
+    ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     silent = msgspec.structs.replace(node(driver="1"), reachable=False)
     journal_facts(ledger, devices, [silent, node(complete=False), Node(name="n2", url="https://h:1")])
     assert facts(home) == []
 
 
 def test_a_large_fleet_takes_several_turns(home: Home) -> None:
-    ledger, devices = Ledger(home, "ann-1"), DeviceLog()
+    ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     nodes = [msgspec.structs.replace(node(), name=f"n{number}") for number in range(WRITTEN_A_TURN + 5)]
     journal_facts(ledger, devices, nodes)
     assert len(facts(home)) == WRITTEN_A_TURN
@@ -86,7 +86,7 @@ def test_a_large_fleet_takes_several_turns(home: Home) -> None:
 
 
 def test_devices_say_what_they_are_now_and_then_and_are_not_forgotten(home: Home) -> None:
-    ledger, devices = Ledger(home, "ann-1"), DeviceLog()
+    ledger, devices = JournalState(home, "ann-1"), DeviceLog()
     devices.feed(
         about("gpu:0", uuid="GPU-1", pci="0000:9b:00.0", model="H100 \x1b[31m" + "x" * 100, serial=7)
     )

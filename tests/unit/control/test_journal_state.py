@@ -13,7 +13,7 @@ from gridctl.config import load_fleet, load_policy
 from gridctl.control.fleet.step_cache import KEPT, StepLog
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger, close_incident
+from gridctl.journal.state import JournalState, close_incident
 from gridctl.model.device_cache import DEVICES_MAX, DeviceLog
 from gridctl.model.fleet import Sample
 from gridctl.model.policy import Policy
@@ -28,9 +28,9 @@ def home(tmp_path: Path) -> Home:
     return Home.at(tmp_path)
 
 
-def filled(home: Home, records: int = 10**9) -> Ledger:
+def filled(home: Home, records: int = 10**9) -> JournalState:
     """A ledger with a whole swap in it, or only its first records."""
-    ledger = Ledger(home, "ann-1")
+    ledger = JournalState(home, "ann-1")
     about = {"incident": "i1", "state": "open", "kind": "manual", "node": "n2", "job": "lm", "title": "t"}
     ledger.append("incident", about)
     ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(PLAN)})
@@ -45,7 +45,7 @@ def test_another_process_reads_the_same_out_of_the_journal(home: Home) -> None:
     ledger = filled(home)
     before = ledger.run("r1"), ledger.plan("p1"), ledger.incident("i1")
     ledger.close()
-    again = Ledger(home, "ann-1")
+    again = JournalState(home, "ann-1")
     assert (again.run("r1"), again.plan("p1"), again.incident("i1")) == before
     run = before[0]
     assert (run.state, run.who, run.plan, {step.state for step in run.steps}) == (
@@ -93,7 +93,7 @@ def test_a_changed_journal_is_noticed(home: Home) -> None:
     lines = segment.read_bytes().splitlines(keepends=True)
     lines[3] = lines[3].replace(b'"actor":"ann-1"', b'"actor":"eve-1"')
     segment.write_bytes(b"".join(lines))
-    again = Ledger(home, "ann-1")
+    again = JournalState(home, "ann-1")
     assert "record 4" in again.damage
     again.close()
 
@@ -107,7 +107,7 @@ def test_what_is_left_of_a_damaged_journal_is_shown(home: Home, damage: bytes) -
         form = msgspec.json.decode(lines[number]) | {"data": {"run": 1, "incident": "i1", "plan": "p1"}}
         put = msgspec.json.encode(form) + b"\n" if damage == b"another form" else damage
         segment.write_bytes(b"".join([*lines[:number], put, *lines[number + 1 :]]))
-        ledger = Ledger(home, "ann-1")
+        ledger = JournalState(home, "ann-1")
         assert f"record {number + 1}" in ledger.damage
         assert len(ledger.plans) == (number != 1)
         assert len(ledger.all_runs()) <= 1
@@ -118,7 +118,7 @@ def test_what_is_left_of_a_damaged_journal_is_shown(home: Home, damage: bytes) -
         ledger.close()
 
 
-async def first_event(ledger: Ledger) -> Record:
+async def first_event(ledger: JournalState) -> Record:
     return await anext(ledger.events(0))
 
 
@@ -131,7 +131,7 @@ def test_a_run_in_nobody_s_hand_is_interrupted(home: Home) -> None:
 
 
 def test_unknown_names_are_refused(home: Home) -> None:
-    ledger = Ledger(home, "ann-1")
+    ledger = JournalState(home, "ann-1")
     for call, code in (
         (ledger.run, "unknown-run"),
         (ledger.plan, "unknown-plan"),
@@ -144,18 +144,18 @@ def test_unknown_names_are_refused(home: Home) -> None:
 
 
 def test_a_journal_has_one_writer(home: Home) -> None:
-    ledger = Ledger(home, "ann-1")
+    ledger = JournalState(home, "ann-1")
     with pytest.raises(GridctlError, match="being written by process"):
-        Ledger(home, "bob-1")
+        JournalState(home, "bob-1")
     ledger.close()
 
 
 def test_a_freeze_and_whom_it_missed_are_remembered(home: Home) -> None:
-    ledger = Ledger(home, "ann-1")
+    ledger = JournalState(home, "ann-1")
     ledger.append("audit", {"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
     ledger.append("audit", {"what": "relayed", "scope": "fleet", "missed": ["n3"]})
     ledger.close()
-    again = Ledger(home, "ann-1")
+    again = JournalState(home, "ann-1")
     assert (again.freezes["fleet"]["what"], again.missed) == ("freeze", {"fleet": {"n3"}})
     again.append("audit", {"what": "thaw", "scope": "fleet", "who": "ann", "reason": "r"})
     assert again.freezes["fleet"]["what"] == "thaw"
@@ -163,7 +163,7 @@ def test_a_freeze_and_whom_it_missed_are_remembered(home: Home) -> None:
 
 
 def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything_else(home: Home) -> None:
-    ledger = Ledger(home, "ann-1")
+    ledger = JournalState(home, "ann-1")
     ledger.append("note", {"text": "before"})
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))

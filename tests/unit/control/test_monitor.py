@@ -15,7 +15,7 @@ from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents import monitor
 from gridctl.detect.job.dead_ranks import ENDED, GOES_ON, REPLACED
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.findings import Decision
 from gridctl.model.fleet import Node
 from gridctl.model.runs import Incident
@@ -47,8 +47,8 @@ def test_a_clock_that_is_set_makes_no_node_silent_and_hides_none(
 ) -> None:
     async def propose(*_: object) -> None: ...
 
-    ledger = Ledger(Home.at(tmp_path), "ann-1")
-    watching = monitor.Sentinel(ledger, StepLog(), propose)
+    ledger = JournalState(Home.at(tmp_path), "ann-1")
+    watching = monitor.IncidentMonitor(ledger, StepLog(), propose)
 
     def beats(count: int) -> None:
         for _ in range(count):
@@ -79,8 +79,8 @@ def test_a_job_that_makes_no_step_with_busy_gpus_hangs_while_it_is_there(
 ) -> None:
     async def propose(*_: object) -> None: ...
 
-    ledger = Ledger(Home.at(tmp_path), "ann-1")
-    watching = monitor.Sentinel(ledger, StepLog(), propose)
+    ledger = JournalState(Home.at(tmp_path), "ann-1")
+    watching = monitor.IncidentMonitor(ledger, StepLog(), propose)
     seen = 0
 
     def second(step: int) -> None:
@@ -129,8 +129,8 @@ class Watching:
 
     def __init__(self, folder: Path) -> None:
         self.proposed: list[Decision] = []
-        self.ledger = Ledger(Home.at(folder), "ann-1")
-        self.sentinel = monitor.Sentinel(self.ledger, StepLog(), self._propose)
+        self.ledger = JournalState(Home.at(folder), "ann-1")
+        self.monitor = monitor.IncidentMonitor(self.ledger, StepLog(), self._propose)
         self._loop = asyncio.new_event_loop()
 
     async def _propose(self, _: Incident, decision: Decision) -> bool:
@@ -145,7 +145,7 @@ class Watching:
         ]
 
         async def change() -> None:
-            self.sentinel.nodes_changed(
+            self.monitor.nodes_changed(
                 msgspec.structs.replace(its, status=None, reachable=False) if its.name == silent else its
                 for its in told
             )
@@ -157,7 +157,7 @@ class Watching:
         return [(i.node, i.job, i.state) for i in self.ledger.incidents.all()]
 
     def close(self) -> None:
-        self._loop.run_until_complete(self.sentinel.close())
+        self._loop.run_until_complete(self.monitor.close())
         self._loop.close()
         self.ledger.close()
 

@@ -14,7 +14,7 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.detect.job.dead_ranks import Standing
 from gridctl.errors import Refused
 from gridctl.home import Home
-from gridctl.journal.state import POLICY, Ledger
+from gridctl.journal.state import POLICY, JournalState
 from gridctl.model.findings import Decision
 from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
@@ -45,7 +45,7 @@ class Seat:
         self.policy, self.read_only = Policy(auto=True, plan_expiry_s=1e12), ""
         self.nodes: dict[str, Node] = fleet()
         self.assessor: Any = SimpleNamespace(weigh=self._weigh)
-        self.ledger = Ledger(Home.at(folder), "ann-1")
+        self.ledger = JournalState(Home.at(folder), "ann-1")
         if not self.ledger.incidents.all():
             self.ledger.append("incident", OPENED)
         self.autopilot = Autopilot(self)

@@ -17,11 +17,11 @@ from gridctl.cli.commands.incidents import _page as incident_page
 from gridctl.cli.commands.risk import _page as risk_page
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents import risk as assessor_module
-from gridctl.control.incidents.monitor import Sentinel
+from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.incidents.risk import Assessor
 from gridctl.errors import Refused
 from gridctl.home import Home
-from gridctl.journal.state import Ledger
+from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Caps, Policy
@@ -44,24 +44,24 @@ class World:
 
         self._loop = asyncio.new_event_loop()
         self.home = Home.at(folder)
-        self.ledger = Ledger(self.home, "ann-1")
-        self.sentinel = Sentinel(self.ledger, StepLog(), propose)
+        self.ledger = JournalState(self.home, "ann-1")
+        self.monitor = IncidentMonitor(self.ledger, StepLog(), propose)
         self.policy, self.read_only = Policy(), ""
         self.nodes = nodes
-        self.assessor = Assessor(self, self.sentinel)
-        self.sentinel.nodes_changed(nodes.values())
+        self.assessor = Assessor(self, self.monitor)
+        self.monitor.nodes_changed(nodes.values())
 
     def say(self, node: str, metrics: dict[str, float], t_unix_s: float = NOW, device: str = "gpu:0") -> None:
         v = {"device": device, "v": metrics}
         record = StreamRecord(seq=1, boot="b", t_unix_s=t_unix_s, node=node, kind="sample", v=v)
 
         async def feed() -> None:
-            self.sentinel.feed(record)
+            self.monitor.feed(record)
 
         self._loop.run_until_complete(feed())
 
     def close(self) -> None:
-        self._loop.run_until_complete(self.sentinel.close())
+        self._loop.run_until_complete(self.monitor.close())
         self._loop.close()
         self.ledger.close()
 
@@ -202,12 +202,12 @@ def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
     world.say("n2", {"remap_failed": 1.0}, NOW - 7200)
     world.ledger.append("audit", {"what": "uncordon", "node": "n2", "who": "ann", "reason": "new GPU"})
     world.ledger.close()
-    again = Ledger(Home.at(tmp_path), "ann-1")
+    again = JournalState(Home.at(tmp_path), "ann-1")
     later = again.record.node("n2", NOW)
     assert (later.faults, round(later.watched_h)) == (1, 2)
     assert later.repaired_h_ago is not None
     again.close()
-    world.ledger = Ledger(Home.at(tmp_path), "ann-1")
+    world.ledger = JournalState(Home.at(tmp_path), "ann-1")
 
 
 def test_every_answer_goes_through_json(world: World) -> None:
@@ -249,7 +249,7 @@ def stand(world: World, **more: Any) -> None:
     world.nodes.update(fleet(**{**STANDS, "n2": {"ranks": [rank(1, state="lost")], **more}}))
 
     async def told() -> None:
-        world.sentinel.nodes_changed(world.nodes.values())
+        world.monitor.nodes_changed(world.nodes.values())
 
     world._loop.run_until_complete(told())
 
@@ -274,7 +274,7 @@ def test_while_a_job_stands_its_node_is_not_one_of_which_nothing_is_known(world:
     assert (held.action, held.automatic) == ("ask", False)
     assert "park one" in held.why[0]
     world.nodes.update(fleet())
-    world.sentinel.nodes_changed(world.nodes.values())
+    world.monitor.nodes_changed(world.nodes.values())
     assert world.assessor.one("n2").choice.action != "swap_now"
     assert world.ledger.incidents.all()[0].state == "closed"
 

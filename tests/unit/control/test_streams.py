@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.streams import Followers
+from gridctl.control.fleet.streams import NodeStreams
 from support.samples.runbook_world import node, status
 
 RECORDS = 200
@@ -34,7 +34,7 @@ def test_a_node_that_tells_much_leaves_others_their_turn() -> None:
 
     async def follow() -> None:
         agents: Any = Agents()
-        followers = Followers(agents, feed)
+        followers = NodeStreams(agents, feed)
         followers.keep({"n1": node(status("n1", stream_seq=0))})
         await others()
         await followers.close()

@@ -10,12 +10,12 @@ import torch.distributed as dist
 from torch.distributed import HashStore
 from torch.nn.parallel import DistributedDataParallel
 
-from gridagent.train.collectives.fake_group import StandInGroup, StandInStore
+from gridagent.train.collectives.fake_group import FakeGroup, FakeStore
 from gridagent.train.collectives.group import COLLECTIVES, ForwardingGroup, GroupRegistry, unknown_methods
 
 
 def test_every_forwarded_collective_has_a_stand_in() -> None:
-    missing = [name for name in COLLECTIVES if not callable(getattr(StandInGroup, name, None))]
+    missing = [name for name in COLLECTIVES if not callable(getattr(FakeGroup, name, None))]
     assert missing == []
     assert all(name in vars(ForwardingGroup) for name in COLLECTIVES)
 
@@ -40,7 +40,7 @@ dist.group.WORLD.all_reduce_sparse()
     assert "GroupError: ProcessGroup.all_reduce_sparse of torch" in done.stderr
 
 
-def one_rank(name: str, standin: StandInGroup | None) -> ForwardingGroup:
+def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
     """A group of one rank over gloo, or over a stand-in: both must answer alike."""
     registry = GroupRegistry()
     registry.standin = (lambda _rank, _size: standin) if standin else None
@@ -81,14 +81,14 @@ def answers(group: ForwardingGroup) -> list[torch.Tensor]:
 
 def test_a_stand_in_of_one_rank_answers_as_gloo_does() -> None:
     real = one_rank("real", None)
-    alike = one_rank("alike", StandInGroup(0, 1))
+    alike = one_rank("alike", FakeGroup(0, 1))
     for one, other in zip(answers(real), answers(alike), strict=True):
         assert torch.equal(one, other)
     real.shutdown()
 
 
 def test_shapes_with_more_ranks() -> None:
-    standin = StandInGroup(1, 3)
+    standin = FakeGroup(1, 3)
     own = torch.arange(4.0)
     gathered = torch.empty(12)
     standin.all_gather_single(gathered, own).wait()
@@ -105,9 +105,9 @@ def test_ddp_takes_the_replayed_buckets_over() -> None:
     """The layout of a job whose rank 0 saw its gradients in another order."""
     layout = [[0, 1, 5], [4, 3, 2]]
     registry = GroupRegistry()
-    registry.standin = lambda rank, size: StandInGroup(rank, size, layout)
+    registry.standin = lambda rank, size: FakeGroup(rank, size, layout)
     dist.Backend.register_backend("grid-test", registry.create, extended_api=True, devices=["cpu"])
-    dist.init_process_group("grid-test", store=StandInStore(3), rank=1, world_size=3)
+    dist.init_process_group("grid-test", store=FakeStore(3), rank=1, world_size=3)
     try:
         linear = torch.nn.Linear
         model = DistributedDataParallel(torch.nn.Sequential(linear(4, 4), linear(4, 4), linear(4, 4)))

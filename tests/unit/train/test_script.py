@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.train import CONTEXT, Session
-from gridagent.train.state.change_detection import likeness
+from gridagent.train.state.change_detection import digest_value
 
 PRELUDE = """\
 import argparse, contextlib, itertools, json, logging, math, os, random, sys, time
@@ -167,8 +167,8 @@ def test_a_sample_of_a_large_value_is_quick_and_sees_both_ends() -> None:
     rows = [[index] for index in range(300_000)]
     value = {"rows": rows, "tokens": np.zeros(300_000_000, np.uint8)}
     began_s = time.process_time()
-    first = likeness(value, sampled=True)
+    first = digest_value(value, sampled=True)
     assert time.process_time() - began_s < 0.2
-    assert first.same(likeness(value, sampled=True))
+    assert first.same(digest_value(value, sampled=True))
     rows[-1][0] = -1
-    assert not first.same(likeness(value, sampled=True))
+    assert not first.same(digest_value(value, sampled=True))

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import TAG_BYTES, SealedError, SealedSocket
+from gridagent.train.transport.encrypted import TAG_BYTES, EncryptedSocket, SealedError
 from gridagent.train.transport.transfer import Piece, _Hashes, chunks
 
 HANDOVER = "ho-test"
@@ -52,7 +52,7 @@ def test_pieces_are_one_frame_that_plain_aes_gcm_opens(
 
 def check_frame(data: bytes, cuts: list[int], other: list[int], last: bool) -> None:
     with pair() as (near, far):
-        sent = SealedSocket(near, TO, BACK, HANDOVER).send_pieces(split(data, cuts), last=last)
+        sent = EncryptedSocket(near, TO, BACK, HANDOVER).send_pieces(split(data, cuts), last=last)
         assert sent == 5 + len(data) + TAG_BYTES
         frame = far.recv(sent, socket.MSG_WAITALL)
         nonce = struct.pack(">7sIB", TO[32:39], 0, last)
@@ -60,26 +60,26 @@ def check_frame(data: bytes, cuts: list[int], other: list[int], last: bool) -> N
     with pair() as (near, far):
         near.sendall(frame)
         outs = [memoryview(bytearray(len(part))) for part in split(data, other)]
-        assert SealedSocket(far, BACK, TO, HANDOVER).receive_pieces(outs) == len(data)
+        assert EncryptedSocket(far, BACK, TO, HANDOVER).receive_pieces(outs) == len(data)
         assert b"".join(outs) == data
 
 
 @pytest.mark.parametrize("where", [4, 5, 20, 104, 105, 120])
 def test_a_changed_bit_is_refused(where: int) -> None:
     with pair() as (near, far), pair() as (spoiled, end):
-        sealed = SealedSocket(near, TO, BACK, HANDOVER).send_pieces([b"a" * 40, b"b" * 60])
+        sealed = EncryptedSocket(near, TO, BACK, HANDOVER).send_pieces([b"a" * 40, b"b" * 60])
         frame = bytearray(far.recv(sealed, socket.MSG_WAITALL))
         frame[where] ^= 1
         spoiled.sendall(frame)
         with pytest.raises(SealedError):
-            SealedSocket(end, BACK, TO, HANDOVER).receive_pieces([memoryview(bytearray(100))])
+            EncryptedSocket(end, BACK, TO, HANDOVER).receive_pieces([memoryview(bytearray(100))])
 
 
 def test_a_frame_of_another_size_is_not_written() -> None:
     with pair() as (near, far):
-        SealedSocket(near, TO, BACK, HANDOVER).send_pieces([b"abc"])
+        EncryptedSocket(near, TO, BACK, HANDOVER).send_pieces([b"abc"])
         out = memoryview(bytearray(4))
-        assert SealedSocket(far, BACK, TO, HANDOVER).receive_pieces([out]) == 3
+        assert EncryptedSocket(far, BACK, TO, HANDOVER).receive_pieces([out]) == 3
         assert bytes(out) == bytes(4)
 
 

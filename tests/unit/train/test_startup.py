@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 import torch
 
-from gridagent.train.collectives.fake_group import StandInGroup
+from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup, GroupRegistry
 from gridagent.train.collectives.startup import Phase
 
 
-class Peers(StandInGroup):
+class Peers(FakeGroup):
     """In the place of a live rank's connections: rank 0 sends other numbers each time."""
 
     def broadcast(self, tensors: list[torch.Tensor], *_: Any, **__: Any) -> Any:
@@ -24,9 +24,9 @@ def group_of(recorded: bytes | None, rank: int = 1) -> ForwardingGroup:
     registry = GroupRegistry()
     group = ForwardingGroup(registry, "0", [0, 1, 2], rank, timedelta(seconds=1))
     registry.recording.enabled = True
-    group.inner = Peers(rank, 3) if recorded is None else StandInGroup(rank, 3)
+    group.inner = Peers(rank, 3) if recorded is None else FakeGroup(rank, 3)
     if recorded is not None:
-        registry.standin = StandInGroup
+        registry.standin = FakeGroup
         registry.recording.load(recorded)
     return group
 
@@ -79,7 +79,7 @@ def test_during_training_a_site_is_recorded_once_and_answers_every_call() -> Non
 def test_a_fake_all_to_all_delivers_the_counts_that_it_has_announced(seed: int) -> None:
     draw = random.Random(seed)
     rank, counts = draw.randrange(3), torch.tensor([draw.randrange(4) for _ in range(3)])
-    fake, coming = StandInGroup(rank, 3), torch.full((3,), -1)
+    fake, coming = FakeGroup(rank, 3), torch.full((3,), -1)
     fake.all_to_all_single(coming, counts, [], [])
     destinations = torch.full((int(coming.sum()),), -1)
     fake.all_to_all_single(

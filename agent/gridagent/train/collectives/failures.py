@@ -66,7 +66,7 @@ class StepAborted(BaseException):
     """
 
 
-class Tolerance:
+class FailureHandler:
     """Records the first failure of this process's collectives and answers the later ones."""
 
     def __init__(self, drop: Callable[[], list[Any]], peers: Callable[[], sockets.Sockets]) -> None:
@@ -243,9 +243,9 @@ class Tolerance:
 class TolerantWork(dist.Work):
     """Work whose failure is recorded and not raised, unless the script itself waits for it."""
 
-    def __init__(self, tolerance: Tolerance, work: Any, method: str, args: tuple[Any, ...]) -> None:
+    def __init__(self, failures: FailureHandler, work: Any, method: str, args: tuple[Any, ...]) -> None:
         super().__init__()
-        self._tolerance = tolerance
+        self._failures = failures
         self._work = work
         self._method = method
         self._args = args
@@ -259,15 +259,15 @@ class TolerantWork(dist.Work):
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         try:
             if self._work is not None:
-                self._tolerance.wait(functools.partial(self._work.wait, timeout))
+                self._failures.wait(functools.partial(self._work.wait, timeout))
                 return True
         except Exception as error:
             if timeout and not self.is_completed():  # the script's own patience: a slow peer is not dead
                 raise
-            if self._tolerance.is_wrong_call(error):
+            if self._failures.is_wrong_call(error):
                 raise
-            self._tolerance.fail(f"{self._method}: {error}")
-        self._tolerance.took(self._method, self._args, self._thread)
+            self._failures.fail(f"{self._method}: {error}")
+        self._failures.took(self._method, self._args, self._thread)
         fill(self._method, self._args)  # else garbage might be read as the size of what comes next
         return True
 
@@ -281,7 +281,7 @@ class TolerantWork(dist.Work):
 
     def _source_rank(self) -> int:
         if (work := self._work) is None:
-            raise StepAborted(f"a collective failed: {self._tolerance.failure}")
+            raise StepAborted(f"a collective failed: {self._failures.failure}")
         return int(work._source_rank())
 
     def result(self) -> Any:
@@ -291,7 +291,7 @@ class TolerantWork(dist.Work):
         work = self._work
         if work is None:
             return _future(self._args)
-        return self._tolerance.future(work.get_future(), self._method, self._args, self._thread)
+        return self._failures.future(work.get_future(), self._method, self._args, self._thread)
 
 
 def _end(dropped: list[Any], aborted: threading.Event) -> None:

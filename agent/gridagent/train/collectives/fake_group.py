@@ -41,7 +41,7 @@ class _Received(dist.Work):
         return self._source
 
 
-class StandInGroup:
+class FakeGroup:
     """The inner group of a spare. Outputs have the right shapes; nothing leaves the process."""
 
     supports_splitting = False  #: torch asks when `init_process_group` is given a `device_id`
@@ -206,7 +206,7 @@ def _copy_what_fits(output: Tensor, own: Tensor) -> None:
         output.detach().zero_()
 
 
-class StandInStore(Store):
+class FakeStore(Store):
     """A store in which every rank has already arrived: barriers in `new_group` pass at once."""
 
     def __init__(self, world_size: int) -> None:
@@ -252,7 +252,7 @@ def install_rendezvous(world_size: int, rank: int) -> None:
     )  # the package has a function of that name
 
     def handler(_url: str, timeout: timedelta | None = None, **_: Any) -> Any:
-        yield StandInStore(world_size), rank, world_size
+        yield FakeStore(world_size), rank, world_size
 
     # torch offers no way to replace a handler; "env" is what a script without init_method asks for.
     for scheme in ("env", "tcp", "file"):

@@ -27,7 +27,7 @@ from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives import sockets
-from gridagent.train.collectives.failures import StepAborted, Tolerance
+from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.startup import Recording
 
@@ -153,26 +153,26 @@ class ForwardingGroup(ProcessGroup):
         if record is None or work is None:
             return work
         return _WaitedWork(
-            work, lambda: None if registry.tolerance and registry.tolerance.failure else record()
+            work, lambda: None if registry.failures and registry.failures.failure else record()
         )
 
     def _run(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        tolerance = self.registry.tolerance
-        log = tolerance and tolerance.between
+        failures = self.registry.failures
+        log = failures and failures.between
         if log and log.recording and (done := log.forward(self, method, args, kwargs)) is not None:
             return done
-        if tolerance is None or not (tolerance.armed or tolerance.failure):
+        if failures is None or not (failures.armed or failures.failure):
             return self._remember(self._start(method, args, kwargs))
-        if tolerance.failure:
-            return tolerance.finished(method, args)
+        if failures.failure:
+            return failures.finished(method, args)
         try:
             work = self._start(method, args, kwargs)
         except Exception as error:
-            if not tolerance.is_failure(method, error):
+            if not failures.is_failure(method, error):
                 raise
-            tolerance.fail(f"{method}: {error}")
-            return tolerance.finished(method, args)
-        return self._remember(work if work is None else tolerance.guard(work, method, args))
+            failures.fail(f"{method}: {error}")
+            return failures.finished(method, args)
+        return self._remember(work if work is None else failures.guard(work, method, args))
 
     def _start(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         work = getattr(self.inner, method)(*args, **kwargs)
@@ -325,16 +325,16 @@ class GroupRegistry:
         self._gate = threading.Condition()
         self.standin: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
         self.recording = Recording()
-        self.tolerance: Tolerance | None = None  #: what becomes of failures, where steps are attempts
+        self.failures: FailureHandler | None = None  #: what becomes of failures, where steps are attempts
 
-    def tolerate(self) -> Tolerance:
+    def tolerate(self) -> FailureHandler:
         """From now on failures are recorded, in steps that are attempts. Called by the training thread."""
-        if self.tolerance is None:
-            self.tolerance = Tolerance(
+        if self.failures is None:
+            self.failures = FailureHandler(
                 lambda: [part for group in self.groups() for part in group.take_inner()],
                 self._peers,
             )
-        return self.tolerance
+        return self.failures
 
     def _peers(self) -> sockets.Sockets:
         """None where they are not told from the script's own for sure: the end of one stops the job."""
@@ -345,7 +345,7 @@ class GroupRegistry:
 
     def create(self, options: Any, cuda_backend: str = "gloo") -> ForwardingGroup:
         """Make one group: torch's factory call (extended API). backend.py supplies `cuda_backend`."""
-        if self.tolerance is not None and self.tolerance.failure:
+        if self.failures is not None and self.failures.failure:
             raise StepAborted("no group can be made now: a peer is gone")
         ranks = list(options.global_ranks_in_group) or list(range(options.group_size))
         name = str(options.group_id)
@@ -412,8 +412,8 @@ class GroupRegistry:
         world = c10d._get_default_group()
         backend, store_before = c10d._world.pg_map[world]
         c10d._world.pg_map[world] = (backend, store)
-        if self.tolerance is not None:
-            self.tolerance.reset()
+        if self.failures is not None:
+            self.failures.reset()
         return before, store_before
 
     def close_gate(self) -> None:

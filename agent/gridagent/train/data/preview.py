@@ -12,7 +12,7 @@ import msgspec
 from gridagent import wire
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.step.buddy import Packed, Probe, read_loaders
-from gridagent.train.transport.encrypted import SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket
 
 #: Catching up ends once a round takes less than this: about so much is left for the pause.
 _CAUGHT_UP_S = 0.1
@@ -39,7 +39,7 @@ def of_rank(feeds: Feeds) -> Preview:
     return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes))
 
 
-def offer(channel: SealedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
+def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
     """Do the source's part. Returns new differences, which the next plan lists. Raises `SealedError`."""
     channel.settimeout(SKIP_S)
     while True:
@@ -51,7 +51,7 @@ def offer(channel: SealedSocket, feeds: Feeds, preview: Callable[[], Preview]) -
             return new
 
 
-def follow(channel: SealedSocket, check: Callable[[Preview], wire.Joined]) -> wire.Joined:
+def follow(channel: EncryptedSocket, check: Callable[[Preview], wire.Joined]) -> wire.Joined:
     """Do the spare's part, and return what `check` found last. Raises `SealedError`."""
     channel.settimeout(SKIP_S)
     rounds = 0

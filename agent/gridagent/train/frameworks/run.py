@@ -9,7 +9,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.train.collectives.fake_group import StandInGroup
+from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import generators_of
@@ -179,9 +179,9 @@ def _alone() -> Iterator[None]:
     """Within, collectives are answered locally: the other ranks have made them long ago."""
     registry = CONTEXT.registry
     real = {group: group.inner for group in registry.groups()}
-    registry.standin = StandInGroup
+    registry.standin = FakeGroup
     for group in real:
-        group.inner = StandInGroup(group.rank(), group.size())
+        group.inner = FakeGroup(group.rank(), group.size())
     try:
         yield
     finally:

@@ -280,7 +280,7 @@ class _TitanRun(Run):
         checkpointer = self._trainer.checkpointer
         if not checkpointer._should_save(step, last_step):
             return
-        log = getattr(CONTEXT.registry.tolerance, "between", None)
+        log = getattr(CONTEXT.registry.failures, "between", None)
         write = functools.partial(save, step, last_step=last_step)
         saved = self._between(log.run_once, write) if log else self._between(write)
         if saved and self.session.rank == 0 and not self.muted:

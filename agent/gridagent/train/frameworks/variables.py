@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_scripts, is_scripts_module
-from gridagent.train.state.change_detection import Likeness, likeness
+from gridagent.train.state.change_detection import ValueDigest, digest_value
 from gridagent.train.step.undo import SMALL_BYTES
 
 #: A nested value with more parts is data: at start-up, and once it has grown.
@@ -192,7 +192,7 @@ class Unmoved:
 
     def __init__(self, states: Iterable[ObjectState], known: Collection[int]) -> None:
         self._states, self._known = list(states), frozenset(known)
-        self._first: dict[str, Likeness] | None = None
+        self._first: dict[str, ValueDigest] | None = None
 
     def note(self) -> None:
         """Take the present values for those that a new process would have."""
@@ -208,14 +208,14 @@ class Unmoved:
             if first is not None and not (place in first and first[place].same(value))
         ]
 
-    def _now(self, *, everything: bool) -> dict[str, Likeness]:
+    def _now(self, *, everything: bool) -> dict[str, ValueDigest]:
         found = {}
         for state in self._states:
             moving = set() if everything else set(state.followed())
             for name, key, value in state.everything():
                 if (name, key) not in moving and state.is_scripts(name) and _may_hold_state(value):
                     place = f"{name}.{key}".removeprefix("__main__.")
-                    found[place] = likeness(value, self._known, sampled=True)
+                    found[place] = digest_value(value, self._known, sampled=True)
         return found
 
 

@@ -17,7 +17,7 @@ from gridagent.train.agent_link import Link
 from gridagent.train.collectives.group import node_address
 from gridagent.train.errors import HandoverError
 from gridagent.train.handover.events import CHAIR
-from gridagent.train.transport.encrypted import KeyPair, Listener, SealedError, SealedSocket, connect
+from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, SealedError, connect
 
 MEET_TIMEOUT_S = 60.0
 
@@ -41,8 +41,8 @@ class Channels:
         self._given_up = False
         self._listener: Listener | None = None
         self._met: dict[bytes, str] = {}  #: public key -> purpose and party
-        self._star: dict[str, SealedSocket] = {}  #: party (or "chair") -> channel
-        self._states: dict[int, SealedSocket] = {}  #: by rank: a deputy may speak for several
+        self._star: dict[str, EncryptedSocket] = {}  #: party (or "chair") -> channel
+        self._states: dict[int, EncryptedSocket] = {}  #: by rank: a deputy may speak for several
         self._changed = threading.Condition()
 
     def listen(self) -> Listener:
@@ -88,7 +88,7 @@ class Channels:
             self._changed.wait_for(lambda: len(self._star) >= count, timeout=timeout_s)
             return len(self._star)
 
-    def state(self, rank: int, timeout_s: float) -> SealedSocket:
+    def state(self, rank: int, timeout_s: float) -> EncryptedSocket:
         """The channel between source and target, bounded by `timeout_s`. Raises `SealedError`."""
         with self._changed:
             self._changed.wait_for(lambda: rank in self._states or self._given_up, timeout=timeout_s)
@@ -135,7 +135,7 @@ class Channels:
                 purpose, _, party = self._met.pop(key).partition(" ")
                 self._add(purpose, party, channel)
 
-    def _add(self, purpose: str, party: str, channel: SealedSocket) -> None:
+    def _add(self, purpose: str, party: str, channel: EncryptedSocket) -> None:
         with self._changed:
             if purpose != "star":
                 self._states[int(party.partition(":")[2])] = channel
@@ -145,7 +145,7 @@ class Channels:
                 threading.Thread(target=self._read, args=(party, channel), name=name, daemon=True).start()
             self._changed.notify_all()
 
-    def _read(self, party: str, channel: SealedSocket) -> None:
+    def _read(self, party: str, channel: EncryptedSocket) -> None:
         while True:
             try:
                 self._heard(party, msgspec.msgpack.decode(channel.receive(), type=dict[str, Any]))

@@ -55,7 +55,7 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.protocol import Chair, Member
 from gridagent.train.handover.records import RecordFile
 from gridagent.train.handover.recovery import align, deputies, tell_shadow
-from gridagent.train.handover.state_source import Cargo
+from gridagent.train.handover.state_source import StateSource
 from gridagent.train.handover.timings import CutLog
 from gridagent.train.transport.encrypted import PeerGoneError, SealedError
 from gridagent.train.transport.fault_injection import Damage, of_environment
@@ -95,7 +95,7 @@ class Driver:
         self._member: Member | None = None
         self._deputies: dict[str, Member] = {}  #: party -> the machine of a dead rank that we speak for
         self._adopters = {member.adopts: member.rank for member in members if member.adopts >= 0}
-        self._cargo: Cargo | None = None
+        self._state_source: StateSource | None = None
         self._boundary = -1  #: where all stand, if the job stands in a spoilt step
         self._chair: Chair | None = None
         self._channels = Channels(handover, members, self._expires_s, self._heard, self._lost)
@@ -137,7 +137,7 @@ class Driver:
         assert link is not None
         self._damage = Damage(order.damage or of_environment(link))
         self._member = Member(plan, me)
-        self._cargo = Cargo(self._parts, order, self._damage)
+        self._state_source = StateSource(self._parts, order, self._damage)
         self._groups_made = registry.created
         if order.me.session != order.chair.session:
             self._channels.call(link, order.chair, "star", order.me)
@@ -152,15 +152,17 @@ class Driver:
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
-            self._cargo.prepare(lambda: self._channels.state(me.rank, order.ttl_s))
+            self._state_source.prepare(lambda: self._channels.state(me.rank, order.ttl_s))
         for source in [order.me] if me.role == "source" else deputies(order.me, order.members):
-            self._cargo.offer(self._channels.state(source.rank, order.ttl_s), source.rank, self._boundary)
+            self._state_source.offer(
+                self._channels.state(source.rank, order.ttl_s), source.rank, self._boundary
+            )
         if me.role != "source":
             self._next.build(order.epoch_to, self._me, plan.new, self._trouble, self._adopters)
         if not self.live:
             raise HandoverError("it was dropped meanwhile")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
-        return self._cargo.found
+        return self._state_source.found
 
     def _become_deputy(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
         """This process also speaks for a rank that died: over a channel of its own, as any source does."""
@@ -413,11 +415,11 @@ class Driver:
 
     def _capture(self, name: str) -> None:
         assert self._member is not None
-        assert self._cargo is not None
+        assert self._state_source is not None
         source = self._deputies.get(name, self._member)
         try:
             channel = self._channels.state(source.me.rank, source.plan.cut_deadline_s)
-            report = self._cargo.give(channel, source.me.rank, source.boundary)
+            report = self._state_source.give(channel, source.me.rank, source.boundary)
         except SealedError:
             # The target has closed the channel, or is gone. It says what it found, or the chair misses it:
             # this end knows only the symptom, and must not be heard before the cause.
@@ -432,12 +434,12 @@ class Driver:
 
     def _restore(self) -> None:
         assert self._member is not None
-        assert self._cargo is not None
+        assert self._state_source is not None
         runtime, plan = self._runtime, self._member.plan
         try:
             # It is told to restore before the source has come to the boundary.
             channel = self._channels.state(runtime.rank, plan.arm_deadline_s + plan.cut_deadline_s)
-            report = self._cargo.take(channel, self._member.boundary)
+            report = self._state_source.take(channel, self._member.boundary)
         except TransferError as error:
             self._drop_transfer(tuple(error.found))
             return
@@ -461,9 +463,9 @@ class Driver:
         self.post("member", GatherFailed(why) if why else GatherDone())
 
     def _enter(self, epoch: int) -> None:
-        assert self._cargo is not None
+        assert self._state_source is not None
         self._runtime.stores = self._next.enter()
-        self._cargo.go_back()
+        self._state_source.go_back()
         self._runtime.own(epoch)
 
     def _return(self, epoch: int) -> None:
@@ -479,7 +481,7 @@ class Driver:
         """Forgets what was prepared; training goes on as if nothing had been."""
         self._close()
         self._next.forget()
-        if self._cargo and self._cargo.heir and self._idle():
+        if self._state_source and self._state_source.heir and self._idle():
             self._ending.stay()
         elif self._me.startswith("target:"):
             end_soon(self._runtime, "retired")

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.data.feeds import Feeds
-from gridagent.train.handover.standby import Shadows
+from gridagent.train.handover.standby import Standbys
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.runtime import Runtime
 from gridagent.train.script.watch import ScriptWatch
@@ -19,7 +19,7 @@ class Parts:
     runtime: Runtime
     feeds: Feeds
     attempts: Attempts
-    shadows: Shadows
+    shadows: Standbys
     snapshots: Snapshots
     saver: Saver
     sharing: Shares

@@ -17,12 +17,12 @@ from gridagent.train.replication.leader import Leader
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.eligibility import wrapped
-from gridagent.train.transport.encrypted import SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket
 
 _LOOK_S = 0.1
 
 
-class Shadows:
+class Standbys:
     """This process's part in one: it leads at most one spare, or follows one rank."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
@@ -84,7 +84,7 @@ class Shadows:
             self.leader.close()
             self.leader = None
 
-    def _lead(self, channel: SealedSocket, spare: str) -> Leader:
+    def _lead(self, channel: EncryptedSocket, spare: str) -> Leader:
         if self.leader is not None:
             raise HandoverError(f"rank {self._runtime.rank} has a shadow already")
         if hidden := wrapped(self._runtime.state):

@@ -21,13 +21,13 @@ from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import Entry, StateError, digests
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.transport import partial
-from gridagent.train.transport.encrypted import SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.partial import Head
 from gridagent.train.transport.transfer import TransferError, TransferReport, receive_state, send_state
 
 
-class Cargo:
+class StateSource:
     """Of one hand-over in this process. Made as it joins; the rest runs in the training thread.
 
     Raises `StateError`, `TransferError` and `SealedError`.
@@ -49,12 +49,12 @@ class Cargo:
         if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
             follower.stop()
 
-    def offer(self, channel: SealedSocket, rank: int, boundary: int) -> None:
+    def offer(self, channel: EncryptedSocket, rank: int, boundary: int) -> None:
         """The source's part before the pause, for our own rank or for a dead one. In the joining thread."""
         if not self._sources[rank].state_from:
             preview.offer(channel, self._parts.feeds, lambda: self._preview(rank, boundary))
 
-    def prepare(self, channel: Callable[[], SealedSocket]) -> None:
+    def prepare(self, channel: Callable[[], EncryptedSocket]) -> None:
         """The target's part before the pause. In the joining thread."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
@@ -78,7 +78,7 @@ class Cargo:
         ward = keeper.wards.get(boundary)
         return preview.Preview(ward.letter.loaders if ward else {}, keeper.probes(boundary), last=True)
 
-    def give(self, channel: SealedSocket, rank: int, boundary: int) -> TransferReport:
+    def give(self, channel: EncryptedSocket, rank: int, boundary: int) -> TransferReport:
         """The source's part, for our own rank or for a dead one."""
         runtime = self._runtime
         if not self._sources[rank].state_from:
@@ -106,7 +106,7 @@ class Cargo:
         sent_bytes = partial.send(channel, head, [entry for entry in entries if entry.name not in kept])
         return TransferReport(partial.proof(entries, sums), sent_bytes, key_id=channel.key_id)
 
-    def take(self, channel: SealedSocket, boundary: int) -> TransferReport:
+    def take(self, channel: EncryptedSocket, boundary: int) -> TransferReport:
         """The target's part: afterwards this process is the rank."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
@@ -146,7 +146,7 @@ class Cargo:
         if self._parts.shadows.leader:
             self._parts.shadows.ended()
 
-    def _of_shadow(self, channel: SealedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
+    def _of_shadow(self, channel: EncryptedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
         follower = self._parts.shadows.follower
         if follower is None:
             raise StateError("this spare has followed nobody")

@@ -21,14 +21,16 @@ from gridagent.train.state.inventory import (
 )
 from gridagent.train.state.optimizers import indexed, put_back_groups
 from gridagent.train.transport import partial
-from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
 from gridagent.train.transport.partial import Head
 
 
 class Follower:
     """Follows in a thread of its own; others touch the rank's state only after `stop`."""
 
-    def __init__(self, runtime: Runtime, feeds: Feeds, channel: SealedSocket, status: wire.Following) -> None:
+    def __init__(
+        self, runtime: Runtime, feeds: Feeds, channel: EncryptedSocket, status: wire.Following
+    ) -> None:
         self.status = status
         self.settled = threading.Event()  #: it is hot, or orphaned
         self.said = Head("ended")  #: by the rank, of the last boundary that came whole

@@ -26,7 +26,7 @@ from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
 from gridagent.train.state.optimizers import OF_THE_SCALER, indexed, plain_groups
 from gridagent.train.transport import partial as parcel
-from gridagent.train.transport.encrypted import SealedError, SealedSocket
+from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
@@ -39,7 +39,7 @@ _PATIENCE_S, _PATIENCE_BYTES = 10.0, 100e6
 class Leader:
     """Lives in the training thread. `settled` is set once the shadow is hot, or given up (`why`)."""
 
-    def __init__(self, runtime: Runtime, channel: SealedSocket, broken: Callable[[], bool]) -> None:
+    def __init__(self, runtime: Runtime, channel: EncryptedSocket, broken: Callable[[], bool]) -> None:
         self.why = ""
         self.settled = threading.Event()
         self.said = Head("ended")  #: at the last boundary

@@ -10,7 +10,7 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import Entry, RankState, StateError, attribute_entries, rng_entries_of
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.buddy import Boundary, Keeper, Packed, Ward, packed
+from gridagent.train.step.buddy import Boundary, Buddy, Packed, PeerState, packed
 from gridagent.train.step.undo import Kept, Window
 
 
@@ -70,7 +70,7 @@ def digest_at(mark: str, step: int) -> str:
     return digest if at == str(step) else ""
 
 
-def ward_digest(window: Window, keeper: Keeper, ward: Ward) -> str:
+def ward_digest(window: Window, keeper: Buddy, ward: PeerState) -> str:
     """The fingerprint of what `assemble` makes of a ward."""
     letter, live = ward.letter, {}
     for index in _tail(keeper, ward):
@@ -99,7 +99,7 @@ def own_state(
 
 
 def of_boundary(
-    state: RankState, window: Window, keeper: Keeper, ended: Boundary
+    state: RankState, window: Window, keeper: Buddy, ended: Boundary
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """See `own_state`; `state` has been put back to where the window began."""
     values = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ended.buffers)}
@@ -116,7 +116,7 @@ def of_boundary(
 
 
 def assemble(
-    state: RankState, window: Window, keeper: Keeper, ward: Ward
+    state: RankState, window: Window, keeper: Buddy, ward: PeerState
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """See `deputy_state`; `state` is a replica at the same step, its step before ended as in `window`."""
     buffers, entries = _own_parts(state, window, keeper, ward)
@@ -125,7 +125,7 @@ def assemble(
 
 
 def _own_parts(
-    state: RankState, window: Window, keeper: Keeper, ward: Ward
+    state: RankState, window: Window, keeper: Buddy, ward: PeerState
 ) -> tuple[dict[str, Tensor], list[Entry]]:
     """Return the ward's buffers and objects. Raises `StateError` where one cannot be recovered."""
     letter = ward.letter
@@ -153,7 +153,7 @@ def _own_parts(
     return buffers, entries
 
 
-def _tail(keeper: Keeper, ward: Ward) -> set[int]:
+def _tail(keeper: Buddy, ward: PeerState) -> set[int]:
     """Return the buffers that have changed since the ward's letter was written."""
     return set() if ward.letter.final else keeper.tail.union(ward.letter.tail)
 
@@ -175,7 +175,7 @@ def _attributes(window: Window) -> list[Entry]:
     return [e for name, its in window.ended_attributes.items() for e in attribute_entries(name, its)]
 
 
-def _tree(name: str, ward: Ward, now: Kept) -> list[Entry]:
+def _tree(name: str, ward: PeerState, now: Kept) -> list[Entry]:
     """A registered object of the ward: ours where it is replicated, else what the ward had at the vote."""
     if name in ward.alike:
         return now.entries(name)

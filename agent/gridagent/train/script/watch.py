@@ -23,7 +23,7 @@ from gridagent.train.script.calls import Frame
 from gridagent.train.script.library import Registered
 from gridagent.train.script.statements import follow
 from gridagent.train.script.values import SCALARS, UNKNOWN, Flows, Place, Reach, part_of
-from gridagent.train.state.change_detection import Likeness, likeness
+from gridagent.train.state.change_detection import ValueDigest, digest_value
 from gridagent.train.state.inventory import RankState
 
 _log = logging.getLogger("gridagent.train")
@@ -172,7 +172,7 @@ class ScriptWatch:
             value = [value.generator, *(part_of(value.sampler, True, key) for key in ("generator", "epoch"))]
         elif type(value) is list and all(isinstance(part, torch.distributed.ProcessGroup) for part in value):
             value = []  # the handover compares the groups
-        return likeness(value, self._registered.ids, sampled=True)
+        return digest_value(value, self._registered.ids, sampled=True)
 
     def _compare(self, places: list[Place], step: int) -> None:
         frames = _frame_locals({place.scope.code for place in places})
@@ -181,7 +181,9 @@ class ScriptWatch:
                 continue  # the latter: a stalled step has left that function
             first, now = self._first[place], self._probe(place, _read(place, frames))
             same = (
-                first.same(now) if isinstance(first, Likeness) and isinstance(now, Likeness) else first == now
+                first.same(now)
+                if isinstance(first, ValueDigest) and isinstance(now, ValueDigest)
+                else first == now
             )
             loop = self._flows.loops.get(place)
             # An iterator's position need not show in any variable.

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from gridagent.train.state.change_detection import Likeness, likeness
+from gridagent.train.state.change_detection import ValueDigest, digest_value
 
 #: A flag of each module that scripts switch at will; it belongs to no place and always moves.
 _TRAINING = "training"
@@ -119,7 +119,7 @@ class Attributes:
             yield "state of what is in no group", len(others)
 
     def _like(self, value: Any) -> Any:
-        return value if type(value) in _PLAIN else likeness(value, self._known)
+        return value if type(value) in _PLAIN else digest_value(value, self._known)
 
     def _hooks(self) -> Iterator[tuple[str, list[Any]]]:
         """The hooks of each part. Not those of parameters: in a void step torch has some of its own there."""
@@ -150,7 +150,7 @@ class Attributes:
 
     def _verdict(self, first: Any, value: Any) -> str:
         now = self._like(value)
-        if not isinstance(first, Likeness) or not isinstance(now, Likeness):
+        if not isinstance(first, ValueDigest) or not isinstance(now, ValueDigest):
             return "" if _same(first, now) else _CHANGED
         return _CHANGED if not first.same(now) else "" if now.whole else _TOO_LARGE
 

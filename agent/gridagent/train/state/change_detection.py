@@ -54,14 +54,14 @@ class _TooMuch(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Likeness:
+class ValueDigest:
     """What a value was at one moment."""
 
     digest: bytes
     selves: list[Callable[[], Any]]  #: objects in it that are judged by identity; None once they are gone
     whole: bool  #: all of it was looked at
 
-    def same(self, other: "Likeness") -> bool:
+    def same(self, other: "ValueDigest") -> bool:
         """Has nothing changed, as far as can be told?"""
         return (self.digest, self.whole, len(self.selves)) == (
             other.digest, other.whole, len(other.selves)
@@ -70,7 +70,7 @@ class Likeness:
         )  # fmt: skip
 
 
-def likeness(value: Any, known: Set[int] = frozenset(), *, sampled: bool = False) -> Likeness:
+def digest_value(value: Any, known: Set[int] = frozenset(), *, sampled: bool = False) -> ValueDigest:
     """What `value` is now. `known`: ids of objects that move by themselves; they are judged by identity.
 
     `sampled`: read only a few parts of what is large, so that a data set takes milliseconds.
@@ -79,8 +79,8 @@ def likeness(value: Any, known: Set[int] = frozenset(), *, sampled: bool = False
     try:
         reader.read(value)
     except (_TooMuch, RuntimeError, RecursionError):  # RuntimeError: another thread changes it just now
-        return Likeness(b"", [_weak(value)], whole=False)
-    return Likeness(reader.sum.digest(), reader.selves, whole=True)
+        return ValueDigest(b"", [_weak(value)], whole=False)
+    return ValueDigest(reader.sum.digest(), reader.selves, whole=True)
 
 
 class _Reader:

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from gridagent.train.collectives.failures import StepAborted, Tolerance
+from gridagent.train.collectives.failures import FailureHandler, StepAborted
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
@@ -58,7 +58,7 @@ class Attempts:
         self.memory = Memory(runtime, lambda: feeds.fetched)
         self._runtime = runtime
         self._window: Window | None = None
-        self._tolerance: Tolerance | None = None
+        self._failures: FailureHandler | None = None
         self._inside = False
         self._open = False  #: a window is open, in which the script has begun its attempt
         self._voted = False
@@ -103,7 +103,7 @@ class Attempts:
     @property
     def broken(self) -> bool:
         """Its groups are dropped: it stands, or will before it applies another step."""
-        return self._tolerance is not None and bool(self._tolerance.failure)
+        return self._failures is not None and bool(self._failures.failure)
 
     def abandon(self) -> None:
         """The rank goes back to an earlier step: a void one is not repeated, and no memory of it holds."""
@@ -156,19 +156,19 @@ class Attempts:
         self.used = self._inside = True
         self._runtime.micro = self._micros
         if self._active():
-            assert self._tolerance is not None
+            assert self._failures is not None
             self._fed_now = self._batches.use()
             if not self._fed_now:
                 self._polled()
                 self._begin(None)
-            self._tolerance.armed, self._tolerance.patience_s = True, 0.0
+            self._failures.armed, self._failures.patience_s = True, 0.0
             self._open, self._fed = True, self._fed + self._fed_now
         self._micros += 1
         return self
 
     def __exit__(self, _kind: Any, error: BaseException | None, _trace: Any) -> bool:
         ends_step, self.ends_step = self.ends_step, None
-        tolerance = self._tolerance
+        failures = self._failures
         try:
             if ends_step and error is None:
                 try:
@@ -176,11 +176,11 @@ class Attempts:
                 except StepAborted as aborted:
                     error = aborted
             self._inside = False
-            return tolerance is not None and tolerance.armed and self._leave(tolerance, error)
+            return failures is not None and failures.armed and self._leave(failures, error)
         finally:
             self._inside = False
-            if tolerance is not None:
-                tolerance.armed = False
+            if failures is not None:
+                failures.armed = False
 
     def next(self, feed: Feed) -> Any:
         """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
@@ -202,20 +202,20 @@ class Attempts:
             raise SessionError(
                 "session.end_step() outside of session.attempt(): call it as the last line within"
             )
-        if self._tolerance is not None and self._tolerance.armed:
+        if self._failures is not None and self._failures.armed:
             if not self._open:
                 raise SessionError("session.end_step() twice in one session.attempt()")
             self.vote()
-            if self._tolerance.spoilt:
+            if self._failures.spoilt:
                 requeue(
                     self._runtime,
                     f"a collective failed after step {self._runtime.step} was applied"
-                    f" ({self._tolerance.failure}), which cannot be repeated",
+                    f" ({self._failures.failure}), which cannot be repeated",
                 )
             if self.on:
                 self.memory.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
                 if why := self._failure_of(self.memory.exchange_final):
-                    self._tolerance.fail(why)
+                    self._failures.fail(why)
 
     def ended(self) -> None:
         """The step is counted; the next batch begins a new window."""
@@ -225,8 +225,8 @@ class Attempts:
             else:
                 self._window.ended(read.trees, read.attributes)
             self._ended, self._micros_before = True, self._micros
-        if self._tolerance is not None:
-            self._tolerance.armed = False
+        if self._failures is not None:
+            self._failures.armed = False
         self._close()
 
     def between_steps(self) -> None:
@@ -254,14 +254,14 @@ class Attempts:
             return
         if self._aborted:
             raise StepAborted("this step is void and will be repeated")
-        assert self._tolerance is not None
-        if not self._tolerance.failure:
+        assert self._failures is not None
+        if not self._failures.failure:
             self._before_vote()
             self.entered = True
             self._kept_at_vote = len(self._batches.kept)
             if why := self._failed_vote():  # by now nothing holds the works that failed
-                self._tolerance.fail(why)
-        if self._tolerance.failure:
+                self._failures.fail(why)
+        if self._failures.failure:
             self._stand()
             if not self._apply:
                 self._aborted = True
@@ -296,15 +296,15 @@ class Attempts:
             if CONTEXT.link is not None:
                 _log.warning("a step that a dead peer spoils is lost with the job: %s", self.off)
             return False
-        self._tolerance = CONTEXT.registry.tolerate()
+        self._failures = CONTEXT.registry.tolerate()
         give_up = functools.partial(requeue, runtime)
-        self._tolerance.between = self._between = CollectiveLog(self._tolerance, self._block, give_up)
+        self._failures.between = self._between = CollectiveLog(self._failures, self._block, give_up)
         self._window = Window(runtime.state)
         self._end_evaluation = evaluation_ender(runtime.state)
         self._feeds.sampling = True
         for optimizer in runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
-        add_exits(runtime.state, self._tolerance)
+        add_exits(runtime.state, self._failures)
         for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
                 # It passes over the optimizer, and so over the vote, where it finds an infinity.
@@ -392,13 +392,13 @@ class Attempts:
             return "its batch did not come through session.batches()"
         return self._batches.trouble()
 
-    def _leave(self, tolerance: Tolerance, error: BaseException | None) -> bool:
-        if not (tolerance.failure or self._aborted) or _passes(error):
+    def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:
+        if not (failures.failure or self._aborted) or _passes(error):
             return False
         if self._voted:
             requeue(
                 self._runtime,
-                f"a collective failed after step {self._runtime.step} was applied ({tolerance.failure}),"
+                f"a collective failed after step {self._runtime.step} was applied ({failures.failure}),"
                 " which cannot be repeated",
             )
         if error is not None and not isinstance(error, StepAborted):
@@ -453,15 +453,15 @@ class Attempts:
 
         The vote is a barrier: whoever comes out knows that all have gone in, with their ward's letter.
         """
-        tolerance = CONTEXT.registry.tolerate()
+        failures = CONTEXT.registry.tolerate()
         try:
             if self.on:
                 self.memory.exchange(self._runtime.step)
             world: Any = dist.group.WORLD
-            tolerance.patience_s = _VOTE_PATIENCE_S
+            failures.patience_s = _VOTE_PATIENCE_S
             works = [world.inner.barrier(), *self.memory.sending()]
-            tolerance.wait(lambda: [work.wait() for work in works])
-            tolerance.patience_s = _TAIL_PATIENCE_S
+            failures.wait(lambda: [work.wait() for work in works])
+            failures.patience_s = _TAIL_PATIENCE_S
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
             self.memory.sending()
             return f"the vote on step {self._runtime.step}: {error}"
@@ -471,17 +471,17 @@ class Attempts:
 
     def _stand(self, *, midway: bool = False) -> None:
         """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
-        runtime, tolerance = self._runtime, self._tolerance
-        assert tolerance is not None
+        runtime, failures = self._runtime, self._failures
+        assert failures is not None
         until_s = time.monotonic() + hold_s()
-        why = tolerance.failure
+        why = failures.failure
         if not self.on:
             requeue(runtime, f"a job that has shrunk cannot lose another rank ({why})")
-        if tolerance.buckets_spoilt:
+        if failures.buckets_spoilt:
             requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
         if trouble := self.spoilt():
             requeue(runtime, f"step {runtime.step} is void ({why}) and cannot be repeated: {trouble}")
-        if not tolerance.terminal(hold_s()):
+        if not failures.terminal(hold_s()):
             requeue(runtime, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
         _log.warning("step %d is void, rank %d stands: %s", runtime.step, runtime.rank, why)
         runtime.aborted = True
@@ -490,15 +490,15 @@ class Attempts:
             self._contents = self._window.contents()
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
-        tolerance.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
-        for replica in filter(can_disarm, runtime.state.replicas if midway or tolerance.left_early else []):
+        failures.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
+        for replica in filter(can_disarm, runtime.state.replicas if midway or failures.left_early else []):
             disarm(replica)
-        self._obey(tolerance, until_s)
+        self._obey(failures, until_s)
         runtime.aborted = False
         runtime.stand(False)
 
-    def _obey(self, tolerance: Tolerance, until_s: float) -> None:
-        runtime, why = self._runtime, tolerance.failure
+    def _obey(self, failures: FailureHandler, until_s: float) -> None:
+        runtime, why = self._runtime, failures.failure
         while True:
             try:
                 job = runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
@@ -509,7 +509,7 @@ class Attempts:
                 requeue(runtime, f"nobody made the groups anew within {hold_s():g} s ({why})")
             if job is not None:
                 job()
-            elif self._apply or not tolerance.failure:
+            elif self._apply or not failures.failure:
                 break
             else:  # meant for a hand-over that was under way: nobody can go on without groups
                 runtime.stand(True)

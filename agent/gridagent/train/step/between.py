@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gridagent.train.collectives.failures import OUTPUT_FIRST, Tolerance, finished_work, tensors_in
+from gridagent.train.collectives.failures import OUTPUT_FIRST, FailureHandler, finished_work, tensors_in
 
 #: What is sent between two steps is kept until the next one ends.
 _BYTES_MAX = 256 << 20
@@ -54,11 +54,11 @@ class CollectiveLog:
     """
 
     def __init__(
-        self, tolerance: Tolerance, block: Callable[[], None], give_up: Callable[[str], None]
+        self, failures: FailureHandler, block: Callable[[], None], give_up: Callable[[str], None]
     ) -> None:
         self.recording = False
         self.incomplete = ""  #: why a new process could not repeat them
-        self._tolerance, self._block, self._give_up = tolerance, block, give_up
+        self._failures, self._block, self._give_up = failures, block, give_up
         self._sent: list[_Call] = []  #: over the present groups
         self._owed: deque[_Call] = deque()  #: sent over groups that have failed since
         self._bytes = 0
@@ -106,7 +106,7 @@ class CollectiveLog:
 
     def forward(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a collective to its end and return finished work; None if it is to be run as usual."""
-        ours = threading.get_ident() == self._tolerance.trainer
+        ours = threading.get_ident() == self._failures.trainer
         if self._owed and ours and not method.startswith(_NOT_REPEATED):
             if (self._owed[0].group, self._owed[0].method) != (group, method):
                 self._give_up("the script makes other collectives between two steps than the first time")
@@ -124,7 +124,7 @@ class CollectiveLog:
     def _record(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         written = int(method.startswith(OUTPUT_FIRST))
         self._bytes += sum(tensor.nbytes for tensor in tensors_in(args[written:]))
-        if threading.get_ident() != self._tolerance.trainer:
+        if threading.get_ident() != self._failures.trainer:
             self.incomplete = "in another thread"
         elif method.startswith(_NOT_REPEATED):
             self.incomplete = f"such as {method}"
@@ -152,33 +152,33 @@ class CollectiveLog:
         return args
 
     def _completes(self, call: _Call, args: tuple[Any, ...]) -> bool:
-        tolerance = self._tolerance
+        failures = self._failures
         inner = call.group.inner
-        if tolerance.failure or inner is None:
+        if failures.failure or inner is None:
             return False
         try:
             work = getattr(inner, call.method)(*args, **call.kwargs)
         except Exception as error:
-            if not tolerance.is_failure(call.method, error):
+            if not failures.is_failure(call.method, error):
                 self._owed.popleft()  # the script's own mistake
                 raise
             why = str(error)
         else:
             del inner  # whoever holds a group or a work keeps its sockets open
-            why = _failure(tolerance, work)
+            why = _failure(failures, work)
             del work
-            if tolerance.is_wrong_call(wrong := RuntimeError(why)):
+            if failures.is_wrong_call(wrong := RuntimeError(why)):
                 self._owed.popleft()
                 raise wrong
         if why:
-            tolerance.fail(f"{call.method}: {why}")
+            failures.fail(f"{call.method}: {why}")
         return not why
 
 
-def _failure(tolerance: Tolerance, work: Any) -> str:
+def _failure(failures: FailureHandler, work: Any) -> str:
     try:
         if work is not None:
-            tolerance.wait(work.wait)
+            failures.wait(work.wait)
     except RuntimeError as error:
         return str(error)
     return ""

@@ -89,7 +89,7 @@ class Probe(msgspec.Struct, frozen=True, array_like=True):
     trees: dict[str, Packed]
 
 
-class Letter(msgspec.Struct, frozen=True, array_like=True):
+class BuddyState(msgspec.Struct, frozen=True, array_like=True):
     """What one rank sends to its buddy in the vote of `step`."""
 
     step: int
@@ -107,14 +107,14 @@ class Letter(msgspec.Struct, frozen=True, array_like=True):
     final: bool = False  #: it was written at the end of the step, so nothing has changed since
 
 
-_decode = msgspec.msgpack.Decoder(Letter).decode
+_decode = msgspec.msgpack.Decoder(BuddyState).decode
 
 
 @dataclass(frozen=True, slots=True)
-class Ward:
+class PeerState:
     """The ward's state at the start of one step, and what ours was like at the same vote."""
 
-    letter: Letter
+    letter: BuddyState
     copy: BufferCopy
     alike: frozenset[str]  #: registered objects whose values have always equalled ours
     ours: dict[str, Kept]
@@ -146,12 +146,12 @@ class Boundary:
     attributes: dict[str, dict[str, Any]]
 
 
-class Keeper:
+class Buddy:
     """Writes letters about one `RankState` and keeps those that come. Sends nothing itself."""
 
     def __init__(self, state: RankState) -> None:
         self.buffers = Buffers(state)
-        self.wards: dict[int, Ward] = {}  #: step -> the ward's state at its start
+        self.wards: dict[int, PeerState] = {}  #: step -> the ward's state at its start
         self.tail: set[int] = set()  #: our buffers that change after the vote
         self.differing: set[int] = set()  #: buffers that were once other than the ward's
         self.unusable = _UNSEEN  #: why what we send must not be used
@@ -179,7 +179,7 @@ class Keeper:
         except Exception as error:  # also of a registered object's own state_dict
             self._own, self._sent = None, []
             why = f"a registered object cannot say its state: {type(error).__name__}: {error}"
-            return _encode(Letter(step, why, [], b"", b"", [], [], [], {}, {}))
+            return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
         self.follows = bool(self.unusable or self.tail & self.differing)
         return self._letter(own, final=False)
 
@@ -194,7 +194,7 @@ class Keeper:
     def _letter(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
         unusable = "" if final else self.unusable
-        letter = Letter(
+        letter = BuddyState(
             own.step,
             "reading a loader's state draws random numbers" if own.drawn else unusable,
             [] if final else sorted(self.tail),
@@ -240,7 +240,7 @@ class Keeper:
         if letter.layout != self._layout:
             why = letter.unusable or "its buffers are not those of this rank"
             self._large = []
-            self.wards[step + 1] = Ward(
+            self.wards[step + 1] = PeerState(
                 msgspec.structs.replace(letter, unusable=why), BufferCopy([], []), frozenset(), {}
             )
             return
@@ -256,7 +256,7 @@ class Keeper:
                 name for name, kept in ours.items() if letter.trees.get(name) != packed(kept)
             )
             self.differing |= self.buffers.changed(copy, self._own.buffers, self.differing)
-        self.wards[step + 1] = Ward(letter, copy, frozenset(ours.keys() - self._own_kind), ours)
+        self.wards[step + 1] = PeerState(letter, copy, frozenset(ours.keys() - self._own_kind), ours)
 
     def applied(self, step: int) -> None:
         """The vote of `step` succeeded: memories of steps before it serve nobody."""
@@ -342,7 +342,7 @@ class Memory:
     def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
         self._runtime, self._fetched = runtime, fetched
         self._sending: list[Any] = []
-        self.keeper: Keeper | None = None
+        self.keeper: Buddy | None = None
         replica = replica_shift(runtime.state, runtime.world_size)
         self.shift = replica or shift(runtime.world_size)
         self.sharded = replica == 0  #: our parameters and optimizer are not the ward's
@@ -371,7 +371,7 @@ class Memory:
         """
         runtime = self._runtime
         if self.keeper is None:
-            self.keeper = Keeper(runtime.state)
+            self.keeper = Buddy(runtime.state)
         inner = dist.group.WORLD.inner  # type: ignore[union-attr]
         if self._group is None or self._group() is not inner:
             self._group = weakref.ref(inner)  # weak: whoever holds it holds its sockets
@@ -396,7 +396,7 @@ class Memory:
             self.keeper.applied(step)
 
     def check_tail(self, *, loaders: bool) -> None:
-        """See `Keeper`. Writes the mark of the boundary that is reached."""
+        """See `Buddy`. Writes the mark of the boundary that is reached."""
         if self.keeper is None:
             return
         self.keeper.check_tail(loaders=loaders)

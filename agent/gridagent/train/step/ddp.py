@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from gridagent.train.collectives.failures import DDP_FILE, StepAborted, Tolerance, called_by_script
+from gridagent.train.collectives.failures import DDP_FILE, FailureHandler, StepAborted, called_by_script
 from gridagent.train.context import CONTEXT
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.fsdp import fully_sharded
@@ -25,14 +25,14 @@ from gridagent.train.step.fsdp import fully_sharded
 _EXITS = 16
 
 
-def add_exits(state: RankState, tolerance: Tolerance) -> None:
+def add_exits(state: RankState, failures: FailureHandler) -> None:
     """From now on a step that is void raises `StepAborted` soon, where `disarm` can follow."""
     for replica in state.replicas:
         replica.register_forward_hook(_at_forward)
     if list(fully_sharded(state)):
         return
-    tolerance.exit = _at_buffers
-    leave = functools.partial(_after_gradient, tolerance, state.replicas)
+    failures.exit = _at_buffers
+    leave = functools.partial(_after_gradient, failures, state.replicas)
     for replica in state.replicas:
         replica.register_forward_pre_hook(_at_forward)
         trained = [its for its in replica.parameters() if its.requires_grad]
@@ -57,21 +57,21 @@ def _at_buffers(caller: FrameType) -> None:
 
 
 def _leave(frame: FrameType | None) -> None:
-    tolerance, session = CONTEXT.registry.tolerance, CONTEXT.session
-    if not tolerance or threading.get_ident() != tolerance.trainer or not tolerance.in_vain():
+    failures, session = CONTEXT.registry.failures, CONTEXT.session
+    if not failures or threading.get_ident() != failures.trainer or not failures.in_vain():
         return
     if session and called_by_script(frame) and all(map(can_disarm, session.state.replicas)):
-        tolerance.left_early = True
-        raise StepAborted(tolerance.failure)
+        failures.left_early = True
+        raise StepAborted(failures.failure)
 
 
-def _after_gradient(tolerance: Tolerance, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
+def _after_gradient(failures: FailureHandler, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
     """Not with a communication hook: nobody would wait for what that still writes into a bucket."""
-    if torch.compiler.is_compiling() or not tolerance.in_vain():
+    if torch.compiler.is_compiling() or not failures.in_vain():
         return
     if all(can_disarm(its) and not its._comm_hooks for its in replicas):
-        tolerance.left_early = True
-        raise StepAborted(tolerance.failure)
+        failures.left_early = True
+        raise StepAborted(failures.failure)
 
 
 def can_disarm(replica: Any) -> bool:

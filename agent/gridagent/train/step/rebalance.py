@@ -27,7 +27,7 @@ _ORDER = MICRO_BATCHES_MAX + 1
 _IN_FORCE_S = 3600.0
 
 
-class Portioning:
+class Rebalancer:
     """Of one session."""
 
     def __init__(self, runtime: Runtime) -> None:

@@ -133,7 +133,7 @@ def _runs(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
         yield run
 
 
-class SealedSocket:
+class EncryptedSocket:
     """Frames over a connected TCP socket. One thread may send while another receives."""
 
     def __init__(
@@ -247,7 +247,7 @@ class Listener:
         self._expected[peer_public] = (from_us, to_us, pair.public)
         return pair.public
 
-    def accept(self, timeout_s: float) -> tuple[bytes, SealedSocket]:
+    def accept(self, timeout_s: float) -> tuple[bytes, EncryptedSocket]:
         """Waits for one met peer: (its public key, the channel). Raises `SealedError` at the deadline."""
         deadline_s = time.monotonic() + timeout_s
         while (left_s := deadline_s - time.monotonic()) > 0:
@@ -266,7 +266,7 @@ class Listener:
                 continue
             sock.settimeout(None)
             from_us, to_us, public = keys
-            return greeting, SealedSocket(sock, from_us, to_us, self._handover, key_id(greeting, public))
+            return greeting, EncryptedSocket(sock, from_us, to_us, self._handover, key_id(greeting, public))
         raise SealedError("no peer came in time")
 
     def close(self) -> None:
@@ -275,7 +275,7 @@ class Listener:
 
 def connect(
     host: str, port: int, pair: KeyPair, peer_public: bytes, handover: str, purpose: str
-) -> SealedSocket:
+) -> EncryptedSocket:
     """The caller's end of a channel, after a meeting."""
     to_peer, from_peer = pair.derive(peer_public, handover, purpose)
     try:
@@ -284,4 +284,4 @@ def connect(
         sock.settimeout(None)
     except OSError as error:
         raise SealedError(f"cannot reach the peer at {host}:{port}: {error}") from None
-    return SealedSocket(sock, to_peer, from_peer, handover, key_id(pair.public, peer_public))
+    return EncryptedSocket(sock, to_peer, from_peer, handover, key_id(pair.public, peer_public))

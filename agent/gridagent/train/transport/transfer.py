@@ -25,7 +25,7 @@ from gridagent.train.state.hashes import hasher, known_hashes
 from gridagent.train.state.inventory import Entry, RankState, category_digests, flat_bytes
 from gridagent.train.state.inventory import digests as state_digests
 from gridagent.train.state.packing import memory_of
-from gridagent.train.transport.encrypted import GATHER_BYTES, SealedSocket
+from gridagent.train.transport.encrypted import GATHER_BYTES, EncryptedSocket
 from gridagent.wire import Hash
 
 CHUNK_BYTES = 4 << 20
@@ -194,7 +194,7 @@ class Reader:
 
 
 def send_state(
-    channel: SealedSocket,
+    channel: EncryptedSocket,
     entries: list[Entry],
     live_rng: Callable[[], list[Entry]],
     damage: Callable[[str, Any], Any] = lambda _where, value: value,
@@ -308,7 +308,7 @@ class Landing:
 
 
 def receive_state(
-    channel: SealedSocket, state: RankState, before_rng: Callable[[], None] = lambda: None
+    channel: EncryptedSocket, state: RankState, before_rng: Callable[[], None] = lambda: None
 ) -> TransferReport:
     """Receives into `state`, verifies everything, applies it; RNG states are set last.
 
@@ -393,7 +393,7 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
         raise TransferError(found)
 
 
-def _land_all(channel: SealedSocket, landings: list[Landing], by: Hash) -> list[str]:
+def _land_all(channel: EncryptedSocket, landings: list[Landing], by: Hash) -> list[str]:
     """Receives every chunk to where it belongs. Returns the hash of every entry, of what landed."""
     sizes = [landing.wanted.nbytes for landing in landings]
 

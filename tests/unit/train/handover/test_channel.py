@@ -9,13 +9,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import KeyPair, Listener, SealedError, SealedSocket, connect
+from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, SealedError, connect
 
 HANDOVER = "ho-1"
 
 
 @contextmanager
-def channel(handover: str = HANDOVER, purpose: str = "state") -> Iterator[tuple[SealedSocket, SealedSocket]]:
+def channel(
+    handover: str = HANDOVER, purpose: str = "state"
+) -> Iterator[tuple[EncryptedSocket, EncryptedSocket]]:
     """A channel made as two processes make it: (the caller's end, the listener's end)."""
     with closing(Listener("127.0.0.1", HANDOVER)) as listener:
         pair = KeyPair()
@@ -62,12 +64,12 @@ def forwarded(frames: list[bytes], order: list[int]) -> list[bytes]:
         near, out = socket.create_connection(server.getsockname()), server.accept()[0]
         put, far = socket.create_connection(server.getsockname()), server.accept()[0]
     with near, out, put, far:
-        sender = SealedSocket(near, key, back, HANDOVER)
+        sender = EncryptedSocket(near, key, back, HANDOVER)
         sealed = [out.recv(sender.send(frame), socket.MSG_WAITALL) for frame in frames]
         for index in order:
             put.sendall(sealed[index])
         put.shutdown(socket.SHUT_WR)
-        receiver = SealedSocket(far, back, key, HANDOVER)
+        receiver = EncryptedSocket(far, back, key, HANDOVER)
         return [receiver.receive() for _ in order]
 
 
@@ -98,7 +100,7 @@ def test_strangers_do_not_keep_the_met_peer_out() -> None:
             stranger.sendall(b"x" * 32)
             pair = KeyPair()
             public = listener.meet(pair.public, "state")
-            made: list[SealedSocket] = []
+            made: list[EncryptedSocket] = []
             caller = threading.Thread(
                 target=lambda: made.append(
                     connect(listener.host, listener.port, pair, public, HANDOVER, "state")

@@ -18,7 +18,7 @@ from gridagent.train.errors import SessionError
 from gridagent.train.replication.reconstruct import assemble, entries_of, of_boundary
 from gridagent.train.state.inventory import Entry, RankState, StateError, digests
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import Keeper, shift
+from gridagent.train.step.buddy import Buddy, shift
 from gridagent.train.step.undo import Window
 
 
@@ -75,7 +75,7 @@ class Rank:
         for name, value in objects.items():
             self.state.register(name, value)
         self.window = Window(self.state)
-        self.keeper = Keeper(self.state)
+        self.keeper = Buddy(self.state)
 
     def forward_backward(self, step: int) -> None:
         """Gradients are equal on both ranks, all else differs."""
@@ -274,7 +274,7 @@ def test_what_is_rank_local_and_changes_in_the_tail_cannot_be_recovered() -> Non
 def test_other_buffers_on_the_ward_are_named() -> None:
     ward, deputy = Rank(0), Rank(1)
     ward.model[0].register_buffer("more", torch.ones(2))
-    ward.keeper = Keeper(ward.state)
+    ward.keeper = Buddy(ward.state)
     ward.keeper.unusable = ""
     step_of(ward, deputy, 0)
     with pytest.raises(StateError, match="its buffers are not those of this rank"):
