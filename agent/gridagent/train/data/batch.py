@@ -1,4 +1,4 @@
-"""What a batch holds, so that a change in place is seen: a batch of a void step is given out once more."""
+"""Detect in-place changes to a batch, since the batches of an aborted step are used again."""
 
 import hashlib
 import sys
@@ -13,7 +13,7 @@ from torch import Tensor
 from gridagent.train.state.packing import memory_of
 from gridagent.train.state.rng import Rng
 
-#: Values that nothing changes in place.
+#: Immutable types.
 _PLAIN = (str, bytes, int, float, complex, bool, type(None), range, slice, type)
 _DEPTH_MAX = 32
 _SAMPLE_ELEMENTS = 4096
@@ -22,20 +22,20 @@ Mark = tuple[Any, ...]
 
 
 class Opaque(Exception):
-    """A batch holds something of which nobody can say whether it was changed."""
+    """A batch holds a value that cannot be checked for changes."""
 
 
 def marks(batch: Any) -> list[Mark]:
-    """Equal before and after, unless the batch was changed in place.
+    """Return marks that stay equal unless the batch is changed in place.
 
-    Tensors are judged by identity and version (a write through `.data` is not seen), numpy arrays by content,
-    objects by their attributes. Raises `Opaque` where something of another kind is in the batch.
+    Tensors are compared by identity and version (a write through `.data` is missed), numpy arrays by content,
+    objects by their attributes. Raises `Opaque` if the batch holds anything else.
     """
     return list(_marks(batch, 0, _where))
 
 
 def contents(batch: Any) -> list[Mark]:
-    """Equal for batches that hold the same. Raises `Opaque` as `marks` does."""
+    """Return marks that are equal for batches with equal content. Raises `Opaque` as `marks` does."""
     return list(_marks(batch, 0, _what))
 
 
@@ -66,7 +66,7 @@ def _sampled(tensor: Tensor) -> Mark:
 
 
 def places(found: list[Mark]) -> set[int]:
-    """Where in memory the tensors of a batch lie, from its marks."""
+    """Return the addresses of a batch's tensors, given its marks."""
     return {mark[1] for mark in found if len(mark) == 3 and mark[0] == "tensor" and mark[1]}
 
 
@@ -93,7 +93,7 @@ def _marks(value: Any, depth: int, of_tensor: Callable[[Tensor], Mark]) -> Itera
 
 
 def _own(value: Any) -> Mark | None:
-    """The mark of a value without others inside."""
+    """Return the mark of a leaf value; None for any other."""
     if isinstance(value, _PLAIN):
         return (value,)
     if isinstance(value, bytearray):
@@ -104,7 +104,7 @@ def _own(value: Any) -> Mark | None:
 
 
 def _inside(value: Any) -> tuple[Mark, list[Any]]:
-    """What a value is, and what it holds."""
+    """Return a container's own mark and its items."""
     if isinstance(value, Mapping):
         return ("mapping", *map(repr, value)), list(value.values())
     if isinstance(value, list | tuple):
@@ -128,7 +128,7 @@ def _array(value: Any) -> Mark | None:
 
 
 def _attributes(value: Any) -> list[tuple[str, Any]]:
-    """Of an object with a `__dict__` or `__slots__`, a dataclass say."""
+    """Return the attributes of an object with a `__dict__` or `__slots__`, such as a dataclass."""
     found = dict(getattr(value, "__dict__", {}))
     for kind in type(value).__mro__:
         slots = getattr(kind, "__slots__", ())
@@ -144,9 +144,9 @@ class Batch:
 
     loader: int
     value: Any
-    marks: list[Mark]  #: as it was given out
-    opaque: str  #: what in it cannot be watched; "" if all can
-    rng: Rng | None  #: the random states as it was given out
+    marks: list[Mark]  #: when the script got it
+    opaque: str  #: the part that cannot be checked for changes; "" if there is none
+    rng: Rng | None  #: the random states when the script got it
 
     @classmethod
     def of(cls, loader: int, value: Any, rng: Rng | None = None) -> "Batch":
@@ -156,7 +156,7 @@ class Batch:
             return cls(loader, value, [], str(error), rng)
 
     def trouble(self) -> str:
-        """Why it cannot be given out once more."""
+        """Return why the batch cannot be used again; "" if it can."""
         if self.opaque:
             return f"nobody can say whether the script changed the batch: it holds {self.opaque}"
         try:

@@ -1,10 +1,9 @@
-"""What a script reads through `session.batches`, and how a process that takes a rank over goes on in it.
+"""Track the loaders that a script reads through `session.batches`, and resume them after a takeover.
 
-Such a process opens its loaders anew on the state that came. That this gives the very batch that reading on
-would have given, and leaves the random states as that would have left them, is up to the loader's own code:
-many draw a seed when they are opened, some only as the first batch is fetched, and a state_dict may miss
-something. So a spare tries it once it is warm: it reads on by one batch, opens the loader anew where that
-began, reads again, and compares.
+The new process reopens its loaders on the received state. Whether that gives the same batch and random states
+as reading on depends on the loader's own code: many draw a seed when opened, some only at the first fetch,
+and a state_dict may be incomplete. So a warm spare rehearses it: it reads one batch, reopens the loader at
+the position before, reads again, and compares.
 """
 
 from collections.abc import Iterator, Mapping
@@ -25,48 +24,48 @@ _END = object()
 
 
 class Feed:
-    """One loader that is read."""
+    """A loader that is being read, and its iterator."""
 
     def __init__(self, loader: Any) -> None:
         self.loader = loader
         self._iterator: Iterator[Any] = iter(loader)
-        self._fetched: list[Any] = []  #: the next batch, where it was fetched already
-        self.draws_late = False  #: opening it draws random numbers only as the first batch is fetched
+        self._fetched: list[Any] = []  #: the next batch, if it was prefetched
+        self.draws_late = False  #: opening the loader draws random numbers only at the first fetch
 
     def next(self) -> Any:
-        """The next batch. Raises `StopIteration`."""
+        """Return the next batch. Raises `StopIteration`."""
         batch = self._fetched.pop() if self._fetched else next(self._iterator, _END)
         if batch is _END:
             raise StopIteration
         return batch
 
     def reopen(self) -> None:
-        """A new iterator on the loader's present state. It may draw random numbers."""
+        """Create a new iterator from the loader's current state. This may draw random numbers."""
         self._iterator = iter(self.loader)
         self._fetched = [next(self._iterator, _END)] if self.draws_late else []
 
 
 class Feeds:
-    """All that a script reads through `session.batches`."""
+    """All loaders that a script reads through `session.batches`."""
 
     def __init__(self, state: RankState) -> None:
         self._state = state
         self._open: list[Feed] = []
         self._read: set[str] = set()  #: names of the registered loaders among them
         self.used = False
-        self.strange = ""  #: the kind of something that was read and is not registered
+        self.strange = ""  #: type name of an unregistered loader that was read
         self.trouble: list[tuple[str, str, bool]] = []  #: (code, text, fatal): what a rehearsal has found
-        self.known_to_differ: dict[str, None] = {}  #: what spares have found of this rank's loaders
-        self.sampling = False  #: each step's first batches are noted in `fetched`
+        self.known_to_differ: dict[str, None] = {}  #: differences that spares found in this rank's loaders
+        self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
         self.probes: dict[str, Probe] = {}
         self._step = 0
-        self._unread: dict[Feed, str] = {}  #: those with a state_dict that have given no batch in this step
-        self._wanted: dict[str, Packed | None] = {}  #: probes that are asked for; the state at the boundary
+        self._unread: dict[Feed, str] = {}  #: stateful feeds that have given no batch in this step
+        self._wanted: dict[str, Packed | None] = {}  #: requested probes: loader -> its state at the boundary
         self._communicates = ""
 
     def open(self, loader: Any) -> Feed:
-        """The script begins to read `loader`."""
+        """Open a feed on `loader`."""
         self.used = True
         if name := self._name(loader):
             self._read.add(name)
@@ -78,7 +77,7 @@ class Feeds:
         return feed
 
     def close(self, feed: Feed) -> None:
-        """The script has ended reading."""
+        """Close a feed that the script has finished reading."""
         self._open.remove(feed)
         if isinstance(feed.loader, ReplayedLoader) and all(f.loader is not feed.loader for f in self._open):
             feed.loader.close()
@@ -100,7 +99,7 @@ class Feeds:
         return batch
 
     def step_ended(self, step: int) -> None:
-        """Prepare to note the next batches, where somebody may need them."""
+        """Prepare to record the next batches, if sampling is on or probes are requested."""
         self.fetched, self._step = {}, step
         if self.sampling or self._wanted:
             self._unread = {f: name for f in self._open if (name := self._name(f.loader)) in self._stateful()}
@@ -108,25 +107,27 @@ class Feeds:
             rng = Rng.read(self._state.generators)
             try:
                 self._wanted = dict(read_loaders({name: self._state.loaders[name] for name in self._wanted}))
-            except Exception:  # of the loader's own code, which the plan reports
+            except Exception:  # from the loader's own code; the plan reports it
                 self._wanted = {}
             rng.put_back()
 
     def want_probes(self, step: int) -> None:
-        """Make `probes` anew from the next batches. Call it at a boundary."""
+        """Rebuild `probes` from the next batches. Call it at a boundary."""
         self._wanted = dict.fromkeys(self._name(feed.loader) for feed in self._open)
         self._wanted = {name: None for name in self._wanted if name in self._stateful()}
         self.step_ended(step)
 
     def replayed(self) -> dict[str, ReplayedLoader]:
         """Return the registered loaders that are resumed by skipping batches."""
-        return {name: its for name, its in self._state.loaders.items() if isinstance(its, ReplayedLoader)}
+        return {
+            name: loader for name, loader in self._state.loaders.items() if isinstance(loader, ReplayedLoader)
+        }
 
     def _stateful(self) -> set[str]:
         return self._read - self.replayed().keys()
 
     def follow(self, parts: dict[str, Entry]) -> None:
-        """Skip to the positions in a rank's state ahead of time, so that no pause has to."""
+        """Skip to the positions in a rank's state ahead of time, to keep that out of the pause."""
         for name, loader in self.replayed().items():
             if not loader.differs:
                 loader.load_state_dict(received_tree(name, parts))
@@ -178,12 +179,12 @@ class Feeds:
             return False
 
     def reopen(self) -> None:
-        """Opens all that is read anew; before the random states are restored, for it may draw from them."""
+        """Reopen all feeds. Call it before restoring the random states, since it may draw from them."""
         for feed in self._open:
             feed.reopen()
 
     def blockers(self) -> list[tuple[str, str, bool]]:
-        """(code, text, fatal) for what forbids a swap, or bit identity."""
+        """Return (code, text, fatal) for what forbids a swap or breaks bit identity."""
         differing = [*self.known_to_differ, *self.findings().differs]
         found = [*self.trouble, *(("next-batch", text, False) for text in dict.fromkeys(differing))]
         if self._communicates:
@@ -209,24 +210,24 @@ class Feeds:
         return found
 
     def rehearse(self) -> bool:
-        """Tries whether each loader that is read goes on alike when it is opened anew; notes what it finds.
+        """Check that each open loader continues identically when reopened; record findings in `trouble`.
 
-        For a spare that is warm: afterwards nothing of its loaders and random states counts any more. False
-        where a loader came to its end instead: a step later it may tell more.
+        For a warm spare only: it invalidates loader positions and random states. Returns False if a loader
+        was exhausted instead, in which case a step later may show more.
         """
         self.trouble = []
-        told = True
+        conclusive = True
         for feed in list(self._open):
             if (name := self._name(feed.loader)) in self._stateful():
                 try:
-                    told &= self._rehearse(name, feed)
-                except Exception as error:  # of the loader's own code
+                    conclusive &= self._rehearse(name, feed)
+                except Exception as error:  # from the loader's own code
                     text = f"{name} cannot be opened anew: {type(error).__name__}: {error}"
                     self.trouble.append(("loader-reopened", text, True))
-        return told
+        return conclusive
 
     def rehearse_now(self) -> None:
-        """`rehearse` for who has no further step: a loader that is at its end begins anew."""
+        """Run `rehearse` when no further step follows: an exhausted loader is restarted."""
         if not self.rehearse():
             self.reopen()
             self.rehearse()
@@ -234,7 +235,7 @@ class Feeds:
     def _rehearse(self, name: str, feed: Feed) -> bool:
         begin = _Begin(name, feed.loader, self._state)
         try:
-            went_on = begin.read_on(feed)
+            has_batch = begin.read_on(feed)
             feed.draws_late = False
             if not begin.reads_alike(feed):
                 feed.draws_late = True
@@ -243,7 +244,7 @@ class Feeds:
         except Opaque as error:
             self._note(name, f"gives batches that nobody can compare ({error})")
             return True
-        return went_on
+        return has_batch
 
     def _note(self, name: str, does: str) -> None:
         text = (
@@ -255,11 +256,14 @@ class Feeds:
 
     def _name(self, loader: Any) -> str:
         named = self._state.loaders.items()
-        return next((name for name, its in named if its is loader or unwrapped(its) is loader), "")
+        return next(
+            (name for name, registered in named if registered is loader or unwrapped(registered) is loader),
+            "",
+        )
 
 
 class _Begin:
-    """Where a rehearsal begins: the state of a loader and of all generators, and what reading on gave."""
+    """The start of a rehearsal: the state of a loader and of all generators, and the batch that followed."""
 
     def __init__(self, name: str, loader: Any, state: RankState) -> None:
         self._name = name
@@ -270,13 +274,13 @@ class _Begin:
         self._after = self._rng
 
     def read_on(self, feed: Feed) -> bool:
-        """Fetches the next batch; False at the loader's end. Raises `Opaque`."""
-        self._batch, went_on = self._fetch(feed)
+        """Fetch the next batch; return False if the loader is exhausted. Raises `Opaque`."""
+        self._batch, has_batch = self._fetch(feed)
         self._after = Rng.read(self._generators)
-        return went_on
+        return has_batch
 
     def reads_alike(self, feed: Feed) -> bool:
-        """Does the loader, opened anew, give the same batch and leave the same random states?"""
+        """Return whether the reopened loader gives the same batch and leaves the same random states."""
         scramble(self._generators)
         parts = {name: _copy(entry) for name, entry in self._parts.items()}
         feed.loader.load_state_dict(received_tree(self._name, parts))

@@ -1,4 +1,4 @@
-"""Make data loaders resumable: what a loader's own `state_dict` lacks, or a whole one where it has none.
+"""Make data loaders resumable: complete a loader's own `state_dict`, or supply one if it has none.
 
 A stock `DataLoader` is resumed by replay: its state is the random states and sampler epochs with which the
 iteration began, and the number of batches since. The last batch's digest shows whether the replay was exact.
@@ -20,7 +20,7 @@ from gridagent.train.state.rng import Rng
 
 _PARTS = ("base_dataloader", "batch_sampler", "sampler", "dataset")
 _DEPTH_MAX = 6
-#: So many batches are read rather than jumped over.
+#: Up to this many batches are read rather than jumped over.
 _NEAR_BATCHES = 16
 #: Workers' random states depend on every sample that they loaded, so their batches are read while that
 #: takes less than this.
@@ -29,7 +29,7 @@ _END = object()
 
 
 def is_loader(name: str, value: Any) -> bool:
-    """Is a registered object a data loader? An iterator without a state cannot be opened again."""
+    """Return whether a registered object is a data loader. A stateless iterator cannot be reopened."""
     stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
     if name == "loader":
         return stateful or (isinstance(value, Iterable) and not isinstance(value, Iterator | Mapping | str))
@@ -138,7 +138,7 @@ class ReplayedLoader:
         self.differs = ""
         self.unverified = ""
         self.compared = False
-        self.last: Any = None  #: the batch that was given out last
+        self.last: Any = None  #: the most recent batch
         self._iterator: Iterator[Any] | None = None
         self._restored = False
         #: Replaced as a whole, so that another thread can read it.
@@ -190,11 +190,11 @@ class ReplayedLoader:
             self._position = {"batches": -1, "exhausted": True}
             return batch
         # The first fetch may draw the order. The last two decide a batch that a loader has read ahead.
-        draws = {at: rng for at, rng in position["draws"].items() if at in (0, count - 1)}
+        draws = {index: rng for index, rng in position["draws"].items() if index in (0, count - 1)}
         if not before.same(Rng.read({})):
             draws[count] = before.pack()
-        news = {"batches": count + 1, "first": first, "draws": draws, "digest": Sample(batch)}
-        self._position = {**position, **news}
+        updates = {"batches": count + 1, "first": first, "draws": draws, "digest": Sample(batch)}
+        self._position = {**position, **updates}
         self.last = batch
         return batch
 
@@ -295,7 +295,7 @@ class ReplayedLoader:
 
     @contextlib.contextmanager
     def _skipping(self, count: int) -> Iterator[None]:
-        """Within, a new iterator leaves out the first `count` batches' indices."""
+        """Temporarily make new iterators leave out the first `count` batches' indices."""
         if not count:
             yield
             return
@@ -319,7 +319,7 @@ class PreparedLoader(ReplayedLoader):
 
     def __init__(self, loader: Any) -> None:
         super().__init__(loader)
-        #: Kept apart, because the Accelerate adapter has the script's own `for` come through the session.
+        #: Saved because the Accelerate adapter routes the script's own `for` loop through the session.
         self._iterate = type(loader).__iter__
 
     def begin(self) -> None:
@@ -331,7 +331,7 @@ class PreparedLoader(ReplayedLoader):
         super().begin()
 
     def open(self, skipped: int) -> Iterator[Any]:
-        if not hasattr(self.wrapped, "base_dataloader"):  # a Trainer of the script's own may give any
+        if not hasattr(self.wrapped, "base_dataloader"):  # a custom Trainer may return any loader
             return super().open(skipped)
         return _without_rng_sync(self.wrapped, self._iterate(self.wrapped))
 

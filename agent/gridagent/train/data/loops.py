@@ -1,6 +1,6 @@
 """Loop counters that move with a rank: `session.epochs(n)` and `session.steps(n)`.
 
-A process takes a rank over in the middle of its own loops. The iterators here then go on at the rank's
+A process takes over a rank in the middle of its own loops. These iterators then continue at the rank's
 position, and the script's loop variables are set to it, since the rest of the loop's body may read them.
 """
 
@@ -37,7 +37,7 @@ class Loops:
 
     @property
     def counts_steps(self) -> bool:
-        """Is the script inside `steps`?"""
+        """Whether the script is inside `steps`."""
         return self._steps is not None
 
     def epochs(self, start: int, stop: int) -> Iterator[int]:
@@ -54,7 +54,7 @@ class Loops:
             self._epochs = None
 
     def steps(self, step: Callable[[], int], stop: int) -> Iterator[int]:
-        """Yield the index of each step that is still to do, that of an aborted one again."""
+        """Yield the index of each remaining step; that of an aborted step is yielded again."""
         loop = self._steps = _calling_loop()
         try:
             while step() < stop:

@@ -1,7 +1,7 @@
-"""Before the pause, a spare brings its loaders to the rank's position and proves that it reads the same.
+"""Before the pause, bring a spare's loaders to the rank's position and verify that they read the same data.
 
-A loader without a `state_dict` skips there, as often as it takes to catch up with the training. One with a
-`state_dict` is given a probe: an earlier state of the rank's, with the digest of the batch that followed.
+A loader without a `state_dict` skips ahead, repeatedly until it catches up with the training. One with a
+`state_dict` gets a probe: an earlier state from the rank, with the digest of the batch that followed.
 """
 
 import time
@@ -14,19 +14,19 @@ from gridagent.train.data.feeds import Feeds
 from gridagent.train.step.buddy import Packed, Probe, read_loaders
 from gridagent.train.transport.encrypted import EncryptedSocket
 
-#: Catching up ends once a round takes less than this: about so much is left for the pause.
+#: Catching up ends once a round takes less than this, which is about what is left for the pause.
 _CAUGHT_UP_S = 0.1
 _ROUNDS_MAX = 6
-#: Whoever asks has a deadline of its own.
+#: Long, because the requester has its own deadline.
 SKIP_S = 3600.0
 
 
 class Preview(msgspec.Struct, frozen=True):
-    """From the source, by loader."""
+    """The source's loader positions and probes, by loader name."""
 
     positions: dict[str, Packed] = {}
     probes: dict[str, Probe] = {}
-    last: bool = False  #: the job is stalled, so its loaders do not move on
+    last: bool = False  #: the job is stalled, so its loaders do not advance
 
 
 class _Answer(msgspec.Struct, frozen=True):
@@ -35,12 +35,12 @@ class _Answer(msgspec.Struct, frozen=True):
 
 
 def of_rank(feeds: Feeds) -> Preview:
-    """Return the preview of a rank that trains. Safe in any thread."""
+    """Return the preview of a running rank. Safe in any thread."""
     return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes))
 
 
 def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]) -> list[str]:
-    """Do the source's part. Returns new differences, which the next plan lists. Raises `SealedError`."""
+    """Run the source's side. Return new differences, which the next plan lists. Raises `SealedError`."""
     channel.settimeout(SKIP_S)
     while True:
         channel.send(msgspec.msgpack.encode(preview()))
@@ -52,7 +52,7 @@ def offer(channel: EncryptedSocket, feeds: Feeds, preview: Callable[[], Preview]
 
 
 def follow(channel: EncryptedSocket, check: Callable[[Preview], wire.Joined]) -> wire.Joined:
-    """Do the spare's part, and return what `check` found last. Raises `SealedError`."""
+    """Run the spare's side, and return the last result of `check`. Raises `SealedError`."""
     channel.settimeout(SKIP_S)
     rounds = 0
     while True:
