@@ -1,1 +1,1 @@
-"""Records of nodes in, findings, verdicts and decisions out. Pure: no clock, no chance, no file."""
+"""Turn node records into findings, verdicts and decisions. Pure: no clock, randomness or file access."""

@@ -1,7 +1,7 @@
-"""The stream of a node, as its agent writes it: bytes of lines in, findings out.
+"""Turn the raw lines of a node's stream into findings.
 
-Lines are decoded many at once, and of a sample only what a rule looks at; a sample that changes nothing is
-passed over. All else goes the whole way through `Watch.feed`; outputs are the same as if everything did.
+Lines are decoded in batches, and of a sample only the metrics that a rule reads; a sample that changes
+nothing is skipped. All else goes through `Watch.feed`; the outputs are the same as if everything did.
 """
 
 import msgspec
@@ -14,7 +14,7 @@ from gridctl.rules.tables import DetectPolicy
 
 
 class Ingest:
-    """Feeds a `Watch` with lines. `unreadable` counts those that are no record."""
+    """Feed stream lines to a `Watch`. `unreadable` counts the lines that are not valid records."""
 
     def __init__(self, policy: DetectPolicy, watch: Watch) -> None:
         self.unreadable = 0
@@ -24,18 +24,18 @@ class Ingest:
         self._record = msgspec.json.Decoder(StreamRecord).decode
 
     def feed(self, node: str, lines: bytes, now_unix_s: float | None = None) -> list[Output]:
-        """Takes whole lines of one node's stream. `now_unix_s` as in `Watch.feed`.
+        """Process complete lines of one node's stream. `now_unix_s` as in `Watch.feed`.
 
-        The connection says who speaks, not the record.
+        The connection identifies the sender: `node` overrides the name in a record.
         """
         try:
-            brief = self._lines(lines)
+            decoded = self._lines(lines)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-            brief = []
+            decoded = []
         watched, shape = self._watch.node(node), self.shape
         outputs: list[Output] = []
         texts: list[bytes] = []
-        for index, line in enumerate(brief):
+        for index, line in enumerate(decoded):
             sample = line.kind == "sample" and line.v is not None and line.v.v is not None
             at_unix_s = line.t_unix_s if now_unix_s is None else now_unix_s
             if sample:
@@ -46,13 +46,13 @@ class Ingest:
                 continue
             if not texts:
                 texts = _texts(lines)
-                if len(texts) != len(brief):
+                if len(texts) != len(decoded):
                     break
             outputs += self._whole(node, texts[index], now_unix_s)
             if sample:
                 watched.learn(line, shape)
         else:
-            if brief:
+            if decoded:
                 return outputs
             index = 0
         for text in _texts(lines)[index:]:
@@ -60,7 +60,7 @@ class Ingest:
         return outputs
 
     def record(self, record: StreamRecord, now_unix_s: float | None = None) -> list[Output]:
-        """The same for one record that is decoded already."""
+        """Process one already decoded record, like `feed`."""
         watched = self._watch.node(record.node)
         at_unix_s = record.t_unix_s if now_unix_s is None else now_unix_s
         if record.kind == "beat":

@@ -1,4 +1,4 @@
-"""One node under watch: its findings, its verdict, and what ought to be done about it."""
+"""Track one node's findings, its verdict, and the decision about it."""
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import reduce
@@ -41,22 +41,22 @@ from gridctl.rules.tables import DetectPolicy
 _WEIGHS = SEVERITIES.index("warning")
 _GONE = ("node", "peer_unreachable", "heartbeat")
 _UNHEARD = ("node", "missing_data", "heartbeat")
-#: What a silence means is over as soon as the node speaks.
+#: Findings about a silence, which end as soon as the node reports again.
 _OF_SILENCE = frozenset((_GONE, _UNHEARD))
-#: The kernel's log, and what sources of GPUs say: NVML tells Xids in its form where no kernel log is read.
+#: The kernel log and the GPU sources: NVML reports Xids in the kernel's format if no kernel log is read.
 _KERNEL_LOGS = ("kmsg", "nvml", "amdsmi")
-#: Rules of what moves nobody, and may have ended a job all the same.
+#: Rule prefixes of events that do not move a job but may have killed it.
 _ENDS_A_PROCESS = ("xid.", "chain.", "oom.", "amd.", "cuda.")
 _DEVICES_MAX = 1024
 _BOOTS_MAX = 256
 _AGAIN_S = 3600.0
 
-#: The rule and the reason why a decision on these grounds is not made; None: it is.
+#: Returns the rule and the reason to hold back a decision on these grounds, or None to allow it.
 Gate = Callable[[float, WatchedNode, list[Finding], str], tuple[str, str] | None]
 
 
 class NodeWatch:
-    """What all sources say of one node. `gate` asks the fleet's rules before a decision."""
+    """Combine the records of all sources of one node. `gate` applies the fleet-wide rules to a decision."""
 
     def __init__(self, policy: DetectPolicy, facts: WatchedNode, gate: Gate) -> None:
         self.facts = facts
@@ -69,15 +69,15 @@ class NodeWatch:
         self._boot = ""
         self._boot_unix_s = float("-inf")
         self._earlier_boots: dict[str, None] = {}
-        #: When something was last said that may end a job, by the reader's clock.
+        #: Time of the last event that may have killed a job, by the reader's clock.
         self.explained_unix_s = float("-inf")
         self._stale = Stale()
         self._relapses = RepeatFaults()
         self._forget()
 
     def _forget(self) -> None:
-        """A reboot, or a person's word that it is repaired: what was known of the devices is over."""
-        self._calm = False  #: no decision waits: what tells nothing new has no consequence
+        """Reset all device state, after a reboot or after an operator has declared the node repaired."""
+        self._calm = False  #: no decision is pending, so a record with nothing new has no effect
         self.findings.clear()
         self._devices: dict[str, Device] = {}
         self._device_names: dict[str, str] = {}
@@ -87,7 +87,7 @@ class NodeWatch:
         self._absent = Absent(self.facts.name, self._policy.thresholds.blind)
         self._memory = Memory(self._policy.thresholds.memory_trend, self.facts.name)
         self._log = KernelLog(self._policy, self.facts.name, self._device_of)
-        self._late_log: KernelLog | None = None  #: of lines that are told too late: few nodes have any
+        self._late_log: KernelLog | None = None  #: for lines that arrive too late; few nodes have any
         self._around = self._surroundings()
         self._sources = Sources(self._policy.sources, self.facts.name)
         self._decided = False
@@ -95,11 +95,11 @@ class NodeWatch:
 
     def update(self, facts: WatchedNode) -> None:
         if self.facts.spare and not facts.spare:
-            self._decided = self._calm = False  # a rank has come: what was right for a spare is not enough
+            self._decided = self._calm = False  # it has a rank now: the decision for a spare is not enough
         self.facts = facts
 
     def follow(self, policy: DetectPolicy) -> None:
-        """What Xids mean from now on."""
+        """Switch to a new policy's Xid rules."""
         self._policy = policy
         self._log.follow(policy)
         if self._late_log:
@@ -108,7 +108,7 @@ class NodeWatch:
     def feed(self, record: StreamRecord, now_unix_s: float) -> Iterator[Output]:
         self.pulse.hear(now_unix_s)
         if record.boot in self._earlier_boots:
-            return  # told late: it was true before the reboot
+            return  # a late record from before the reboot
         if record.boot != self._boot:
             self._booted(record)
         calm = self._calm
@@ -121,7 +121,7 @@ class NodeWatch:
                 del self.findings[key]
             calm = False
             if not self._grounds()[0]:
-                self._decided = False  # it is back: the next silence is another one
+                self._decided = False  # the node is back: the next silence needs a new decision
         for found in self._observe(record):
             calm = False
             if isinstance(found, Cleared):
@@ -133,9 +133,9 @@ class NodeWatch:
                 yield from self._take(self._relapses.weighed(found, self._boot))
         others = self.findings.keys() - _OF_SILENCE
         if self.verdict == "blind" and self.pulse.beats and record.kind != "beat" and not others:
-            return  # its heart is not back yet: a log line or a step says nothing about the whole
+            return  # no heartbeat yet: a log line or a step does not show that the whole node is back
         if calm and self._calm and self.verdict != "blind":
-            return  # all is as it was when it was judged before
+            return  # nothing has changed since the last verdict
         yield from self._judge(record.t_unix_s)
 
     def _booted(self, record: StreamRecord) -> None:
@@ -151,31 +151,33 @@ class NodeWatch:
         self._boot = record.boot
 
     def tick(self, now_unix_s: float, stands: str = "", goes_on: str = "") -> Iterator[Output]:
-        """Lets time pass, by the reader's clock.
+        """Evaluate the node's silence, by the reader's clock.
 
-        `stands`: a job of the node that hangs since its silence; `goes_on`: one that makes steps in it.
+        Args:
+            stands: A job on the node that has hung since the silence began.
+            goes_on: A job on the node that keeps making steps during the silence.
         """
         silent_s = self.pulse.silent_s(now_unix_s)
         if not silent_s:
             return
-        name, heard = self.facts.name, f"nothing was heard for {silent_s:.0f} s"
+        name, silence = self.facts.name, f"nothing was heard for {silent_s:.0f} s"
         if self.verdict != "blind":
-            why = f"{heard} (phi {self.pulse.phi(silent_s):.1f}): unknown, which is not the same as faulty"
+            why = f"{silence} (phi {self.pulse.phi(silent_s):.1f}): unknown, which is not the same as faulty"
             yield self._verdict(now_unix_s, "blind", [why], "heartbeat.silent")
         if others := self.pulse.missed_by(now_unix_s):
-            why = f"{heard}, and {', '.join(others[:8])} cannot reach it"
+            why = f"{silence}, and {', '.join(others[:8])} cannot reach it"
             yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.two-observers"), goes_on)
         elif stands and not self.pulse.reached:
-            why = f"{heard}, and {stands} makes no step since then"
+            why = f"{silence}, and {stands} makes no step since then"
             yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.job-stands"), "")
         known = self.holds.excuses(silent_s) or self.findings.keys() & _OF_SILENCE
         if silent_s >= self._policy.thresholds.blind.absent_s and not known:
             what = "it has not come back from a planned reboot" if self.holds else "unknown"
-            self.findings[_UNHEARD] = unheard(now_unix_s, name, f"{heard}: {what}")
+            self.findings[_UNHEARD] = unheard(now_unix_s, name, f"{silence}: {what}")
             yield self.findings[_UNHEARD]
 
     def _unreachable(self, found: Finding, goes_on: str) -> Iterator[Output]:
-        """It asks for a swap only if that may be decided: a silence of many, or a planned one, is not."""
+        """Report an unreachable node, and request a swap unless the silence is shared or planned."""
         if self.holds:
             why = f"the node is held: {', '.join(self.holds.values())}"
             yield from self._once(suppressed(found, why, rule="held"))
@@ -196,7 +198,7 @@ class NodeWatch:
         if record.kind == "log" and isinstance(line := v.get("line"), str):
             return self._line(record.t_unix_s, v.get("source"), line, number(v.get("late_s")) or 0.0)
         if record.kind == "sample" and isinstance(name := v.get("device"), str):
-            return self._sample(record.t_unix_s, intern(name), v)  # a fleet has the same few names
+            return self._sample(record.t_unix_s, intern(name), v)  # all nodes share a few device names
         if record.kind == "note":
             self._noted(record.t_unix_s, str(v.get("action")))
             return self._sources.note(record.t_unix_s, v)
@@ -221,7 +223,7 @@ class NodeWatch:
         yield from self._kernel(t_unix_s, line, late_s)
 
     def _kernel(self, t_unix_s: float, line: str, late_s: float) -> Iterator[Finding | Suppressed | Cleared]:
-        if not (because := self._stale.before(t_unix_s, line)):
+        if not (stale_reason := self._stale.before(t_unix_s, line)):
             late = late_s > self._policy.thresholds.late.decisive_max_s
             log = self._log
             if late:
@@ -234,14 +236,16 @@ class NodeWatch:
         log = KernelLog(self._policy, self.facts.name, self._device_of)
         for found in chain(log.feed(t_unix_s, line), self._surroundings().feed(t_unix_s, line)):
             if not isinstance(found, Cleared):
-                yield found if isinstance(found, Suppressed) else suppressed(found, because, rule="stale")
+                yield (
+                    found if isinstance(found, Suppressed) else suppressed(found, stale_reason, rule="stale")
+                )
 
     def _surroundings(self) -> HostLog:
         window_s = self._policy.thresholds.chain.window_s
         return HostLog(self.facts.name, self._device_of, self.findings, window_s)
 
     def _noted(self, t_unix_s: float, action: str) -> None:
-        """A person's hold lasts until its own end; whoever ends it says that the node is sound."""
+        """Process an operator's note. A hold lasts until it is ended, which declares the node healthy."""
         if self.holds.noted(t_unix_s, action):
             self._forget()
             self._stale.repaired(t_unix_s)
@@ -276,7 +280,7 @@ class NodeWatch:
         return chain(found, levels, answers, self._blind.feed(t_unix_s, name, values))
 
     def _in_full(self, name: str) -> None:
-        """A sample is not passed over: what those before it said of the time is caught up on."""
+        """Before a sample is fully processed, apply the timestamps of the skipped ones."""
         if still := self._still.get(name):
             for form, at_unix_s in zip(still.forms, still.times_unix_s, strict=True):
                 if at_unix_s and name in self._devices and number(form.ecc_sbe_total) is not None:
@@ -301,7 +305,7 @@ class NodeWatch:
         return levels.feed(t_unix_s, values)
 
     def tell(self, found: Finding | Cleared, t_unix_s: float) -> Iterator[Output]:
-        """Takes what others than this node's own records say of it. A silent node keeps its verdict."""
+        """Apply a finding that does not come from this node's records. A silent node keeps its verdict."""
         if isinstance(found, Cleared):
             self.findings.pop((found.device, found.kind, found.layer), None)
         else:
@@ -310,7 +314,7 @@ class NodeWatch:
             yield from self._judge(t_unix_s)
 
     def look(self, now_unix_s: float) -> Iterator[Output]:
-        """Lets time pass, for what a node that speaks does not tell."""
+        """Check for GPUs that are missing from the samples of a reporting node."""
         if self.verdict == "blind" or self.pulse.silent_s(now_unix_s):
             self._absent.silence(now_unix_s)
             return
@@ -318,13 +322,13 @@ class NodeWatch:
             yield from self.tell(found, now_unix_s)
 
     def resume(self, now_unix_s: float) -> None:
-        """It has spoken just now, after a time in which no node was listened to."""
+        """Count the node as seen just now, after a period in which no stream was read."""
         if self.pulse.heard:
             self.pulse.hear(now_unix_s)
         self._absent.silence(now_unix_s)
 
     def calm(self, boot: str) -> bool:
-        """Has what tells nothing new in this boot no consequence?"""
+        """Return whether a record of this boot with nothing new would have no effect."""
         return (
             self._calm
             and boot == self._boot
@@ -333,16 +337,16 @@ class NodeWatch:
         )
 
     def passes(self, line: Any, now_unix_s: float, shape: Shape) -> bool:
-        """Does this sample change nothing? Then it is taken herewith. Brings `line` to its plain form.
+        """Consume a sample if it changes nothing, and return whether it did. Normalizes `line` in place.
 
-        `line` is of the type `shape.line`. Otherwise its record is to be fed, and then `learn` to be called.
+        `line` is of type `shape.line`. On False, the caller must `feed` its record and then call `learn`.
         """
         free_mib = shape.plain(line.v.v)
         calm = self._calm and line.boot == self._boot and self.verdict != "blind"
         return calm and self.passes_plain(line.v, free_mib, line.t_unix_s, now_unix_s, shape.busy)
 
     def passes_plain(self, body: Any, free_mib: Value, t_unix_s: float, now_unix_s: float, busy: int) -> bool:
-        """The same for the body of a calm node's line, in plain form; `busy`, `free_mib`: see `Shape`."""
+        """Like `passes`, for the normalized body of a `calm` node's line. `busy`, `free_mib`: see `Shape`."""
         still = self._still.get(body.device)
         if still is None or not still.equals(body):
             return False
@@ -358,21 +362,24 @@ class NodeWatch:
         return True
 
     def beats(self, boot: str, now_unix_s: float, every_s: float = 0.0, times: int = 1) -> bool:
-        """Do beats change nothing but the rhythm? Then they are taken herewith. By the reader's clock."""
+        """Consume heartbeats if they change only the interval estimate, and return whether it did.
+
+        Times are by the reader's clock.
+        """
         if not self.hears(boot, now_unix_s + (times - 1) * every_s):
             return False
         self.pulse.beat(now_unix_s, every_s, times)
         return True
 
     def hears(self, boot: str, now_unix_s: float) -> bool:
-        """Takes that the node has told something that is not about itself; False: it is to be fed."""
+        """Note the arrival of a record that is not about this node; return False if `feed` must run."""
         if not self.calm(boot):
             return False
         self.pulse.hear(now_unix_s)
         return True
 
     def learn(self, line: Any, shape: Shape) -> None:
-        """The record of `line` was fed: an equal sample may be passed over, if this one changed nothing."""
+        """Remember a sample after `feed`, so that equal ones can be skipped if it changed nothing."""
         name, pci, t_unix_s = intern(line.v.device), line.v.pci, line.t_unix_s
         settling = t_unix_s - self._boot_unix_s < self._policy.thresholds.boot.grace_s
         if settling or line.boot != self._boot or not comparable(shape, line.v.v):
@@ -403,7 +410,7 @@ class NodeWatch:
         )
 
     def _once(self, out: Suppressed) -> Iterator[Output]:
-        """Says why something counts for nothing: the first time, and then once an hour."""
+        """Report a suppressed finding the first time, and then once an hour."""
         if out.rule.startswith(_ENDS_A_PROCESS):
             self.explained_unix_s = self.pulse.heard_unix_s
         key = (out.device, out.kind, out.rule)
@@ -415,7 +422,7 @@ class NodeWatch:
         yield out
 
     def _take(self, found: Finding) -> Iterator[Output]:
-        """Keeps a finding; says so if it is new, or weighs more than before."""
+        """Store a finding, and report it if it is new or more serious than before."""
         key = (found.device, found.kind, found.layer)
         known = self.findings.get(key)
         if known is None and len(self.findings) >= _DEVICES_MAX:
@@ -425,14 +432,14 @@ class NodeWatch:
             self.findings[key] = found
             yield self._as_told(found)
         elif found.layer == "kernel" and found.t_unix_s - known.t_unix_s >= _AGAIN_S:
-            # A line tells of an event: after a quiet hour the same is another one.
+            # A log line is an event: after a quiet hour, the same line is a new one.
             self.findings[key] = replace(known, t_unix_s=found.t_unix_s, why=found.why, raw=found.raw)
             yield self._as_told(self.findings[key])
         else:
             self.findings[key] = replace(known, t_unix_s=found.t_unix_s)  # seen again
 
     def _as_told(self, found: Finding) -> Finding:
-        """A finding as others hear of it: nobody is moved where no rank runs or people are at work."""
+        """Return a finding as it is reported: without `preempt_job` on a spare or a held node."""
         idle = found.preempt_job and (self.facts.spare or bool(self.holds))
         return replace(found, preempt_job=False) if idle else found
 
@@ -447,13 +454,13 @@ class NodeWatch:
         if state != self.verdict:
             yield self._verdict(t_unix_s, state, why, rule)
         if not found and _GONE not in self.findings:
-            self._decided = False  # what it was decided for is over: the next fault is another one
+            self._decided = False  # the fault is over: the next one needs a new decision
         if found and not self._decided:
             yield from self._decide(t_unix_s, found, "decisive" if rule != "two-layers" else rule)
         self._calm = (not found or self._decided) and "settling" not in self.holds
 
     def _grounds(self) -> tuple[list[Finding], str]:
-        """See `grounds`. Not that it is gone: only a lasting silence decides that, and who speaks is not."""
+        """Return the `grounds`, ignoring findings about silence: only a lasting silence decides on those."""
         present = [finding for key, finding in self.findings.items() if key not in _OF_SILENCE]
         return grounds(present, self._policy.thresholds.two_layers.window_s, named=bool(self._device_names))
 

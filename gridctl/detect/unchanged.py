@@ -1,10 +1,10 @@
-"""Samples that change nothing: known by comparison with the last ones, and passed over.
+"""Skip samples that change nothing, recognized by comparison with the previous ones.
 
-Nearly every sample of a sound device says what the one before said, in everything that a rule looks at. Once
-a sample has been taken in full and has changed no state, an equal one cannot change any either. What no rule
-looks at (temperatures, clocks) is not even decoded; loads and main memory count by the limits they have
-passed, clock-event bits by those that a rule asks for, errors that are everyday by many at a time. About 10
-bytes of memory for each metric of a device.
+Nearly every sample of a healthy device equals the previous one in all that the rules read. Once a sample has
+been fully processed without changing any state, an equal one cannot change any either. Metrics that no rule
+reads (temperatures, clocks) are not even decoded. Load and host memory are compared by the thresholds they
+cross, clock-event bits by those that a rule tests, and routine error counters in coarse steps. Costs about 10
+bytes per metric of a device.
 """
 
 from bisect import bisect_left, bisect_right
@@ -15,16 +15,16 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.rules.tables import DetectPolicy
 
-#: A driver gives some metrics with each sample and some with every tenth: two forms, at two loads.
+#: A driver reports some metrics in every sample and some in every tenth: two forms, at two load levels.
 _FORMS_MAX = 4
-#: Above this a load or a set of bits is no plain number, and is compared as it is.
+#: A load or bit mask above this is not normalized, and is compared as it is.
 _PLAIN_MAX = 1 << 30
 
 Value = int | float | str | None
 
 
 class Shape:
-    """What the rules of a policy look at: `line` is the type that a line of a stream is decoded into."""
+    """The metrics that a policy's rules read. `line` is the type that a stream line is decoded into."""
 
     def __init__(self, policy: DetectPolicy) -> None:
         levels = [row for rows in policy.levels.values() for row in rows]
@@ -36,14 +36,14 @@ class Shape:
         loads |= {policy.thresholds.ecc_corrected_rate.load_util_pct}
         self.busy_pct = policy.thresholds.progress.busy_util_pct
         self.loads = sorted(loads | {self.busy_pct})
-        self.busy = bisect_right(self.loads, self.busy_pct)  #: the least plain load that is work
-        #: Of main memory its trend counts, too: see `Memory.passes`.
+        self.busy = bisect_right(self.loads, self.busy_pct)  #: lowest normalized load that counts as busy
+        #: Thresholds of free host memory. Its trend matters too: see `Memory.passes`.
         self.rooms_mib = sorted(row.value for row in levels if row.metric == "mem_avail_mib")
         self.bits = 0
         for row in levels:
             if row.metric == "throttle":
                 self.bits |= int(row.value) if row.test == "mask" else _PLAIN_MAX - 1
-        #: Counters of which only whole steps count, and the step.
+        #: Counter -> step size, for counters of which only whole steps matter.
         self._steps = {row.metric: int(row.value) for row in levels if row.test == "rises" and row.value > 1}
         for row in levels:
             if row.metric in self._steps and (row.test, row.value) != ("rises", self._steps[row.metric]):
@@ -60,7 +60,7 @@ class Shape:
         )
 
     def of(self, record: StreamRecord) -> Any:
-        """The line of a sample; None if it has another form, and is to be taken in full."""
+        """Convert a sample to a `line`; None if it has another form and must be fully processed."""
         try:
             body: Any = msgspec.convert(record.v, self._body)
         except msgspec.ValidationError:
@@ -68,7 +68,7 @@ class Shape:
         return None if body.v is None else self.line(record.boot, record.t_unix_s, record.kind, body)
 
     def plain(self, metrics: Any) -> Value:
-        """Brings a sample into the form that is compared: changes it. Returns the free memory it told."""
+        """Normalize a sample in place for comparison, and return its original free memory."""
         load = metrics.util_pct
         if (type(load) is int or type(load) is float) and 0 <= load <= _PLAIN_MAX:
             metrics.util_pct = bisect_right(self.loads, load)
@@ -86,29 +86,29 @@ class Shape:
 
 
 class Still:
-    """The forms of one device's samples that change nothing at present."""
+    """The normalized samples (forms) of one device that currently change nothing."""
 
     __slots__ = ("forms", "fresh", "pci", "times_unix_s")
 
     def __init__(self) -> None:
         self.forms: list[Any] = []
         self.pci: str | None = None
-        self.times_unix_s: list[float] = []  #: by form: when one was passed over last, 0.0 for never
-        self.fresh = False  #: no sample came since `learn`
+        self.times_unix_s: list[float] = []  #: by form: when it was last skipped, 0.0 for never
+        self.fresh = False  #: no sample was fully processed since `learn`
 
     def equals(self, body: Any) -> bool:
-        """Is that, in its plain form, a sample that changes nothing?"""
+        """Return whether a normalized sample is known to change nothing."""
         return self.fresh and body.pci == self.pci and body.v in self.forms
 
     def full(self) -> None:
-        """A sample comes that is taken in full."""
+        """Note that a sample is about to be fully processed."""
         if not self.fresh:
             self.forms = []
         self.times_unix_s = [0.0] * len(self.forms)
         self.fresh = False
 
     def learn(self, pci: str | None, metrics: Any, changed: bool) -> None:
-        """What that sample, now in its plain form, did."""
+        """Remember a normalized sample that changed nothing; forget all forms if it changed something."""
         self.fresh = True
         if changed:
             self.forms, self.times_unix_s = [], []
@@ -121,7 +121,7 @@ class Still:
 
 
 def comparable(shape: Shape, metrics: Any) -> bool:
-    """Says a sample in its plain form something, and is its load, if there is one, a plain number?"""
+    """Return whether a normalized sample has a numeric value, and its load, if any, was normalized."""
     load = metrics.util_pct
     if load is not None and load is not msgspec.UNSET and load not in range(len(shape.loads) + 1):
         return False

@@ -1,4 +1,4 @@
-"""Which findings make a node faulty: one decisive signal, or two independent layers."""
+"""Decide which findings make a node faulty: one decisive signal, or two independent layers."""
 
 from collections.abc import Sequence
 from itertools import combinations
@@ -6,30 +6,32 @@ from itertools import combinations
 from gridctl.model.findings import SEVERITIES, Finding
 
 _CRITICAL = SEVERITIES.index("critical")
-#: No defect of the node itself: two of these are no ground to leave it.
+#: Faults that are not defects of the node: two of these are no reason to evacuate it.
 _NOT_THE_NODE = ("app", "config", "environment", "monitor")
 
 
 def grounds(findings: Sequence[Finding], window_s: float, *, named: bool = True) -> tuple[list[Finding], str]:
-    """The findings that make a node faulty, the first cause first, and the rule; [] if none.
+    """Return the findings that make a node faulty (first cause first; [] if none) and the rule.
 
-    `window_s`: so near must critical findings of two layers be to each other. Not `named`: no sample has
-    told which GPU has which address, so the driver's word of an address may be of any of them.
+    Args:
+        window_s: Longest time between the critical findings of two layers.
+        named: Whether a sample has mapped GPUs to PCI addresses. If not, a kernel line about an address may
+            refer to any GPU.
     """
     decisive = [finding for finding in findings if finding.preempt_job]
     if decisive:
         return decisive, decisive[0].rule
-    grave = [
+    critical = [
         finding
         for finding in findings
         if SEVERITIES.index(finding.severity) >= _CRITICAL and finding.fault not in _NOT_THE_NODE
     ]
-    for one, other in combinations(grave, 2):
-        together = one.device == other.device or "node" in (one.device, other.device)
-        together = together or (not named and _of_a_gpu(one, other))
-        near = abs(one.t_unix_s - other.t_unix_s) <= window_s
-        if one.layer != other.layer and together and near:
-            return [one, other], "two-layers"
+    for first, second in combinations(critical, 2):
+        together = first.device == second.device or "node" in (first.device, second.device)
+        together = together or (not named and _of_a_gpu(first, second))
+        near = abs(first.t_unix_s - second.t_unix_s) <= window_s
+        if first.layer != second.layer and together and near:
+            return [first, second], "two-layers"
     return [], ""
 
 
@@ -39,5 +41,5 @@ def _of_a_gpu(*pair: Finding) -> bool:
 
 
 def weight(finding: Finding) -> tuple[bool, int]:
-    """Decisive before severe: a cause that waits must not hide a consequence that cannot."""
+    """Return a sort key, decisive before severe: a non-urgent cause must not hide an urgent consequence."""
     return finding.preempt_job, SEVERITIES.index(finding.severity)

@@ -1,9 +1,9 @@
-"""The watchdog: what all nodes tell, in; what it means and what ought to be done, out.
+"""The watchdog: turn the records of all nodes into findings, verdicts and decisions.
 
-A node is `blind` while nothing is heard of it, `faulty` after a decisive signal or two independent
-layers, `suspect` with anything else that weighs, and else `healthy`. Only `faulty` asks for a swap.
-What several nodes share (a job, a rack, an NVLink domain) is the fault of none of them, and a breaker
-bounds how many are given up within an hour.
+A node is `blind` (unmonitored) while it is silent, `faulty` after a decisive signal or two independent
+layers, `suspect` with any other finding of at least warning severity, and else `healthy`. Only `faulty`
+requests a swap. A fault that several nodes of a job, rack or NVLink domain share is blamed on none of them,
+and a circuit breaker limits the evictions per hour.
 """
 
 from bisect import bisect
@@ -24,19 +24,19 @@ from gridctl.model.findings import Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import DetectPolicy
 
 _OPERATOR = "operator"
-#: Whoever has been silent for this share of another node's silence may have fallen silent with it.
+#: A node that has been silent for this share of another's silence may have fallen silent with it.
 _QUIET_SHARE = 0.5
-#: What nodes do not tell is looked for so often.
+#: Interval of the check for GPUs that nodes do not report.
 _LOOK_S = 60.0
-#: Kinds of records that say nothing of the node that tells them.
+#: Kinds of records that are not about the node that sends them.
 _OF_OTHERS = ("probe", "progress")
 
 
 class Watch:
-    """Feeds on stream records. Equal inputs give equal outputs.
+    """Process stream records deterministically.
 
-    A node's findings and verdict depend on its own records, and on who can reach it; what other nodes say
-    may only hold back a decision.
+    A node's findings and verdict depend on its own records and on which nodes can reach it. Other nodes'
+    records can only hold back a decision.
     """
 
     def __init__(
@@ -55,18 +55,18 @@ class Watch:
         self._steps = Steps(policy.thresholds.straggler, policy.thresholds.loss_spike)
         self._causes = Causes(policy.thresholds.shared_cause, policy.thresholds.shared_fate, self._nodes)
         self._silent: set[str] = set()
-        self._quiet: dict[str, list[tuple[float, str]]] = {}  #: place ("": any) -> since when who is quiet
-        self._together_unix_s: dict[str, float] = {}  #: node -> when its silence was last one of many
+        self._quiet: dict[str, list[tuple[float, str]]] = {}  #: place ("": any) -> (quiet since, node)
+        self._together_unix_s: dict[str, float] = {}  #: node -> when it was last silent together with others
         self._looked_unix_s = float("-inf")
-        #: A heap: when each node that is not silent can be at the earliest.
+        #: Heap of the earliest time at which each reporting node can count as silent.
         self._due: list[tuple[float, str]] = []
         for node in fleet:
             self.update(node)
 
     def feed(self, record: StreamRecord, now_unix_s: float | None = None) -> list[Output]:
-        """Takes one record. `now_unix_s`: the reader's clock (default: the record's own time).
+        """Process one record. `now_unix_s`: the reader's clock (default: the record's own time).
 
-        The reader's clock decides who is silent, the record's own time everything else.
+        Silence is measured by the reader's clock, everything else by the record's own time.
         """
         node = self.node(record.node)
         now_unix_s = record.t_unix_s if now_unix_s is None else now_unix_s
@@ -88,7 +88,7 @@ class Watch:
         return outputs
 
     def tick(self, now_unix_s: float) -> list[Output]:
-        """Lets time pass: nodes that have been silent for too long become blind."""
+        """Run the time-based checks: nodes that have been silent for too long become `blind`."""
         self._look_for_silence(now_unix_s)
         self._note_who_is_silent_together(now_unix_s)
         outputs: list[Output] = [
@@ -105,34 +105,34 @@ class Watch:
         return outputs + list(self._progress.tick(now_unix_s, self._runs, self._reason, self._busy))
 
     def resume(self, names: Iterable[str], from_unix_s: float, now_unix_s: float) -> None:
-        """The reader's clock has leapt: what these nodes have just told was taken for `from_unix_s`."""
+        """Handle a jump of the reader's clock: these nodes' last records were dated `from_unix_s`."""
         for name in names:
             self.node(name).resume(now_unix_s)
         self._progress.resume(from_unix_s, now_unix_s)
 
     def _silence_of(self, node: NodeWatch, now_unix_s: float) -> list[Output]:
-        """What the silence of a node means; that its job hangs says nothing where others are silent, too."""
+        """Evaluate a node's silence. A hang of its job is no evidence if other nodes are silent too."""
         name, heard_unix_s = node.facts.name, node.pulse.heard_unix_s
         jobs = () if self._cut_off(node.facts, now_unix_s) else sorted(self._jobs.get(name, ()))
         job, step_unix_s = self._progress.hanging(jobs, name, heard_unix_s, now_unix_s, self._busy)
-        went_on = node.pulse.silent_s(step_unix_s) > 0  # it made steps while nobody heard of this node
+        went_on = node.pulse.silent_s(step_unix_s) > 0  # the job made steps while this node was silent
         goes_on = self._progress.going_on(jobs, name, node.pulse.observers.missed_s, now_unix_s)
         return list(node.tick(now_unix_s, "" if went_on else job, goes_on))
 
     def _look_for_silence(self, now_unix_s: float) -> None:
-        """Who is silent now; of those that were not, none is asked before it can be."""
-        asked = set(self._silent)
+        """Update the set of silent nodes; check a reporting node only once its deadline has passed."""
+        candidates = set(self._silent)
         while self._due and self._due[0][0] < now_unix_s:
-            asked.add(heappop(self._due)[1])
-        self._silent = {name for name in asked if self._nodes[name].pulse.silent_s(now_unix_s)}
-        for name in asked - self._silent:
+            candidates.add(heappop(self._due)[1])
+        self._silent = {name for name in candidates if self._nodes[name].pulse.silent_s(now_unix_s)}
+        for name in candidates - self._silent:
             self._ask_after(name, self._nodes[name].pulse.heard_unix_s)
 
     def _ask_after(self, name: str, heard_unix_s: float) -> None:
         heappush(self._due, (heard_unix_s + self._policy.thresholds.heartbeat.silent_s, name))
 
     def _told(self, name: str, found: Finding | Cleared, t_unix_s: float) -> list[Output]:
-        """What is known of a node from more than its own records; without a name, of a job or a place."""
+        """Apply a finding that uses more than one node's records; no `name` means a job or a place."""
         if name:
             node = self.node(name)
             return self._noted(node, list(node.tell(found, t_unix_s)))
@@ -145,7 +145,7 @@ class Watch:
         return any(self._nodes[name].pulse.busy(since_unix_s) for name in names if name in self._nodes)
 
     def _reason(self, names: set[str], since_unix_s: float) -> str:
-        """Why a job may have stopped: what is known of its nodes."""
+        """Return what the state of a job's nodes suggests as the reason for its stall, or ""."""
         for name in sorted(names & self._nodes.keys()):
             node = self._nodes[name]
             if node.verdict in ("faulty", "blind") or node.holds:
@@ -155,45 +155,45 @@ class Watch:
         return ""
 
     def update(self, node: WatchedNode) -> None:
-        """A node is new, or something about it has changed (a spare took a rank)."""
+        """Add a node, or update its facts (for example, a spare took a rank)."""
         self.node(node.name).update(node)
 
     def follow(self, policy: DetectPolicy) -> None:
-        """What Xids mean and the breaker allows from now on; what was found stays."""
+        """Switch to a new policy's Xid rules and breaker limits; keep existing findings."""
         self._breaker.limits = policy.thresholds.breaker
         self._policy = policy
         for node in self._nodes.values():
             node.follow(policy)
 
     def hold(self, node: str, reason: str) -> None:
-        """No decision about this node until `release`: it is drained, or was decided on before."""
+        """Suspend decisions about a node until `release`: it is drained, or was already decided on."""
         self.node(node).holds[_OPERATOR] = reason
 
     def release(self, node: str) -> None:
-        """Ends a `hold`."""
+        """End a `hold`."""
         self.node(node).holds.pop(_OPERATOR, None)
         self._breaker.forget(node)
 
     def verdict(self, node: str) -> str:
-        """healthy, suspect, faulty or blind; a node that was never heard of is blind."""
+        """Return `healthy`, `suspect`, `faulty` or `blind`; a node that has never reported is `blind`."""
         return self._nodes[node].verdict if node in self._nodes else "blind"
 
     def heard_unix_s(self, node: str) -> float:
-        """When a node was heard last, by the reader's clock; minus infinity: never."""
+        """Return when a node last reported, by the reader's clock; minus infinity if never."""
         return self._nodes[node].pulse.heard_unix_s if node in self._nodes else float("-inf")
 
     def findings(self, node: str) -> list[Finding]:
-        """What holds for a node at present, the first cause first."""
+        """Return a node's current findings, first cause first."""
         return list(self._nodes[node].findings.values()) if node in self._nodes else []
 
     def node(self, name: str) -> NodeWatch:
-        """The watch of one node; a new one where the name is new."""
+        """Return the `NodeWatch` of a node, creating it if needed."""
         if name not in self._nodes:
             self._nodes[name] = NodeWatch(self._policy, WatchedNode(name=name), self._gate)
         return self._nodes[name]
 
     def _noted(self, node: NodeWatch, outputs: list[Output]) -> list[Output]:
-        """Remembers what others may share, and says so when it is plain that they do."""
+        """Record the outputs for correlation across nodes, and append those about a shared cause."""
         shared: list[Output] = []
         for out in outputs:
             if out.kind == "healthy":
@@ -206,7 +206,7 @@ class Watch:
         return outputs + shared
 
     def _of_the_job(self, facts: WatchedNode, out: Suppressed) -> list[Output]:
-        """The same on several nodes of a job is one event; told with the node that makes it plain."""
+        """Report the same Xid on several nodes of a job as one event, when the threshold is reached."""
         kind = f"{out.kind} {out.rule}"
         before = self._fate.sharers(out.t_unix_s, facts, kind)[1]
         self._fate.add(out.t_unix_s, facts, kind)
@@ -217,7 +217,7 @@ class Watch:
         return [msgspec.structs.replace(out, node="", device="node", why=[why], rule="shared-fate")]
 
     def _note_who_is_silent_together(self, now_unix_s: float) -> None:
-        """Also who is quiet, and may be about to fall silent: a rack does not go in one instant."""
+        """Record which nodes are silent together, or about to be: a rack does not fail in one instant."""
         limits = self._policy.thresholds
         self._quiet = {}
         if not self._silent:
@@ -234,11 +234,11 @@ class Watch:
                 self._together_unix_s[name] = now_unix_s
 
     def _places(self, facts: WatchedNode) -> set[str]:
-        """What a node shares with others beside its jobs."""
+        """Return the groups that a node belongs to, other than its jobs."""
         return {group for group in self._fate.groups(facts) if not group.startswith("job ")}
 
     def _comes_back(self, now_unix_s: float, name: str) -> str:
-        """Why a node that fell silent with others, of whom most are back, is given time to follow them."""
+        """Return the reason to wait for a node that fell silent with others, most of them back; or ""."""
         together_unix_s = self._together_unix_s.get(name, float("-inf"))
         ago_s = now_unix_s - together_unix_s
         if (
@@ -251,7 +251,7 @@ class Watch:
     def _gate(
         self, t_unix_s: float, facts: WatchedNode, grounds: list[Finding], rule: str
     ) -> tuple[str, str] | None:
-        """The fleet's rules about a decision: shared fate first, then the breaker."""
+        """Apply the fleet-wide rules to a decision: shared fate first, then the breaker."""
         if rule.startswith("heartbeat."):
             if why := self._cut_off(facts, t_unix_s):
                 return "shared-fate.silent", why
@@ -266,7 +266,7 @@ class Watch:
         return self._breaker.refuses(t_unix_s, facts, len(self._nodes))
 
     def _cut_off(self, facts: WatchedNode, now_unix_s: float) -> str:
-        """Why a silence is not the node's own: its rack, or much of the fleet, is (nearly) silent, too."""
+        """Return why a silence is shared (the rack or much of the fleet is nearly silent too), or ""."""
         limits = self._policy.thresholds.shared_fate
         silent_s = now_unix_s - self._nodes[facts.name].pulse.heard_unix_s
         since_unix_s = (now_unix_s - silent_s * _QUIET_SHARE, "\U0010ffff")

@@ -1,4 +1,4 @@
-"""Limits on how many nodes may be given up in how short a time. It only ever holds back new evictions."""
+"""Limit the rate of node evictions. The circuit breaker only ever holds back new evictions."""
 
 from collections import deque
 
@@ -11,8 +11,8 @@ _KEPT_MAX = 4096
 class Breaker:
     """An absolute and a relative limit for the fleet, and one for each rack and NVLink domain.
 
-    What is held back is asked for again with every later record of the node. While more nodes wait than
-    the fleet's limit allows in all, none of them goes: so many at once have one cause, and a person decides.
+    A held-back eviction is retried with every later record of the node. While more nodes wait than the fleet
+    limit allows in total, none is evicted: that many at once have a common cause, and an operator decides.
     """
 
     def __init__(self, limits: BreakerLimits) -> None:
@@ -21,11 +21,11 @@ class Breaker:
         self._waiting: set[str] = set()
 
     def forget(self, node: str) -> None:
-        """The node waits no longer: it was released, or nothing is wrong with it any more."""
+        """Remove a node from the waiting set: it was released, or is healthy again."""
         self._waiting.discard(node)
 
     def refuses(self, t_unix_s: float, facts: WatchedNode, nodes: int) -> tuple[str, str] | None:
-        """The rule and the reason to hold back an eviction; None: go, and it counts from now on."""
+        """Return the rule and the reason to hold back an eviction, or count it and return None."""
         limits = self.limits
         hour = {n.name for at, n in self._made if abs(t_unix_s - at) <= limits.fleet_window_s}
         cap = max(limits.fleet_nodes, int(limits.fleet_share * nodes))

@@ -1,7 +1,7 @@
-"""What several devices or nodes have in common is the cause: cooling, a power feed, a switch, a driver.
+"""Find causes that several devices or nodes share: cooling, a power feed, a switch, a driver.
 
-Heat of many has its cause in the cooling, heat of one alone in the silicon. All of this only warns; what it
-says of a node, another layer says already.
+If many GPUs overheat, the cause is the cooling; if only one does, it is that GPU. These findings only warn:
+another layer has already reported the symptom on the node.
 """
 
 from collections import deque
@@ -18,32 +18,31 @@ if TYPE_CHECKING:
 
 _HEAT, _BRAKE = "thermal_throttle", "hw_power_brake"
 _LAYER = "cause"
-#: kind -> what nodes share it by, in this order
+#: kind -> the node attributes to group by, in order of preference
 _PLACES = {_HEAT: ("cooling_zone", "rack"), _BRAKE: ("rack", "cooling_zone")}
 _KEPT_MAX = 4096
 _WEIGHS = SEVERITIES.index("warning")
 
-Told = tuple[str, Finding | Cleared]  #: the node it is about ("": a place), and what
+Told = tuple[str, Finding | Cleared]  #: (node, or "" for a place; finding)
 
 
 class Causes:
-    """Looks at the findings that all nodes have at present; `nodes` is the watchdog's own table."""
+    """Correlate the current findings of all nodes. `nodes` is the watchdog's own table."""
 
     def __init__(self, limits: SharedCause, fate: SharedFate, nodes: "Mapping[str, NodeWatch]") -> None:
         self._limits = limits
         self._window_s = fate.window_s
         self._nodes = nodes
         self._warm: dict[str, dict[str, None]] = {_HEAT: {}, _BRAKE: {}}  #: kind -> nodes that have it
-        self._places: dict[
-            tuple[str, str], set[str]
-        ] = {}  #: (kind, place) that was told of -> its nodes then
+        #: reported (kind, place) -> its nodes at that time
+        self._places: dict[tuple[str, str], set[str]] = {}
         self._ports: deque[tuple[float, str, str, str]] = deque(maxlen=_KEPT_MAX)
         self._rails: dict[tuple[str, str], float] = {}
         self._drivers: dict[str, deque[tuple[float, str, str]]] = {}  #: kind -> time, node, driver
         self._blamed: dict[tuple[str, str], None] = {}
 
     def feed(self, found: Finding, facts: WatchedNode) -> Iterator[Finding]:
-        """Takes a finding of a node as it is told; what it makes plain about others."""
+        """Process a node's new finding, and yield any shared cause that it reveals."""
         if found.kind in self._warm and found.layer != _LAYER:
             self._warm[found.kind][facts.name] = None
         elif port := rail(found.device):
@@ -52,7 +51,7 @@ class Causes:
             yield from self._driver(found, facts)
 
     def tick(self, now_s: float) -> Iterator[Told]:
-        """Lets time pass: who is hot, or brakes, with whom."""
+        """Attribute thermal throttling and power brakes to a place, a node or a device."""
         for kind, names in self._warm.items():
             devices = {name: self._having(name, kind) for name in sorted(names)}
             yield from self._shared_places(now_s, kind, {n: found for n, found in devices.items() if found})
@@ -67,7 +66,9 @@ class Causes:
             return []
         findings = self._nodes[name].findings
         return [
-            found for (_, its_kind, layer), found in findings.items() if its_kind == kind and layer != _LAYER
+            found
+            for (_, found_kind, layer), found in findings.items()
+            if found_kind == kind and layer != _LAYER
         ]
 
     def _place(self, kind: str, name: str) -> str:
@@ -89,19 +90,21 @@ class Causes:
 
     def _of_node(self, now_s: float, kind: str, name: str, found: list[Finding]) -> Iterator[Told]:
         node = self._nodes[name]
-        told = [
-            f for (_, its_kind, layer), f in node.findings.items() if its_kind == kind and layer == _LAYER
+        reported = [
+            f for (_, found_kind, layer), f in node.findings.items() if found_kind == kind and layer == _LAYER
         ]
-        devices = sorted({one.device for one in found})
+        devices = sorted({finding.device for finding in found})
         many = len(devices) >= max(2, self._limits.gpu_share * node.facts.gpus)
-        for one in told:
-            if (one.device == "node" and not many) or (one.device != "node" and devices != [one.device]):
-                yield name, Cleared(kind, one.device, _LAYER)
-        if many and not any(one.device == "node" for one in told):
+        for finding in reported:
+            if (finding.device == "node" and not many) or (
+                finding.device != "node" and devices != [finding.device]
+            ):
+                yield name, Cleared(kind, finding.device, _LAYER)
+        if many and not any(finding.device == "node" for finding in reported):
             several = f"{len(devices)} of {node.facts.gpus or 'its'} GPUs together"
             why = f"{several}: what they share, not their silicon"
             yield name, _cause(now_s, name, kind, why, "cause.node")
-        alone = len(devices) == 1 and not told and self._alone(kind, name)
+        alone = len(devices) == 1 and not reported and self._alone(kind, name)
         if alone and now_s - found[0].t_unix_s >= self._limits.alone_s:
             alone_for = f"{devices[0]} alone for {self._limits.alone_s:.0f} s"
             why = f"{alone_for}: its neighbours have the same air and power"
@@ -117,12 +120,12 @@ class Causes:
         near = sorted(
             {
                 name
-                for at, kind, its_port, name in self._ports
-                if (kind, its_port) == (found.kind, port) and abs(found.t_unix_s - at) <= self._window_s
+                for at, kind, seen_port, name in self._ports
+                if (kind, seen_port) == (found.kind, port) and abs(found.t_unix_s - at) <= self._window_s
             }
         )
-        told_s = self._rails.get((found.kind, port), float("-inf"))
-        if len(near) < self._limits.rail_nodes or abs(found.t_unix_s - told_s) <= self._window_s:
+        reported_s = self._rails.get((found.kind, port), float("-inf"))
+        if len(near) < self._limits.rail_nodes or abs(found.t_unix_s - reported_s) <= self._window_s:
             return
         self._rails[found.kind, port] = found.t_unix_s
         if len(self._rails) > _KEPT_MAX:
@@ -171,7 +174,7 @@ def _shared(found: Finding, action: str, fault: str, why: str, rule: str, device
 
 
 def _cause(t_s: float, node: str, kind: str, why: str, rule: str, device: str = "node") -> Finding:
-    """Heat or a power brake, by its cause."""
+    """Return the finding that attributes throttling or a power brake to its cause."""
     own = device != "node"
     return Finding(
         t_unix_s=t_s,

@@ -1,4 +1,4 @@
-"""Who shares a fate: the same on several nodes of one job, rack or NVLink domain has one cause."""
+"""Detect shared fate: the same finding on several nodes of a job, rack or NVLink domain has one cause."""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -11,12 +11,12 @@ _KINDS_MAX = 4096
 
 
 def rail(device: str) -> str:
-    """The adapter of a port: those of the same name on all nodes hang on one switch. "" for other devices."""
+    """Return a port's adapter, or "" for other devices. Same-named adapters of all nodes share a switch."""
     return device.removeprefix("nic:").partition("/")[0] if device.startswith("nic:") else ""
 
 
 class Fate:
-    """Remembers which kinds were seen lately on which nodes of a group."""
+    """Remember which kinds of finding were recently seen on which nodes of a group."""
 
     def __init__(self, limits: SharedFate, jobs: Mapping[str, set[str]]) -> None:
         self._limits = limits
@@ -24,7 +24,7 @@ class Fate:
         self._recent: dict[tuple[str, str], deque[tuple[float, str]]] = {}
 
     def groups(self, facts: WatchedNode, device: str = "node") -> Iterator[str]:
-        """What a node, or a port of it, shares with others, in words."""
+        """Yield the labels of the groups that a node, or one of its ports, belongs to."""
         if port := rail(device):
             yield f"rail {port}"
         for job in sorted(self._jobs.get(facts.name, ())):
@@ -34,10 +34,10 @@ class Fate:
                 yield f"{what} {value}"
 
     def add(self, t_unix_s: float, facts: WatchedNode, kind: str, device: str = "node") -> None:
-        """Something of this kind was seen on a node."""
+        """Record a finding of this kind on a node."""
         for group in self.groups(facts, device):
             recent = self._recent.pop((kind, group), None) or deque(maxlen=_RECENT_MAX)
-            self._recent[(kind, group)] = recent  # the newest stands last
+            self._recent[(kind, group)] = recent  # reinsert, so that the newest is last
             recent.append((t_unix_s, facts.name))
         while len(self._recent) > _KINDS_MAX:
             del self._recent[next(iter(self._recent))]
@@ -45,7 +45,7 @@ class Fate:
     def sharers(
         self, t_unix_s: float, facts: WatchedNode, kind: str, device: str = "node"
     ) -> tuple[str, list[str]]:
-        """The group with most nodes that have had the same within the window, and these nodes by name."""
+        """Return the group with the most nodes that had this kind within the window, and their names."""
         best: tuple[str, list[str]] = ("", [facts.name])
         for group in self.groups(facts, device):
             recent = self._recent.get((kind, group), ())
@@ -55,7 +55,7 @@ class Fate:
         return best
 
     def shared(self, t_unix_s: float, facts: WatchedNode, kind: str, device: str = "node") -> str:
-        """Why this is no matter of the node alone; "" if it may be one."""
+        """Return why a finding is not specific to the node; "" if it may be."""
         group, nodes = self.sharers(t_unix_s, facts, kind, device)
         if len(nodes) < self._limits.nodes:
             return ""

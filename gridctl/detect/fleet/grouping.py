@@ -1,4 +1,4 @@
-"""Findings into incidents: one a node, and one for all nodes that share a fate."""
+"""Group findings into incidents: one per node, and one for all nodes that share a cause."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -7,14 +7,14 @@ from gridctl.detect.fleet.correlation import Fate
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, Verdict, WatchedNode
 from gridctl.rules.tables import SharedFate
 
-#: The same kind again on a node this soon after it went away is the same incident.
+#: The same kind on a node this soon after it went away belongs to the same incident.
 AGAIN_S = 3600.0
 _WEIGHS = SEVERITIES.index("warning")
 _KNOWN_MAX = 65536
 
 
 class Incidents:
-    """Opens incidents; pure."""
+    """Open incidents. Pure."""
 
     def __init__(
         self, limits: SharedFate, nodes: Iterable[WatchedNode], jobs: Mapping[str, set[str]]
@@ -23,22 +23,23 @@ class Incidents:
         self._facts = {node.name: node for node in nodes}
         self._fate = Fate(limits, jobs)
         self._open: dict[str, str] = {}  #: node -> kind
-        self._before: dict[tuple[str, str], float] = {}  #: (node, kind) -> when it was last said
+        self._before: dict[tuple[str, str], float] = {}  #: (node, kind) -> when it was last reported
 
     def feed(self, out: Output) -> dict[str, Any] | None:
-        """Takes an output; returns the incident's line if it opens one."""
+        """Process an output, and return the incident's record if it opens one."""
         if isinstance(out, Verdict) and out.kind == "healthy":
             self._open.pop(out.node, None)
         if not isinstance(out, Finding | Decision) or SEVERITIES.index(out.severity) < _WEIGHS:
             return None
         if not out.node:
-            return _line(out, "", [])  # of a job
+            return _line(out, "", [])  # about a job
         key = (out.node, out.kind)
-        said_s = self._before.pop(key, float("-inf"))
+        reported_s = self._before.pop(key, float("-inf"))
         self._before[key] = out.t_unix_s
         if len(self._before) > _KNOWN_MAX:
             del self._before[next(iter(self._before))]
-        again = out.t_unix_s - said_s < AGAIN_S and not out.preempt_job  # a sound node that is lost is news
+        # The loss of a healthy node is always a new incident.
+        again = out.t_unix_s - reported_s < AGAIN_S and not out.preempt_job
         if out.node in self._open or again:
             return None
         self._open[out.node] = out.kind

@@ -1,4 +1,4 @@
-"""Findings from what a device's driver reports. A value that is not known changes nothing."""
+"""Derive findings from the metrics that a device's driver reports. An unknown value changes nothing."""
 
 from collections.abc import Iterator, Mapping
 
@@ -9,20 +9,20 @@ from gridctl.model.findings import Finding
 from gridctl.rules.ecc_rate import CorrectedRate
 from gridctl.rules.tables import DetectPolicy, DeviceRow
 
-#: NVML's "not available", where a reader has passed it on as a number.
+#: NVML's "not available", if a reader has passed it on as a number.
 _ALL_BITS = (float(2**32 - 1), float(2**64 - 1))
 
 
 class Cleared(msgspec.Struct, frozen=True):
-    """A finding of this kind no longer holds, by the word of the source that made it."""
+    """Withdraws a finding of this kind: the source that raised it reports that it is over."""
 
     kind: str
-    device: str = ""  #: "": the one whose sample it was
+    device: str = ""  #: "": the device of the current sample
     layer: str = "device"
 
 
 class Device:
-    """One device of one node: its counters, and what it reports at present."""
+    """Track the counters and current values of one device."""
 
     __slots__ = ("_last", "_name", "_node", "_policy", "_recovery", "changed", "rate")
 
@@ -33,10 +33,10 @@ class Device:
         self._last: dict[str, float] = {}
         self._recovery = 0.0
         self.rate = CorrectedRate(policy)
-        self.changed = True  #: did the last sample change anything here?
+        self.changed = True  #: whether the last sample changed any state
 
     def feed(self, t_unix_s: float, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
-        """Takes one sample: metric -> value."""
+        """Process one sample: metric -> value."""
         self.changed = False
         for metric, row in self._policy.devices.items():
             value = number(values.get(metric))

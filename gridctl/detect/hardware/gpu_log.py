@@ -1,8 +1,8 @@
-"""Findings from a node's kernel log.
+"""Derive GPU findings from a node's kernel log.
 
-Rules, each from public reports: repeats are one event; the first cause of a chain wins and the driver's
-recovery advice (Xid 154) sets the action; an error of an application moves nobody; a teardown (45) says
-nothing by itself unless it names what caused it.
+The rules, each from public reports: repeats are one event; the first cause of a chain wins, and the driver's
+recovery advice (Xid 154) sets the action; an application error never moves a job; a teardown (Xid 45) means
+nothing by itself unless it names its cause.
 """
 
 from collections.abc import Callable, Hashable, Iterator
@@ -19,7 +19,7 @@ from gridctl.model.findings import Finding, Suppressed, raw_lines, worse
 from gridctl.rules.classify import mean
 from gridctl.rules.tables import DetectPolicy
 
-#: GPUs whose last finding is remembered, far above what a node can have: addresses come from text.
+#: GPUs whose last finding is remembered. Far more than a node has; bounded as addresses come from log text.
 _HEADS_MAX = 256
 _TEXT_CHARS_MAX = 200
 
@@ -27,7 +27,7 @@ Told = Finding | Suppressed | Cleared
 
 
 class KernelLog:
-    """The kernel log of one node. `device_of` turns a PCI address into a device's name."""
+    """Process the kernel log of one node. `device_of` maps a PCI address to a device name."""
 
     def __init__(self, policy: DetectPolicy, node: str, device_of: Callable[[str], str]) -> None:
         self._policy = policy
@@ -35,14 +35,14 @@ class KernelLog:
         self._device_of = device_of
         self._parser = KernelParser()
         self._bursts = Bursts(policy.thresholds.chain.burst_gap_s)
-        self._heads: dict[str, tuple[float, Finding]] = {}  #: by PCI address: begin of the chain, first cause
+        self._heads: dict[str, tuple[float, Finding]] = {}  #: PCI address -> start of the chain, first cause
 
     def follow(self, policy: DetectPolicy) -> None:
-        """What Xids mean from now on; repeats and chains stay known."""
+        """Switch to a new policy's Xid rules; keep the known repeats and chains."""
         self._policy = policy
 
     def feed(self, t_unix_s: float, line: str) -> Iterator[Finding | Suppressed]:
-        """Takes one line. A repeat within a burst gives nothing."""
+        """Process one line. A repeat within a burst yields nothing."""
         for event in (*self._parser.feed(line), *_of_amd(line)):
             if self._bursts.add(_key(event), t_unix_s):
                 found = self._finding(t_unix_s, event, line)
@@ -50,32 +50,34 @@ class KernelLog:
                     yield self._in_chain(found)
 
     def _finding(self, t_unix_s: float, event: Event | AmdEvent, line: str) -> Finding | None:
-        """What one event of the line means by itself; None where the driver says that nothing is needed."""
-        told = mean(self._policy, event)
-        if told is None or told.advice == 0:
+        """Return the finding for one event in isolation; None if the driver needs no action."""
+        meaning = mean(self._policy, event)
+        if meaning is None or meaning.advice == 0:
             return None
-        text = f": {event.text[:_TEXT_CHARS_MAX]!r}" if isinstance(event, Xid) and told.advice is None else ""
+        text = (
+            f": {event.text[:_TEXT_CHARS_MAX]!r}" if isinstance(event, Xid) and meaning.advice is None else ""
+        )
         number = f"Xid {event.xid}: " if isinstance(event, Xid) else ""
         return Finding(
             t_unix_s=t_unix_s,
             node=self._node,
             device=self._device_of(event.pci),
-            kind=told.kind,
-            severity=told.severity,
-            action=told.action,
-            preempt_job=told.preempt,
-            when=told.when,
-            why=[f"{number}{told.meaning}{text}"],
+            kind=meaning.kind,
+            severity=meaning.severity,
+            action=meaning.action,
+            preempt_job=meaning.preempt,
+            when=meaning.when,
+            why=[f"{number}{meaning.meaning}{text}"],
             raw=raw_lines([line]),
-            rule=told.rule,
+            rule=meaning.rule,
             layer="kernel",
-            fault=told.fault,
-            xid=told.xid,
+            fault=meaning.fault,
+            xid=meaning.xid,
             pci=event.pci,
         )
 
     def _in_chain(self, found: Finding) -> Finding | Suppressed:
-        """The finding, an update of the chain's first cause, or the reason why it counts for nothing."""
+        """Return the finding, an update of the chain's first cause, or the reason for suppressing it."""
         if found.fault == "app" or found.severity == "info":
             return suppressed(found, "an event of an application or without weight moves nobody")
         if not found.pci:
@@ -89,7 +91,7 @@ class KernelLog:
             if weight(found) <= weight(head):
                 cause = f"follows {head.rule} on the same GPU: the first cause counts"
                 return suppressed(found, cause, rule=f"chain.{head.rule}")
-        self._heads.pop(found.pci, None)  # the newest stands last
+        self._heads.pop(found.pci, None)  # reinsert, so that the newest is last
         self._heads[found.pci] = (found.t_unix_s, found)
         if len(self._heads) > _HEADS_MAX:
             del self._heads[next(iter(self._heads))]
@@ -97,18 +99,18 @@ class KernelLog:
 
 
 def _of_amd(line: str) -> Iterator[AmdEvent]:
-    """What AMD's driver says in a line of the kernel's. Most lines are no concern of it."""
+    """Yield the amdgpu events in a kernel line; a substring test skips most lines."""
     if ("amdgpu" in line or "[drm]" in line) and (record := unwrap(line)).kernel:
         yield from filter(None, map(amd_event, record.message.split("\n")))
 
 
 def _key(event: Event | AmdEvent) -> Hashable:
-    """What makes two events repeats of one."""
+    """Return the key that repeats of an event share."""
     return (event.says, event.pci) if isinstance(event, AmdEvent) else burst_key(event)
 
 
 def suppressed(found: Finding, because: str, rule: str = "") -> Suppressed:
-    """The finding as one that is not acted on."""
+    """Return the finding as a `Suppressed`, which is not acted on."""
     return Suppressed(
         t_unix_s=found.t_unix_s,
         node=found.node,
@@ -122,7 +124,7 @@ def suppressed(found: Finding, because: str, rule: str = "") -> Suppressed:
 
 
 def told_late(found: Told, late_s: float, *, decisive: bool) -> Told:
-    """What a line means told `late_s` after it was printed; not `decisive`: alone it moves nobody."""
+    """Mark a finding whose line arrived `late_s` late. Unless `decisive`, it alone no longer moves a job."""
     if isinstance(found, Cleared):
         return found
     why = [*found.why, f"told {late_s:.0f} s after it was printed"]
@@ -133,7 +135,7 @@ def told_late(found: Told, late_s: float, *, decisive: bool) -> Told:
 
 
 def _advised(head: Finding, advice: Finding) -> Finding:
-    """The first cause with the driver's advice: more evidence never lowers anything."""
+    """Merge the driver's advice into the first cause; more evidence never lowers severity or urgency."""
     takes_action = advice.preempt_job and "replace" not in head.action
     return msgspec.structs.replace(
         head,

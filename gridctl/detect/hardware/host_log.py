@@ -1,7 +1,7 @@
-"""What the kernel of one node says of what is around its GPUs: switches, PCIe, memory, drives, adapters.
+"""Derive findings about NVSwitches, PCIe, host memory, drives and NICs from a node's kernel log.
 
-The rules are those of `gridctl diagnose` (hardware.tsv), line by line. A counter may tell the same as a line
-does, so both are of one layer: what one event says twice is no second word.
+The rules are those of `gridctl diagnose` (hardware.tsv), applied line by line. A counter and a log line may
+report the same event, so both belong to one layer and do not confirm each other.
 """
 
 import re
@@ -20,13 +20,13 @@ from gridctl.model.findings import Finding, Suppressed, raw_lines
 from gridctl.rules.classify import GPU_DRIVERS, QUERIES, host_rule, switch_rule
 from gridctl.rules.hardware import Rule, hardware
 
-#: A line with none of these is of no interest; to find out costs less than to take off its wrapper.
+#: Lines without any of these are skipped: this test is cheaper than unwrapping the line.
 _WORDS = (
     "nvswitch", "AER: ", "PCIe Bus Error", "DPC: ", "pciehp", "EDAC ", " temperature", "blocked for more",
     "power on the PCIe slot", "ut of memory", "nvme", ", dev ", "filesystem", "forced readonly",
     "mlx5_core", "NV_ERR_", "nfs: server", "Lustre", "detected NVSwitch",
 )  # fmt: skip
-#: A drive hangs on PCIe: that it left, and that its link failed, is one word.
+#: Drives are on PCIe, so a lost drive and its failed link are one signal.
 _LAYERS = {
     "sxid": "nvswitch",
     "edac": "memory",
@@ -35,20 +35,20 @@ _LAYERS = {
     "query": "driver",
     "drive": "pcie",
 }
-#: The hosts' memory is counted for so long (mcelog's day), and by so many modules.
+#: Host memory errors are counted over this window (mcelog's day), for at most `_UNITS_MAX` modules.
 _DAY_S = 86400.0
 _UNITS_MAX = 1024
 _TIMES_MAX = 64
 _TEXT_CHARS_MAX = 200
 _NAMESPACE = re.compile(r"^(nvme[0-9]+)n[0-9]+(?:p[0-9]+)?$")
-#: Events of a device of its own; all else is the node's.
+#: Events that are attributed to an adapter; all others are attributed to the node.
 _OF_ADAPTERS = ("slot_power", "nic_dead", "nic_back")
-#: States of ports are sampled, and count over time.
+#: Ignored here: port states are sampled, and evaluated over time.
 _OF_PORTS = ("port_down", "port_up", "cable")
 
 
 class HostLog:
-    """One node's. `device_of` names the device at an address, `findings` is what holds for the node now."""
+    """Process one node's log. `device_of` maps an address to a device; `findings` are the current ones."""
 
     def __init__(
         self,
@@ -60,14 +60,14 @@ class HostLog:
         self._node = node
         self._device_of = device_of
         self._findings = findings
-        self._window_s = window_s  #: what follows this soon after something is its consequence
-        self._units: dict[tuple[str, str], deque[tuple[float, int]]] = {}  #: unit -> when, how many errors
-        self._hot: dict[tuple[str, str], None] = {}  #: core or package, and the processor
-        self._sources: dict[str, str] = {}  #: port -> the device whose message it reported last
+        self._window_s = window_s  #: an event this soon after another is its consequence
+        self._units: dict[tuple[str, str], deque[tuple[float, int]]] = {}  #: unit -> time, error count
+        self._hot: dict[tuple[str, str], None] = {}  #: (core or package, processor)
+        self._sources: dict[str, str] = {}  #: port -> the device whose error it last reported
         self._links: dict[str, tuple[float, str]] = {}  #: address -> its last uncorrected error
 
     def feed(self, t_unix_s: float, line: str) -> Iterator[Told]:
-        """Takes one line."""
+        """Process one line."""
         for found in self._told(t_unix_s, line):
             yield (
                 found if isinstance(found, Cleared) else msgspec.structs.replace(found, raw=raw_lines([line]))
@@ -82,11 +82,11 @@ class HostLog:
                     yield self._by(t_unix_s, name, message, self._device_of(error.pci), error.pci)
             elif event := host_event(message):
                 yield from self._host(t_unix_s, event, message)
-            elif told := pcie_line(message):
-                yield from self._pcie(t_unix_s, told, message)
+            elif pcie := pcie_line(message):
+                yield from self._pcie(t_unix_s, pcie, message)
 
     def after_its_link(self, found: Finding | Suppressed) -> Finding | Suppressed:
-        """That a GPU has left the bus, where its PCIe link failed just before: then the link is the cause."""
+        """Attribute a GPU that fell off the bus to its PCIe link, if the link failed just before."""
         if not isinstance(found, Finding) or found.kind != "gpu_lost" or found.rule.endswith("+site"):
             return found
         for pci, (at_unix_s, text) in self._links.items():
@@ -108,20 +108,20 @@ class HostLog:
             yield from self._heat(t_unix_s, event, message)
             return
         if event.says in _OF_PORTS or (event.says == "hung" and event.unit not in QUERIES):
-            return  # whatever else hangs may wait for anything
+            return  # any other hung task could be waiting for anything
         if event.says == "files_back":
             yield Cleared(hardware().rules["files.away"].kind, "node", _layer("files.away"))
             return
         unit = _NAMESPACE.sub(r"\1", event.unit) if event.says.startswith("drive_") else event.unit
         lines, count = self._counted(t_unix_s, (event.says, unit), event.count)
         overflow = event.mark == "OVERFLOW"
-        says = "oom_cgroup" if event.says == "oom" and event.mark else event.says
-        if name := host_rule(says, lines=lines, count=count, overflow=overflow):
-            pci = unit if says in _OF_ADAPTERS else ""
+        event_type = "oom_cgroup" if event.says == "oom" and event.mark else event.says
+        if name := host_rule(event_type, lines=lines, count=count, overflow=overflow):
+            pci = unit if event_type in _OF_ADAPTERS else ""
             yield self._by(t_unix_s, name, message, self._device_of(pci), pci)
 
     def _counted(self, t_unix_s: float, key: tuple[str, str], count: int) -> tuple[int, int]:
-        """Lines and errors of a unit within a day, with these."""
+        """Add one line with `count` errors, and return the unit's lines and errors within a day."""
         if key not in self._units and len(self._units) >= _UNITS_MAX:
             return 1, count
         seen = self._units.setdefault(key, deque(maxlen=_TIMES_MAX))
@@ -155,7 +155,7 @@ class HostLog:
         yield found
 
     def _meant(self, told: PcieLine) -> str:
-        """The device that is meant: the sender of what a port reports, also for the port's outcome."""
+        """Return the device that a line is about; for a port's report or its outcome, the error's source."""
         if told.says == "report":
             if told.source != told.pci and len(self._sources) < _UNITS_MAX:
                 self._sources[told.pci] = told.source
@@ -194,7 +194,7 @@ def _layer(name: str) -> str:
 
 
 def _pcie_rule(told: PcieLine, gpu: bool) -> str:
-    """What one line says by itself; "" where it only adds to another one."""
+    """Return the rule for a line in isolation; "" if it only adds to another line."""
     if told.severity == "corrected":
         return "pcie.corrected"
     if told.says in ("recovered", "detail"):
@@ -204,5 +204,5 @@ def _pcie_rule(told: PcieLine, gpu: bool) -> str:
         return "pcie.uncorrected_gpu"
     if broken:
         return "pcie.uncorrected_failed"
-    # Most devices recover from a transaction that was lost; that they did not is told, and counters count.
+    # Most devices recover from a lost transaction; a failed recovery is logged, and counters track the rest.
     return "pcie.uncorrected" if gpu or told.severity == "fatal" else ""

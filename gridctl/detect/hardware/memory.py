@@ -1,4 +1,4 @@
-"""Main memory that is about to run out: said while there is time. A GPU's memory is full by design."""
+"""Warn early that host memory is about to run out. GPU memory is full by design, so it is not checked."""
 
 from collections.abc import Iterator, Mapping
 
@@ -11,7 +11,7 @@ _LAYER = "trend"
 
 
 class Memory:
-    """The available memory of one node."""
+    """Track the available memory of one node."""
 
     __slots__ = ("_limits", "_node", "_said", "_samples", "_total_mib")
 
@@ -19,11 +19,11 @@ class Memory:
         self._limits = limits
         self._node = node
         self._samples: list[tuple[float, float]] = []
-        self._total_mib = 0.0  #: as told, else the most that was ever free
+        self._total_mib = 0.0  #: as reported, else the most that was ever free
         self._said = False
 
     def feed(self, t_unix_s: float, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
-        """Takes one sample of the node."""
+        """Process one sample of the node."""
         free_mib, limits = number(values.get("mem_avail_mib")), self._limits
         if free_mib is None:
             return
@@ -51,7 +51,7 @@ class Memory:
             yield self._finding(t_unix_s, free_mib, left_s)
 
     def passes(self, t_unix_s: float, told: object) -> bool:
-        """Takes what is free if that is plenty, and nothing is to be said of it; False: it is to be fed."""
+        """Record the free memory if it is ample and no warning is active; return False if `feed` must run."""
         free_mib = number(told)
         if free_mib is None:
             return True
@@ -61,7 +61,7 @@ class Memory:
         return True
 
     def _keep(self, t_unix_s: float, free_mib: float) -> bool:
-        """Is this one of the samples that count? Others come too soon after one."""
+        """Keep the sample unless it follows the last one too closely; return whether it was kept."""
         self._total_mib = max(self._total_mib, free_mib)
         if self._samples and 0 <= t_unix_s - self._samples[-1][0] < self._limits.every_s:
             return False

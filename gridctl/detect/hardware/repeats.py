@@ -1,7 +1,7 @@
-"""Faults that a reboot only hides: the same GPU leaves the bus again, or its memory fails again.
+"""Detect faults that a reboot only hides: the same GPU falls off the bus again, or its memory fails again.
 
-The rules and their limits are those of `gridctl diagnose`. They change what is to be done with the GPU, never
-whether a job moves.
+The rules and limits are those of `gridctl diagnose`. They change the action for the GPU, never whether a job
+moves.
 """
 
 from msgspec.structs import replace
@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gridctl.model.findings import Finding
 from gridctl.rules.hardware import hardware
 
-#: Kind -> the rule, and the limit of [repeat] from which it holds.
+#: kind -> the rule, and the name of its threshold in [repeat] of hardware.toml
 _RULES = {
     "gpu_lost": ("gpu_lost.repeat", "losses"),
     "ecc_uncorrectable_dram": ("memory.repeat", "memory_boots"),
@@ -19,13 +19,13 @@ _DAY_S = 86400.0
 
 
 class RepeatFaults:
-    """One node's, over its boots. Whoever has repaired it begins a new one."""
+    """Track one node's faults across boots. A repair starts a new instance."""
 
     def __init__(self) -> None:
         self._seen_unix_s: dict[tuple[str, str, str], float] = {}  #: by address, kind and boot
 
     def weighed(self, found: Finding, boot: str) -> Finding:
-        """The finding in the light of earlier boots. A site's own word on an Xid stands."""
+        """Escalate the action if earlier boots had the same fault. A site override is left as it is."""
         if found.kind not in _RULES or not found.pci or found.rule.endswith("+site"):
             return found
         self._seen_unix_s[found.pci, found.kind, boot] = found.t_unix_s

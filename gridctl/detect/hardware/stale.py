@@ -1,40 +1,40 @@
-"""Kernel lines that are told again: true before a reboot or before a repair, and acted on then.
+"""Recognize replayed kernel lines from before a reboot or repair, which were already acted on.
 
-Whoever reads a log from its beginning tells old lines anew; a node stayed drained for ever because of that
-(github.com/Azure/azurehpc pull 648). A line's own time says how old it is: the youngest line of each kind
-of stamp shows what "now" is.
+Reading a log from its start reports old lines again; that once kept a node drained forever
+(github.com/Azure/azurehpc pull 648). A line's age comes from its own timestamp: the newest line with each
+kind of timestamp defines "now".
 """
 
 from gridagent.signals.lines import unwrap
 
-#: A line that is so much older than what it is measured by belongs to the time before.
+#: A line must be this much older than the reference time to count as earlier.
 SLACK_S = 60.0
-#: Firmware and kernel take up to this long until an agent of the new boot says its first word.
+#: Longest time that firmware and kernel take before the agent of a new boot sends its first record.
 BOOT_MAX_S = 1800.0
 
 
 class Stale:
-    """The stamps of one node's kernel lines. 100 bytes a node."""
+    """Track the timestamps of one node's kernel lines. 100 bytes per node."""
 
     __slots__ = ("_boot_s", "_now", "_since_s", "_uptime_ahead_s")
 
     def __init__(self) -> None:
-        self._now: dict[str, float] = {}  #: kind of stamp -> the present stamp minus the time it is told
+        self._now: dict[str, float] = {}  #: kind of timestamp -> its offset from the time of the report
         self._boot_s = float("-inf")
         self._since_s = float("-inf")
-        self._uptime_ahead_s: float | None = None  #: what time since boot was ahead by, in the boot before
+        self._uptime_ahead_s: float | None = None  #: the offset of uptime stamps in the previous boot
 
     def booted(self, t_s: float) -> None:
-        """The node has a new boot, first heard of at this time: time since boot begins anew."""
+        """Record a new boot, first seen at `t_s`: uptime starts again."""
         self._boot_s = self._since_s = t_s
         self._uptime_ahead_s = self._now.pop("uptime_s", None)
 
     def repaired(self, t_s: float) -> None:
-        """What was before this time is settled."""
+        """Record a repair: lines from before `t_s` are stale."""
         self._since_s = t_s
 
     def before(self, t_s: float, line: str) -> str:
-        """Why a line that is told now was true before; "" for one of the present, or without a stamp."""
+        """Return why a line is stale; "" if it is current or has no timestamp."""
         record = unwrap(line)
         for kind in ("uptime_s", "t_unix_s", "year_s"):
             stamp = getattr(record, kind)
@@ -45,16 +45,15 @@ class Stale:
                 return f"its stamp, {stamp:.0f} s since boot, is of an earlier boot"
             ahead_s = stamp - t_s
             known_s = self._now.get(kind)
-            if (
-                known_s is None or ahead_s > known_s - SLACK_S
-            ):  # clocks drift apart slowly, in either direction
+            # Clocks drift apart slowly, in either direction.
+            if known_s is None or ahead_s > known_s - SLACK_S:
                 self._now[kind] = known_s = ahead_s
             if t_s - (known_s - ahead_s) < self._since_s - SLACK_S - self._boot_slack():
                 return f"it is {known_s - ahead_s:.0f} s old, from before the last reboot or repair"
         return ""
 
     def _went_on(self, t_s: float, stamp: float) -> bool:
-        """Was it printed in this boot, by a clock that did not begin anew (a container's, after kexec)?"""
+        """Return whether the stamp is of this boot, by a clock that kept running (container, kexec)."""
         if self._uptime_ahead_s is None:
             return False
         return self._boot_s <= stamp - self._uptime_ahead_s <= t_s + SLACK_S

@@ -1,6 +1,6 @@
-"""Values that say something only if they stay: N of M samples, and a quiet row of samples to end it.
+"""Detect values that matter only if they persist: N of M samples raise a finding, a quiet run clears it.
 
-The rows stand in policy/levels.tsv. A row costs a device 8 bytes of history, and its last increases.
+The rules are in gridctl/rules/levels.tsv. A row costs 8 bytes of history per device, plus its last increases.
 """
 
 from array import array
@@ -14,12 +14,12 @@ from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.findings import Finding
 from gridctl.rules.tables import LevelRow
 
-#: One for all devices whose counters stand still, which is nearly all of a fleet.
+#: Shared by all devices whose counters do not change, which is nearly all of a fleet.
 _NO_RISES: Mapping[int, deque[float]] = {}
 
 
 class Levels:
-    """The rows of one device. A value that is not known counts neither way."""
+    """Apply the rows of levels.tsv to one device. An unknown value counts neither way."""
 
     __slots__ = ("_at_s", "_history", "_last", "_name", "_node", "_rises", "_rows", "_said", "changed")
 
@@ -27,17 +27,16 @@ class Levels:
         self._rows = rows
         self._node = node
         self._name = name
-        self._history = array("I", [0]) * len(
-            rows
-        )  #: the last samples (32 at most) as bits, the newest lowest
-        self._said = 0  #: rows that hold at present, as bits
-        self._last = array("d", [nan]) * len(rows)  #: by row; no number: none was read
-        self._at_s: dict[int, float] = {}  #: when a counter whose rate counts was read last
+        #: by row: the last samples (32 at most) as bits, the newest lowest
+        self._history = array("I", [0]) * len(rows)
+        self._said = 0  #: active rows, as bits
+        self._last = array("d", [nan]) * len(rows)  #: by row; NaN until a value is read
+        self._at_s: dict[int, float] = {}  #: `rate` row -> when its counter was last read
         self._rises = _NO_RISES
-        self.changed = True  #: did the last sample change anything here?
+        self.changed = True  #: whether the last sample changed any state
 
     def feed(self, t_unix_s: float, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
-        """Takes one sample: metric -> value."""
+        """Process one sample: metric -> value."""
         self.changed = False
         load_pct = number(values.get("util_pct"))
         for index, row in enumerate(self._rows):
@@ -62,9 +61,9 @@ class Levels:
                     yield Cleared(row.kind, self._name, row.layer)
 
     def _still(self, gone: LevelRow) -> bool:
-        """Does another row hold what this one said?"""
-        said = [row for index, row in enumerate(self._rows) if self._said >> index & 1]
-        return any((row.kind, row.layer) == (gone.kind, gone.layer) for row in said)
+        """Return whether another active row raises the same finding as `gone`."""
+        active = [row for index, row in enumerate(self._rows) if self._said >> index & 1]
+        return any((row.kind, row.layer) == (gone.kind, gone.layer) for row in active)
 
     def _staying(
         self, index: int, row: LevelRow, values: Mapping[str, object], value: float
@@ -77,10 +76,8 @@ class Levels:
                 self.changed |= isnan(self._last[index])
                 self._last[index] = value
             elif isnan(self._last[index]):
-                return (
-                    False,
-                    False,
-                )  # it never was better: a port that is not used, a sensor that is not wired
+                # It was never above the limit: an unused port, or a sensor that is not wired.
+                return (False, False)
         elif row.test == "mask":
             hit = value >= 0 and bool(int(value) & int(row.value))
         else:
@@ -103,7 +100,7 @@ class Levels:
         return self._counted(index, row, value - last >= row.value * (t_unix_s - last_s))
 
     def passed_over(self, t_unix_s: float, form: Any) -> None:
-        """At that time an equal sample came and was not fed: counters whose rate counts were read."""
+        """Advance the read time of the `rate` counters for an equal sample that was skipped."""
         for index, at_s in self._at_s.items():
             if t_unix_s > at_s and number(getattr(form, self._rows[index].metric)) is not None:
                 self._at_s[index] = t_unix_s
@@ -123,7 +120,7 @@ class Levels:
         within = len(rises) == row.count and t_unix_s - rises[0] <= row.window_s
         ended = t_unix_s - rises[-1] > row.window_s
         if ended:
-            self._rises = {other: its for other, its in self._rises.items() if other != index}
+            self._rises = {other: times for other, times in self._rises.items() if other != index}
         return within, ended
 
     def _finding(self, t_unix_s: float, row: LevelRow, value: float) -> Finding:

@@ -1,7 +1,7 @@
-"""Jobs that stand because a rank's process has died: the others hold the step and wait, but not for ever.
+"""Detect jobs that are stalled by a dead rank: the other ranks hold the step and wait, for a limited time.
 
-The fault of such a finding is "unknown"; "app" where a person should look at the job before anything else,
-"monitor" where a rank's node does not answer, so that its process may live.
+The `fault` of such a finding is "unknown"; "app" if an operator should inspect the job first; "monitor" if
+the rank's node does not respond, so that its process may still be alive.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -13,51 +13,57 @@ from gridctl.model.findings import Decision, Finding
 from gridctl.model.fleet import GIVEN_UP, Job, Rank
 
 RANK_DIED = "rank_died"
-#: Its node does not answer: unknown, not failed. Nothing is decided then.
+#: The rank's node does not respond: unknown, not failed. No decision follows.
 RANK_SILENT = "rank_silent"
 KINDS = (RANK_DIED, RANK_SILENT)
 RULE = "job.stands"
-#: What becomes of a job that stood.
+#: Outcomes of a stalled job.
 GOES_ON = "the job trains again"
 ENDED = "the processes of that run of the job have ended"
 REPLACED = "it stands for want of others; every rank that was here has a process again"
-#: States of a rank whose process may live.
+#: Rank states in which the process may be alive.
 _ALIVE = ("training", "standing", "unknown")
 
 
 class Death(msgspec.Struct, frozen=True, kw_only=True):
-    """The last death of a job's run. A scheduler starts the next run under the same name, perhaps from the
-    same step: it is known by its sessions, none of which is among `others`."""
+    """The last rank death in a job's run.
+
+    A scheduler starts the next run under the same name, possibly from the same step. A new run is recognized
+    by its sessions, none of which is in `others`.
+    """
 
     epoch: int
     step: int
-    again: bool  #: this step had killed one before
-    others: frozenset[str]  #: sessions of the ranks that lived then, or when it last trained
-    told: dict[str, Finding] = {}  #: session -> what was said of it, of every rank that died in this run
+    again: bool  #: a rank had already died in this step
+    others: frozenset[str]  #: sessions of the ranks that were alive then, or when the job last trained
+    told: dict[str, Finding] = {}  #: session -> reported finding, for every rank that died in this run
 
 
 class Standing:
-    """Tells of every such death once, and decides for a new process unless the same step killed one before.
+    """Report each rank death once, and decide on a new process unless a rank died in the same step before.
 
-    A rank that dies again in the step that it was brought back for dies of the job's own doing (a bad
-    batch, too little memory): then a person decides.
+    If a rank dies again in the step that it was recovered for, the job itself is the cause (a bad batch,
+    too little memory), and an operator decides.
     """
 
     def __init__(self, deaths: Mapping[str, Death] | None = None) -> None:
-        """`deaths`: job -> what an earlier one knew, see `death`."""
+        """`deaths`: job -> state saved by an earlier instance, see `death`."""
         self._deaths = dict(deaths or {})
-        self._recalled = set(self._deaths)  #: jobs of whose run nobody has been seen yet
+        self._recalled = set(self._deaths)  #: restored jobs of whose run no rank has been seen yet
         self._waiting: list[Finding] = []
-        self._fates: dict[str, str] = {}  #: job -> what has become of it
-        self._standing: set[str] = set()  #: jobs that stand
-        self._seen: set[str] | None = None  #: all jobs that there are; None: not all are known
+        self._fates: dict[str, str] = {}  #: job -> outcome
+        self._standing: set[str] = set()  #: stalled jobs
+        self._seen: set[str] | None = None  #: all existing jobs; None if some may be missing
 
     def look(
         self, jobs: Iterable[Job], now_unix_s: float, *, heard: bool = True, covered: Collection[str] = ()
     ) -> list[Finding | Decision]:
-        """Takes all jobs as they are now; afterwards `fate` and `findings` answer. `heard`: every node has
-        told what it has, so what nobody reports is not there. `covered`: jobs whose missing ranks all have
-        standbys; for these a silence is enough."""
+        """Process the current state of all jobs, and update what `fate` and `findings` return.
+
+        Args:
+            heard: Every node has reported, so a job that no node reports does not exist.
+            covered: Jobs whose missing ranks all have standbys; for these, silence is enough to decide.
+        """
         known = {job.name: job for job in jobs}
         self._waiting, self._fates, self._seen = [], {}, set(known) if heard else None
         self._standing = {job.name for job in known.values() if job.state == "standing"}
@@ -71,27 +77,25 @@ class Standing:
         ]
 
     def death(self, job: str) -> Death:
-        """What there is to remember of the job's last death, if this is asked anew: all but what was said,
-        which is said again where the job stands."""
+        """Return the job's last death, to restore later; omit findings, which a stall reports again."""
         return msgspec.structs.replace(self._deaths[job], told={})
 
     def stands(self, decision: Decision) -> bool:
-        """Is what was decided still to be done?"""
+        """Return whether the decision still has to be carried out."""
         return any((found.job, found.node) == (decision.job, decision.node) for found in self._waiting)
 
     def findings(self, node: str) -> list[Finding]:
-        """What was said of the dead on a node, as far as their jobs stand now."""
+        """Return the findings about a node's dead ranks whose jobs are still stalled."""
         return [found for found in self._waiting if found.node == node]
 
     def warnings(self, job: str) -> list[str]:
-        """What speaks against bringing a job on that stands now."""
+        """Return the reasons not to recover a stalled job."""
         death = self._deaths.get(job)
         waits = any(found.job == job for found in self._waiting)
         return [_killed_before(death.step)] if death and death.again and waits else []
 
     def fate(self, job: str, node: str) -> str:
-        """What has become of a job that stood for want of ranks on a node; "" while it does, or while that
-        is not known."""
+        """Return the outcome of a job that was stalled by ranks on `node`; "" if still so, or unknown."""
         if self._seen is not None and job not in self._seen:
             return ENDED
         waits = any((found.job, found.node) == (job, node) for found in self._waiting)
@@ -102,40 +106,40 @@ class Standing:
         before = self._of_this_run(job)
         if job.state != "standing":
             return
-        told = dict(before.told) if before else {}
+        reported = dict(before.told) if before else {}
         dead = [rank for rank in job.ranks if rank.state in GIVEN_UP]
         silent = [rank for rank in job.ranks if rank.state == "unknown"]
-        fresh = [rank for rank in dead if not _has_died(told.get(rank.session))]
-        doubted = [rank for rank in silent if rank.session not in told]
+        fresh = [rank for rank in dead if not _has_died(reported.get(rank.session))]
+        newly_silent = [rank for rank in silent if rank.session not in reported]
         again = before is not None and before.step == job.step and (before.again or before.epoch < job.epoch)
         found = {rank.session: _found(job, rank, now_unix_s, again) for rank in fresh}
-        found |= {rank.session: _silent(job, rank, now_unix_s) for rank in doubted}
-        told |= found
+        found |= {rank.session: _silent(job, rank, now_unix_s) for rank in newly_silent}
+        reported |= found
         if fresh:
-            before = Death(epoch=job.epoch, step=job.step, again=again, told=told, others=_alive(job))
-        elif doubted:
+            before = Death(epoch=job.epoch, step=job.step, again=again, told=reported, others=_alive(job))
+        elif newly_silent:
             before = before or Death(epoch=-1, step=-1, again=False, told={}, others=_alive(job))
-            before = msgspec.structs.replace(before, told=told)
+            before = msgspec.structs.replace(before, told=reported)
         if before is not None:
             self._deaths[job.name] = before
-        self._waiting += [told[rank.session] for rank in dead]
+        self._waiting += [reported[rank.session] for rank in dead]
         self._waiting += [
-            _silent(job, rank, now_unix_s) if _has_died(told[rank.session]) else told[rank.session]
+            _silent(job, rank, now_unix_s) if _has_died(reported[rank.session]) else reported[rank.session]
             for rank in silent
         ]
         yield from found.values()
-        fresh += doubted * covered
+        fresh += newly_silent * covered
         if not again:
             for node in sorted({rank.node for rank in fresh}):
                 yield _decided(job, [rank for rank in fresh if rank.node == node], now_unix_s)
 
     def _of_this_run(self, job: Job) -> Death | None:
-        """The last death of the run that the job is in; what has become of the job is noted."""
+        """Return the last death in the job's current run, and record the job's outcome."""
         alive, sessions = _alive(job), {rank.session for rank in job.ranks}
         death = self._deaths.get(job.name)
         if death and death.others & sessions:
             self._recalled.discard(job.name)
-        elif job.name in self._recalled:  # they may be on nodes that have not told yet
+        elif job.name in self._recalled:  # its ranks may be on nodes that have not reported yet
             death = None
         over = not death.others & alive if death else self._seen is not None and not alive
         if over:
@@ -146,11 +150,11 @@ class Standing:
             if job.name not in self._recalled:
                 self._deaths.pop(job.name, None)
             return None
-        # A process that was given up (for want of a word from it) and is back has not died.
+        # A process that was given up for its silence and has come back did not die.
         back = {rank.session for rank in job.ranks if rank.state in ("training", "standing")}
-        told = {session: found for session, found in death.told.items() if session not in back}
+        reported = {session: found for session, found in death.told.items() if session not in back}
         others = alive if job.state == "training" and not over else death.others
-        death = self._deaths[job.name] = msgspec.structs.replace(death, told=told, others=others)
+        death = self._deaths[job.name] = msgspec.structs.replace(death, told=reported, others=others)
         return death
 
 

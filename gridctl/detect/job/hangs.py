@@ -1,7 +1,7 @@
-"""Training progress, by job: a hang of all, and a loss that is no number any more. Both are the job's.
+"""Detect job-wide hangs and non-finite losses. Both are attributed to the job, not to a node.
 
-Utilisation is no progress: 512 GPUs that hung showed 100 % (github.com/marin-community/marin issue 7344).
-A job whose GPUs are idle has ended, and one of whose nodes is known to be faulty or silent has its reason.
+Utilisation is not progress: 512 hung GPUs showed 100 % (github.com/marin-community/marin issue 7344).
+A job whose GPUs are idle has ended, and a hang is explained if one of the job's nodes is faulty or silent.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -15,16 +15,16 @@ from gridctl.rules.tables import Heartbeat, Progress
 
 _JOBS_MAX = 1024
 _RANKS_MAX = 1 << 18
-#: A rank with so many finite losses in a row tells one in every report.
+#: A rank with this many consecutive finite losses is assumed to include the loss in every report.
 _TELLS = 2
-#: A step is told so long after it has ended at most: agents send several together.
+#: Longest delay between the end of a step and its report: agents send steps in batches.
 _TOLD_WITHIN_S = 5.0
 
-#: Is the job, which was on these nodes, still on one of them?
+#: Whether the job still runs on one of these nodes.
 Runs = Callable[[str, set[str]], bool]
-#: Why the job may have stopped, since a time: (its nodes, since) -> reason, or "" if nothing is known.
+#: Why the job may have stopped: (its nodes, since when) -> reason, or "" if none is known.
 Reason = Callable[[set[str], float], str]
-#: Are GPUs of these nodes in use since then?
+#: Whether GPUs of these nodes have been busy since that time.
 Busy = Callable[[set[str], float], bool]
 
 
@@ -48,15 +48,15 @@ class _Job:
         self.step = float("-inf")
         self.nodes: set[str] = set()
         self.hangs = False
-        self.unexplained = False  #: it hangs, and nothing that is known of its nodes explains it
-        self.pauses = 0  #: such hangs that were over by themselves
+        self.unexplained = False  #: hung, and the state of its nodes does not explain why
+        self.pauses = 0  #: unexplained hangs that ended by themselves
         self.pause_s = 0.0  #: the longest of them
-        self.runs: dict[Hashable, int] = {}  #: rank -> finite losses in a row; below 0: others since then
-        self.lost: set[Hashable] = set()  #: ranks whose loss is no number any more
+        self.runs: dict[Hashable, int] = {}  #: rank -> consecutive finite losses; negative: non-finite since
+        self.lost: set[Hashable] = set()  #: ranks whose loss is no longer finite
 
 
 class Jobs:
-    """All jobs that report steps."""
+    """Track the progress of all jobs that report steps."""
 
     def __init__(self, limits: Progress) -> None:
         self._limits = limits
@@ -72,7 +72,7 @@ class Jobs:
         self._jobs: dict[str, _Job] = {}
 
     def feed(self, t_s: float, node: str, v: Mapping[str, Any]) -> Iterator[Finding]:
-        """Takes one report of a rank."""
+        """Process one progress report of a rank."""
         name, step = v.get("job"), number(v.get("step"))
         if not isinstance(name, str) or step is None:
             return
@@ -89,7 +89,7 @@ class Jobs:
         if step == job.step:
             return
         if step < job.step:
-            job.nodes = {node}  # it has gone back to a checkpoint, perhaps with other nodes
+            job.nodes = {node}  # restarted from a checkpoint, possibly on other nodes
         elif job.unexplained:
             job.pauses += 1
             job.pause_s = max(job.pause_s, t_s - job.t_s)
@@ -97,9 +97,9 @@ class Jobs:
         job.t_s, job.step, job.hangs, job.unexplained = t_s, step, False, False
 
     def _loses(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
-        """Is this the first rank whose loss has stopped being a number?
+        """Return whether this is the first rank whose loss has become non-finite.
 
-        A loss that was not reported looks the same, so it counts only of a rank that told one step by step.
+        An unreported loss looks the same, so only ranks that reported a loss at every step count.
         """
         run = job.runs.get(rank, 0)
         if loss is not None:
@@ -122,7 +122,7 @@ class Jobs:
                 job.t_s = now_s
 
     def going_on(self, names: Iterable[str], node: str, missed_s: float, now_s: float) -> str:
-        """Which of these jobs has made steps since others first missed its node, and still does; or ""."""
+        """Return a job that has made steps since probes of `node` began to fail, and still does; or ""."""
         for name in names:
             job = self._jobs.get(name)
             if job and node in job.nodes and job.t_s > missed_s + _TOLD_WITHIN_S:
@@ -134,20 +134,20 @@ class Jobs:
     def hanging(
         self, names: Iterable[str], node: str, heard_s: float, now_s: float, busy: Busy
     ) -> tuple[str, float]:
-        """Which of these jobs hangs since its node was last heard, and when it made its last step; or ""."""
+        """Return a job that has hung since `node` last reported, and the time of its last step; or ""."""
         for name in names:
             if (job := self._jobs.get(name)) is None or node not in job.nodes:
                 continue
             still_s = now_s - job.t_s
             if still_s < self._limits.gone_min_s or not self._too_long(job, still_s):
                 continue
-            stood = job.rhythm.silent(heard_s - job.t_s, self._rhythm)
-            if not stood and busy(job.nodes - {node}, job.t_s + still_s / 2):
+            hung_before = job.rhythm.silent(heard_s - job.t_s, self._rhythm)
+            if not hung_before and busy(job.nodes - {node}, job.t_s + still_s / 2):
                 return name, job.t_s
         return "", 0.0
 
     def tick(self, now_s: float, runs: Runs, reason: Reason, busy: Busy) -> Iterator[Finding | Suppressed]:
-        """Lets time pass."""
+        """Report the jobs that have started to hang."""
         for name, job in sorted(self._jobs.items()):
             silent_s = now_s - job.t_s
             if job.hangs or not self._too_long(job, silent_s) or not runs(name, job.nodes):
@@ -157,12 +157,12 @@ class Jobs:
             job.hangs = True
             why = f"no rank of {name} made a step for {silent_s:.0f} s, while its GPUs are in use"
             found = _finding(now_s, "silent_hang", "collect_stacks_then_restart", "app", why, "progress.hang")
-            because = reason(job.nodes, job.t_s - silent_s)
-            job.unexplained = not because
-            yield suppressed(found, because, rule="progress.explained") if because else found
+            explanation = reason(job.nodes, job.t_s - silent_s)
+            job.unexplained = not explanation
+            yield suppressed(found, explanation, rule="progress.explained") if explanation else found
 
     def _too_long(self, job: _Job, still_s: float) -> bool:
-        """Does neither the job's rhythm nor its habit of making pauses explain that it stands for so long?"""
+        """Return whether neither the job's step intervals nor its earlier pauses explain so long a stall."""
         if not job.rhythm.known(self._rhythm) or not job.rhythm.silent(still_s, self._rhythm):
             return False
         limits = self._limits

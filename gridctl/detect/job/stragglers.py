@@ -1,7 +1,7 @@
-"""The steps of a job, rank by rank: a rank that lags behind the others, and a loss that leaves its band.
+"""Detect stragglers and loss spikes from the step reports of each rank. Both only warn.
 
-Both are judged once a step is complete, so the order in which ranks report changes nothing. No clock of a
-node is compared with another's: what a rank's own durations add up to says how late it is. Both only warn.
+A step is evaluated once it is complete, so the order of the reports does not matter. Clocks of different
+nodes are never compared: a rank's lag is computed from its own step durations.
 """
 
 from collections import deque
@@ -17,12 +17,12 @@ from gridctl.rules.tables import LossSpike, Straggler
 
 _JOBS_MAX = 1024
 _RANKS_MAX = 1 << 17
-#: So many steps may be under way at a time; what a rank has not reported of an older one is unknown.
+#: Steps that may be open at once; missing reports for an older step count as unknown.
 _OPEN_MAX = 4
-#: Of a normal distribution, the standard deviation is this many median absolute deviations.
+#: Standard deviation of a normal distribution, in median absolute deviations.
 _MAD = 1.4826
 _SPREAD_MIN_SHARE = 0.02
-#: An old lead or delay is forgotten by this share with every step.
+#: Share by which a rank's accumulated lead or lag decays with every step.
 _FORGET = 1 / 10
 
 
@@ -33,7 +33,7 @@ class _Report(msgspec.Struct, frozen=True, gc=False):
 
 
 def center(values: list[float]) -> tuple[float, float]:
-    """Median and robust standard deviation (from the median absolute deviation) of at least one value."""
+    """Return the median and the robust standard deviation (from the MAD) of one or more values."""
     middle = _median(sorted(values))
     return middle, _MAD * _median(sorted(abs(value - middle) for value in values))
 
@@ -49,8 +49,8 @@ class _Rank:
     def __init__(self) -> None:
         self.step = float("-inf")
         self.node = ""
-        self.behind_s = 0.0  #: what its steps took longer than those of the others, old ones forgotten
-        self.history = 0  #: did it lag? The last steps as bits, the newest lowest
+        self.behind_s = 0.0  #: decaying sum of the time by which its steps exceeded the median
+        self.history = 0  #: one bit per recent step, set if it lagged; the newest is lowest
         self.said = False
 
 
@@ -62,18 +62,18 @@ class _Job:
         self.closed = float("-inf")
         self.ranks: dict[int, _Rank] = {}
         self.epoch: object = None
-        self.steady = 0  #: complete steps since the job, or its membership, began
-        self.paces: deque[float] = deque(maxlen=32)  #: what the last steps took
-        self.band: deque[tuple[float, float]] = deque(maxlen=band)  #: (step, loss) that were no spikes
-        self.high = 0  #: was the loss above its band? As bits
+        self.steady = 0  #: complete steps since the job, or its generation, began
+        self.paces: deque[float] = deque(maxlen=32)  #: durations of the last steps
+        self.band: deque[tuple[float, float]] = deque(maxlen=band)  #: (step, loss), without spikes
+        self.high = 0  #: one bit per recent step, set if the loss was above its band
         self.spike = False
 
 
-Told = tuple[str, Finding | Cleared]  #: the node it is about ("": the job), and what
+Told = tuple[str, Finding | Cleared]  #: (node, or "" for the job; finding)
 
 
 class Steps:
-    """All jobs that report steps."""
+    """Compare the steps of the ranks of every job that reports them."""
 
     def __init__(self, straggler: Straggler, spike: LossSpike) -> None:
         self._straggler = straggler
@@ -81,7 +81,7 @@ class Steps:
         self._jobs: dict[str, _Job] = {}
 
     def feed(self, t_s: float, node: str, v: Mapping[str, Any]) -> Iterator[Told]:
-        """Takes one report of a rank."""
+        """Process one progress report of a rank."""
         name, step, rank = v.get("job"), number(v.get("step")), number(v.get("rank"))
         if not isinstance(name, str) or step is None or rank is None:
             return
@@ -110,13 +110,13 @@ class Steps:
             yield from self._close(t_s, name, job, oldest)
 
     def pause(self, v: Mapping[str, Any]) -> None:
-        """A hand-over goes on in a job: its steps are compared anew after it."""
+        """Restart the warm-up of a job's step comparison, because a handover is under way."""
         job = self._jobs.get(str(v.get("job")))
         if job is not None:
             job.steady = 0
 
     def _begin(self, job: _Job, step: float) -> Iterator[Told]:
-        """The job begins again, perhaps with other nodes, and perhaps from an earlier step."""
+        """Reset a job that restarts, possibly on other nodes and from an earlier step."""
         for node in sorted({rank.node for rank in job.ranks.values() if rank.said}):
             yield node, _ended("straggler")
         job.ranks.clear()
@@ -150,12 +150,12 @@ class Steps:
                 settling.behind_s, settling.history = 0.0, settling.history if settling.said else 0
             return
         least_s = max(limits.min_s, limits.share * pace_s)
-        for which, step_s in took.items():
-            member = job.ranks[which]
+        for rank, step_s in took.items():
+            member = job.ranks[rank]
             behind_s = member.behind_s * (1 - _FORGET) + step_s - middle_s
             member.behind_s = max(-2 * least_s, min(behind_s, 2 * least_s))
         if middle_s > limits.special_step * pace_s:
-            return  # all wait: an evaluation, a checkpoint
+            return  # all ranks are slow: an evaluation or a checkpoint
         behind_s, apart_s = center([job.ranks[rank].behind_s for rank in took])
 
         def late(value: float, usual: float, spread: float) -> bool:
@@ -167,7 +167,7 @@ class Steps:
             if late(step_s, middle_s, spread_s) or late(job.ranks[rank].behind_s, behind_s, apart_s)
         }
         if len(lagging) > limits.share_max * len(took):
-            return  # no single rank: the job, its data or its network
+            return  # too many for a straggler: the cause is the job, its data or its network
         yield from self._stragglers(t_s, name, job, took, lagging, middle_s)
 
     def _stragglers(
@@ -201,7 +201,7 @@ class Steps:
             high = loss - middle >= max(limits.z * spread, limits.share * abs(middle))
         job.high = (job.high << 1 | high) & ((1 << limits.band) - 1)
         if high and job.high.bit_count() == limits.band:
-            job.band.clear()  # it stays there: that is its level now
+            job.band.clear()  # the loss stays high: take that as the new baseline
         if not high:
             job.band.append((step, loss))
         recent = job.high & ((1 << limits.of) - 1)

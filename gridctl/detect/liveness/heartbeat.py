@@ -1,21 +1,21 @@
-"""How long a node may be silent, who else cannot reach it, and what that means."""
+"""Detect silent nodes from their heartbeat intervals and from probes by other nodes."""
 
 import math
 
 from gridctl.model.findings import Finding
 from gridctl.rules.tables import Heartbeat
 
-#: The newest interval counts this much: about the last twenty decide.
+#: Weight of the newest interval: roughly the last twenty matter.
 _NEWEST = 0.1
 _OBSERVERS_MAX = 64
 _SPREAD_MIN_S = 0.1
 
 
 class Rhythm:
-    """A phi-accrual failure detector: how unlikely is so long a silence, by the node's own rhythm?
+    """A phi-accrual failure detector: how unlikely a silence is, given the node's past intervals.
 
-    After Hayashibara et al., "The phi accrual failure detector" (2004); intervals are taken as normal,
-    with a floor below their spread. 40 bytes a node.
+    After Hayashibara et al., "The phi accrual failure detector" (2004). Intervals are modelled as normally
+    distributed, with a floor on their spread. 40 bytes per node.
     """
 
     __slots__ = ("_count", "_last_s", "_mean_s", "_spread_s")
@@ -27,12 +27,12 @@ class Rhythm:
         self._count = 0
 
     def beat(self, now_s: float, limits: Heartbeat) -> None:
-        """Takes one heartbeat. A gap that was itself a silence does not change the rhythm."""
+        """Record one heartbeat. A gap long enough to count as a silence does not change the estimate."""
         interval_s = now_s - self._last_s
         if interval_s < 0:
             return
         above_s = interval_s - self._mean_s
-        # Up to the least spread above the mean phi is below 0.8: nearly every interval need not be weighed.
+        # Within the minimum spread of the mean, phi is below 0.8, so most intervals skip computing it.
         if above_s > _SPREAD_MIN_S and self._suspicious(interval_s, limits):
             self._last_s = now_s
             return
@@ -46,11 +46,11 @@ class Rhythm:
         self._mean_s += weight * above_s
 
     def beats(self, first_s: float, every_s: float, times: int, limits: Heartbeat) -> None:
-        """Takes a row of heartbeats; once one of them has moved nothing, those after it do not, either."""
-        for turn in range(times):
+        """Record evenly spaced heartbeats; skip the rest once the estimate has converged."""
+        for index in range(times):
             before = (self._mean_s, self._spread_s)
-            self.beat(first_s + turn * every_s, limits)
-            if turn and self._count * _NEWEST >= 1 and before == (self._mean_s, self._spread_s):
+            self.beat(first_s + index * every_s, limits)
+            if index and self._count * _NEWEST >= 1 and before == (self._mean_s, self._spread_s):
                 self._last_s = first_s + (times - 1) * every_s
                 return
 
@@ -58,7 +58,7 @@ class Rhythm:
         return self._count >= limits.intervals_min and self.phi(interval_s, limits) >= limits.phi
 
     def phi(self, silent_s: float, limits: Heartbeat) -> float:
-        """-log10 of the probability that a sound node is silent for so long; 0 while too little is known."""
+        """Return -log10 of the probability that a healthy node is silent this long; 0 with too few data."""
         if self._count < limits.intervals_min:
             return 0.0
         spread_s = max(self._spread_s, limits.spread_min_share * self._mean_s, _SPREAD_MIN_S)
@@ -66,32 +66,32 @@ class Rhythm:
         return -math.log10(max(chance, 1e-300))
 
     def known(self, limits: Heartbeat) -> bool:
-        """Were there enough intervals to speak of a rhythm?"""
+        """Return whether there were enough intervals for an estimate."""
         return self._count >= limits.intervals_min
 
     def overdue(self, silent_s: float, limits: Heartbeat) -> bool:
-        """Is the next one late, by more than the least spread? Without a rhythm it always is."""
+        """Return whether the next beat is late by more than the minimum spread; True without an estimate."""
         return not self.known(limits) or silent_s > self._mean_s * (1 + limits.spread_min_share)
 
     def silent(self, silent_s: float, limits: Heartbeat) -> bool:
-        """Is that too long? Never below `silent_s`; without a rhythm, that alone decides."""
+        """Return whether the silence exceeds `limits.silent_s` and, given an estimate, `limits.phi`."""
         if silent_s <= limits.silent_s:
             return False
         return self._count < limits.intervals_min or self.phi(silent_s, limits) >= limits.phi
 
 
 class Observers:
-    """Who cannot reach a node at present. An answer to anybody ends all misses, and so does its own word."""
+    """The nodes that cannot reach a node. Any answered probe, or a record from it, resets all misses."""
 
     __slots__ = ("_misses", "answered_s", "missed_s")
 
     def __init__(self) -> None:
-        self._misses: dict[str, int] = {}  #: observer -> how many in a row
+        self._misses: dict[str, int] = {}  #: observer -> consecutive misses
         self.answered_s = -math.inf
         self.missed_s = -math.inf  #: the first of those misses
 
     def probe(self, observer: str, answered: bool, now_s: float, heard_s: float = -math.inf) -> None:
-        """Takes one probe of the node, which was last heard at `heard_s`."""
+        """Record one probe of the node, whose last record arrived at `heard_s`."""
         if answered or self.missed_s < heard_s:
             self._misses.clear()
         if answered:
@@ -102,14 +102,14 @@ class Observers:
             self._misses[observer] = self._misses.get(observer, 0) + 1
 
     def failing(self, misses: int, heard_s: float = -math.inf) -> list[str]:
-        """The observers that have missed it so often in a row since it was heard, by name."""
+        """Return the sorted observers with at least `misses` consecutive misses since `heard_s`."""
         if self.missed_s < heard_s:
             return []
         return sorted(name for name, count in self._misses.items() if count >= misses)
 
 
 def gone(t_unix_s: float, node: str, why: str, rule: str) -> Finding:
-    """Nothing is heard of a node, and a second witness says that it is not only the way to it."""
+    """Return the finding for a silent node of which a second signal shows that it is really down."""
     return Finding(
         t_unix_s=t_unix_s,
         node=node,
@@ -127,7 +127,7 @@ def gone(t_unix_s: float, node: str, why: str, rule: str) -> Finding:
 
 
 def unheard(t_unix_s: float, node: str, why: str) -> Finding:
-    """Nothing is heard of a node for so long that a person should know."""
+    """Return the finding for a node that has been silent long enough to notify an operator."""
     return Finding(
         t_unix_s=t_unix_s,
         node=node,

@@ -1,4 +1,4 @@
-"""GPUs that are not told of any more, or never were, though their node speaks: unknown, never healthy."""
+"""Detect GPUs that are missing from the samples of a reporting node: unknown, never healthy."""
 
 from collections.abc import Iterator
 
@@ -7,30 +7,30 @@ from gridctl.model.findings import Finding
 from gridctl.rules.tables import Blindness
 
 _LAYER = "presence"
-#: A pause of the samples is one that is this many times as long as any before.
+#: A gap between samples counts only if it is this many times the longest earlier gap.
 _LONGER = 3.0
 
 
 class Absent:
-    """The GPUs of one node, by when they were sampled last (the reader's clock)."""
+    """Track when each GPU of one node was last sampled, by the reader's clock."""
 
     __slots__ = ("_first_unix_s", "_limits", "_longest_s", "_node", "_pauses", "_said", "seen_unix_s")
 
     def __init__(self, node: str, limits: Blindness) -> None:
         self._node = node
         self._limits = limits
-        self.seen_unix_s: dict[str, float] = {}  #: GPU -> its last sample, whatever it said
-        self._first_unix_s: float | None = None  #: when GPUs were looked at first
-        self._pauses: dict[str, float] = {}  #: as they were at the last look
-        self._longest_s = 0.0  #: pause that has ended
+        self.seen_unix_s: dict[str, float] = {}  #: GPU -> time of its last sample, whatever its values
+        self._first_unix_s: float | None = None  #: time of the first check
+        self._pauses: dict[str, float] = {}  #: GPU -> gap at the last check
+        self._longest_s = 0.0  #: longest gap that has ended
         self._said: dict[str, str] = {}  #: device -> kind
 
     def silence(self, now_unix_s: float) -> None:
-        """The node itself says nothing: that its GPUs do not, either, is no news."""
+        """Reset the gaps: while the whole node is silent, missing GPU samples mean nothing."""
         self.seen_unix_s = dict.fromkeys(self.seen_unix_s, now_unix_s)
 
     def look(self, now_unix_s: float, gpus: int) -> Iterator[Finding | Cleared]:
-        """The node speaks. `gpus`: so many it should have; 0: not known."""
+        """Check a reporting node for missing GPUs. `gpus`: the expected number, or 0 if unknown."""
         if not self.seen_unix_s:
             return
         self._first_unix_s = now_unix_s if self._first_unix_s is None else self._first_unix_s

@@ -1,8 +1,8 @@
-"""What an agent's sources say of their own reading: a driver that does not answer, a read that hangs, a loss.
+"""Detect problems that an agent's sources report: an unresponsive driver, a hung read, lost data.
 
-The rows stand in policy/sources.tsv. None is decisive: what cannot be read is unknown. A row that is
-reached `count` times within `window_s` holds until the source says that it is over, or, for a driver, until
-a GPU gives a value again: the word that it is over may be lost itself.
+The rules are in gridctl/rules/sources.tsv. None is decisive: what cannot be read is unknown. A row that
+matches `count` times within `window_s` stays active until the source reports recovery or, for a driver,
+until a GPU returns a value again, because the recovery message itself may be lost.
 """
 
 import re
@@ -22,35 +22,34 @@ _COUNT_MAX = 32
 
 
 class Sources:
-    """The sources of one node."""
+    """Track the health of one node's telemetry sources."""
 
     def __init__(self, rows: list[SourceRow], node: str) -> None:
         self._rows = rows
         self._node = node
-        self._seen: dict[
-            tuple[str, str, str], deque[float]
-        ] = {}  #: (kind, device, layer) -> when, the newest last
+        #: (kind, device, layer) -> times of the matches, newest last
+        self._seen: dict[tuple[str, str, str], deque[float]] = {}
 
     def line(self, t_unix_s: float, source: str, line: str) -> Iterator[Finding | Suppressed | Cleared]:
-        """Takes a log line that a source has written itself."""
+        """Process a log line that a source wrote about itself."""
         rows = [row for row in self._rows if row.record == "log" and row.from_ == source]
         device = match[0] if (match := _DEVICE.search(line[:_TEXT_CHARS_MAX])) else "node"
-        said = [row for row in rows if line.startswith(row.says)]
-        ended = [] if said else [row for row in rows if row.ends and line.endswith(row.ends)]
-        yield from self._take(t_unix_s, said, ended, device, source, line)
+        matched = [row for row in rows if line.startswith(row.says)]
+        ended = [] if matched else [row for row in rows if row.ends and line.endswith(row.ends)]
+        yield from self._take(t_unix_s, matched, ended, device, source, line)
 
     def note(self, t_unix_s: float, v: Mapping[str, object]) -> Iterator[Finding | Suppressed | Cleared]:
-        """Takes a note of a source on itself."""
+        """Process a source's note about its own state."""
         source, state = v.get("source"), v.get("state")
         if not isinstance(source, str) or not isinstance(state, str):
             return
         rows = [row for row in self._rows if row.record == "note" and row.from_ in ("*", source)]
-        said = [row for row in rows if row.says == state]
+        matched = [row for row in rows if row.says == state]
         ended = [row for row in rows if row.ends == state]
-        yield from self._take(t_unix_s, said, ended, "node", source, str(v.get("text", "")))
+        yield from self._take(t_unix_s, matched, ended, "node", source, str(v.get("text", "")))
 
     def sample(self, device: str, values: Mapping[str, object]) -> Iterator[Cleared]:
-        """A GPU that gives a value has a driver that answers."""
+        """Clear driver findings when a GPU returns a value, which shows that the driver responds."""
         if self._seen and any(number(value) is not None for value in values.values()):
             for kind, place, layer in [key for key in self._seen if key[1] in (device, "node")]:
                 if layer == "driver":
@@ -106,7 +105,7 @@ class Sources:
 
 
 def _layer(row: SourceRow, source: str) -> str:
-    """Sources that hang are findings of their own each; the driver is one, whoever asks it."""
+    """Return the layer: one for each hung source, but one for the driver, whichever source queries it."""
     return row.layer if row.record == "log" else f"{row.layer}.{source[:40]}"
 
 

@@ -1,4 +1,4 @@
-"""Devices that are still listed and say nothing: what cannot be read is unknown, never healthy."""
+"""Detect devices that are still listed but return no values: unknown, never healthy."""
 
 from collections.abc import Iterator, Mapping
 
@@ -9,25 +9,25 @@ from gridctl.rules.tables import Blindness
 
 
 class Blind:
-    """The GPUs of one node: which of them give no value, though the agent asks them."""
+    """Track which GPUs of one node return no values when the agent polls them."""
 
     def __init__(self, node: str, limits: Blindness) -> None:
         self._node = node
         self._limits = limits
-        self._mute: dict[str, int] = {}  #: device -> samples without any value, in a row; 0: it speaks
+        self._mute: dict[str, int] = {}  #: device -> consecutive samples without any value
         self._spoke: set[str] = set()
         self._all = False
         self._single: set[str] = set()
-        self.changed = True  #: did the last sample change anything here?
+        self.changed = True  #: whether the last sample changed any state
 
     def feed(self, t_unix_s: float, device: str, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
-        """Takes one sample of a GPU."""
+        """Process one sample of a GPU."""
         self.changed = bool(self._mute.get(device, 1) or self._all or device in self._single)
         if any(number(value) is not None for value in values.values()):
             yield from self._speaks(device)
             return
         if not values:
-            return  # it says only that the device is there
+            return  # the sample only shows that the device exists
         self.changed = True
         self._mute[device] = count = self._mute.get(device, 0) + 1
         if self._all:
