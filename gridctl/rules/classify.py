@@ -1,4 +1,4 @@
-"""What one event of a GPU's kernel driver means by itself: the same for the watchdog and for `diagnose`."""
+"""Classify a single event of a GPU's kernel driver, for both the watchdog and `diagnose`."""
 
 from typing import Any
 
@@ -11,12 +11,12 @@ from gridctl.model.findings import SEVERITIES
 from gridctl.rules.hardware import Rule, hardware
 from gridctl.rules.tables import DetectPolicy, RecoveryRow, said, site_source, xid_row
 
-#: From the driver's point of view the worst class of bits decides.
+#: Classes of Xid 74 register bits, worst first; the worst one that is set decides.
 _CLASSES = ("internal", "possible_hw", "marginal", "watch", "secondary", "harmless")
 NVLINK5 = range(144, 151)
 _SITE = "+site"
-#: What AMD's driver says -> rule, from the worst on: what comes later follows from what stands before it.
-#: A reset that succeeds, and memory lost in it, mean nothing by themselves.
+#: amdgpu event -> rule, worst first: later entries are consequences of earlier ones.
+#: A successful reset, and memory lost in it, mean nothing by themselves.
 AMD_RULES = {
     "lost": "amd.lost",
     "ras": "amd.ras",
@@ -28,7 +28,7 @@ AMD_RULES = {
 }
 #: Drivers that cannot recover from an error of their device's link.
 GPU_DRIVERS = ("nvidia", "nouveau", "amdgpu")
-#: Programs that only ask the driver: they hang where it hangs. The kernel cuts names at 15 characters.
+#: Programs that only query the driver, so they hang when it does. The kernel cuts names at 15 characters.
 QUERIES = (
     "nvidia-smi",
     "nv-hostengine",
@@ -38,7 +38,7 @@ QUERIES = (
     "dcgm-exporter",
     "nvsm",
 )
-#: What the kernel says of the machine -> rule.
+#: Kernel event about the host -> rule.
 _HOST_RULES = {
     "ue": "edac.uncorrected",
     "slot_power": "nic.slot_power",
@@ -58,12 +58,12 @@ _HOST_RULES = {
     "lockup": "host.lockup",
     "gap": "log.gap",
 }
-#: What the driver says without a number, and the number that means the same.
+#: Driver message without an Xid -> the equivalent Xid.
 EVENT_NUMBERS = {"kernel.gpu_lost": 79, "kernel.init_failed": 143, "kernel.gsp_silenced": 119}
 
 
 class Meaning(msgspec.Struct, frozen=True, kw_only=True):
-    """One event, judged by the policy."""
+    """The classification of one event under the policy."""
 
     kind: str
     fault: str
@@ -75,16 +75,16 @@ class Meaning(msgspec.Struct, frozen=True, kw_only=True):
     meaning: str
     source: str
     xid: int | None = None
-    advice: int | None = None  #: this is the driver's word what to do: the value of NVML field 230
+    advice: int | None = None  #: set if the event is the driver's recovery advice: NVML field 230
 
     @property
     def weight(self) -> tuple[bool, int, bool]:
-        """What makes one event outweigh another: decisive, severe, asks for something."""
+        """The sort key of an event: decisive, then severe, then whether it requires an action."""
         return self.preempt, SEVERITIES.index(self.severity), self.action not in ("none", "observe")
 
 
 def mean(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
-    """What the event means; None where it says nothing of the GPU's state."""
+    """Classify an event; return None if it is not about the GPU's state."""
     if isinstance(event, AmdEvent):
         rule = AMD_RULES.get(event.says)
         return by_rule(hardware().rules[rule]) if rule else None
@@ -97,9 +97,9 @@ def mean(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
     if isinstance(event, GpuLost):
         return _by_words(policy, "kernel.gpu_lost")
     if isinstance(event, InitFailed):
-        told = _by_words(policy, "kernel.init_failed")
+        meaning = _by_words(policy, "kernel.init_failed")
         return msgspec.structs.replace(
-            told, severity="fatal", action="evacuate_and_reboot", preempt=True, when="now"
+            meaning, severity="fatal", action="evacuate_and_reboot", preempt=True, when="now"
         )
     if isinstance(event, Silenced):
         return _by_words(policy, "kernel.gsp_silenced")
@@ -109,7 +109,7 @@ def mean(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
 
 
 def with_advice(policy: DetectPolicy, cause: Meaning, value: int) -> Meaning:
-    """The cause with the driver's advice: it sets the action, and more evidence never lowers anything."""
+    """Merge the driver's advice into a cause: it sets the action, and never lowers severity or urgency."""
     row = policy.recovery.get(value)
     if row is None or value == 0:
         return cause
@@ -126,7 +126,7 @@ def with_advice(policy: DetectPolicy, cause: Meaning, value: int) -> Meaning:
 
 
 def by_rule(rule: Rule, xid: int | None = None, more: str = "") -> Meaning:
-    """What a row of hardware.tsv says, as the meaning of an event."""
+    """Convert a row of hardware.tsv to a `Meaning`."""
     return Meaning(
         kind=rule.kind,
         fault=rule.fault,
@@ -142,7 +142,7 @@ def by_rule(rule: Rule, xid: int | None = None, more: str = "") -> Meaning:
 
 
 def switch_rule(error: nvlink.SwitchError) -> str | None:
-    """The rule of what an NVSwitch says; None for a line that only dumps registers."""
+    """Return the rule for an NVSwitch error; None for a line that only dumps registers."""
     row = hardware().switches.get(error.sxid)
     if row is not None and (row.whatever_word == "yes" or not error.fatal):
         return row.rule if error.fatal is not None or row.whatever_word == "yes" else None
@@ -152,7 +152,7 @@ def switch_rule(error: nvlink.SwitchError) -> str | None:
 
 
 def host_rule(says: str, *, lines: int, count: int, overflow: bool) -> str | None:
-    """The rule of what the kernel says of a part of the machine: in so many lines, of so many errors."""
+    """Return the rule for a kernel event about the host, seen in `lines` lines with `count` errors."""
     limits = hardware()
     if says == "ce":
         many = overflow or count >= limits.limit("memory", "corrected_many")
@@ -165,18 +165,18 @@ def host_rule(says: str, *, lines: int, count: int, overflow: bool) -> str | Non
 
 
 def _xid(policy: DetectPolicy, event: Xid) -> Meaning:
-    told = _by_number(policy, event.xid, f"xid.{event.xid}", xid=event.xid)
+    meaning = _by_number(policy, event.xid, f"xid.{event.xid}", xid=event.xid)
     if event.xid == 74:
-        return by_site(policy, event.xid, _link_registers(event) or told)
+        return by_site(policy, event.xid, _link_registers(event) or meaning)
     if event.xid in NVLINK5:
-        return by_site(policy, event.xid, _link_fault(event, told))
-    if event.reset_advice and not told.preempt:
-        return with_advice(policy, told, event.reset_advice)
-    return told
+        return by_site(policy, event.xid, _link_fault(event, meaning))
+    if event.reset_advice and not meaning.preempt:
+        return with_advice(policy, meaning, event.reset_advice)
+    return meaning
 
 
 def by_site(policy: DetectPolicy, xid: int | None, told: Meaning) -> Meaning:
-    """What is told of an Xid, with the site's own word on top, if there is one."""
+    """Apply the site's override for an Xid, if there is one."""
     override = policy.overrides.get(xid) if xid is not None else None
     if override is None:
         return told
@@ -189,7 +189,7 @@ def by_site(policy: DetectPolicy, xid: int | None, told: Meaning) -> Meaning:
 
 
 def base_rule(told: Meaning) -> str:
-    """The rule of an event, whether or not the site has changed what follows from it."""
+    """Return an event's rule without the suffix that marks a site override."""
     return told.rule.removesuffix(_SITE)
 
 
@@ -220,13 +220,13 @@ def _caused(policy: DetectPolicy, number: int) -> Meaning:
 
 
 def _advice(policy: DetectPolicy, value: int) -> Meaning:
-    told = _by_number(policy, 154, f"recovery.{value}", xid=154)
+    meaning = _by_number(policy, 154, f"recovery.{value}", xid=154)
     row: RecoveryRow | None = policy.recovery.get(value)
     if row is None:
         why = f"the driver asks for a recovery action {value} that has no known meaning"
-        return msgspec.structs.replace(told, rule="recovery.unknown", meaning=why, advice=value)
+        return msgspec.structs.replace(meaning, rule="recovery.unknown", meaning=why, advice=value)
     return msgspec.structs.replace(
-        told,
+        meaning,
         severity=row.severity,
         action=row.action,
         preempt=row.preempt == "yes",
@@ -238,26 +238,26 @@ def _advice(policy: DetectPolicy, value: int) -> Meaning:
 
 
 def _link_registers(event: Xid) -> Meaning | None:
-    told = nvlink.registers(event.text)
-    if told is None or not any(told.registers):
+    parsed = nvlink.registers(event.text)
+    if parsed is None or not any(parsed.registers):
         return None
     classes: set[str] = set()
-    for register, value in enumerate(told.registers, start=1):
+    for register, value in enumerate(parsed.registers, start=1):
         bits = [bit for bit in range(value.bit_length()) if value >> bit & 1]
         classes.update(hardware().registers.get((register, bit), "unknown") for bit in bits)
     worst = next((name for name in _CLASSES if name in classes), "unknown")
     if worst in ("secondary", "harmless") and "unknown" in classes:
         worst = "unknown"
-    return by_rule(hardware().rules[f"xid.74.{worst}"], xid=74, more=f"link {told.link}")
+    return by_rule(hardware().rules[f"xid.74.{worst}"], xid=74, more=f"link {parsed.link}")
 
 
 def _link_fault(event: Xid, told: Meaning) -> Meaning:
     fault = nvlink.link_fault(event.text)
     if fault is None:
         return by_rule(hardware().rules["xid.nvlink5.unworded"], xid=event.xid)
-    bucket, look = _decoded(event.xid, fault)
+    bucket, hint = _decoded(event.xid, fault)
     place = f"{fault.unit}, " + ("the whole device" if fault.link is None else f"link {fault.link}")
-    more = f"{place}; {look}" if look else place
+    more = f"{place}; {hint}" if hint else place
     if fault.fatal:
         return msgspec.structs.replace(told, preempt=True, meaning=f"{told.meaning} ({more})")
     rule = "xid.nvlink5.follow_154" if bucket == "follow_154" else "xid.nvlink5.nonfatal"
@@ -265,7 +265,7 @@ def _link_fault(event: Xid, told: Meaning) -> Meaning:
 
 
 def _decoded(xid: int, fault: nvlink.LinkFault) -> tuple[str, str]:
-    """What the vendor's sheet says of the sub-code: bucket and where to look; ("", "") if it has no row."""
+    """Look up the sub-code in the vendor's sheet; return its bucket and what to inspect, or ("", "")."""
     units = fault.unit.upper().split("/")
     for row in hardware().faults:
         if row.xid != xid or not any(unit.upper() in units for unit in row.unit.split("/")):

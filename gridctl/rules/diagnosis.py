@@ -1,4 +1,4 @@
-"""Puts what was found on hardware into diagnoses."""
+"""Build diagnoses from classified hardware events."""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -21,7 +21,7 @@ def say(
     lines: int | None = None,
     events: Sequence[dict[str, Any]] = (),
 ) -> Diagnosis:
-    """The diagnosis of something that has a meaning already."""
+    """Return the diagnosis for an already classified event."""
     return Diagnosis(
         kind=told.kind,
         severity=told.severity,
@@ -47,10 +47,10 @@ def say(
 
 
 def address(name: str | None) -> str | None:
-    """The name of a GPU if it is an address, and no index or UUID."""
+    """Return a GPU's name if it is a PCI address, and None for an index or UUID."""
     return name if name and ":" in name else None
 
 
 def rule(name: str, evidence: Iterable[str], more: str = "", **rest: Any) -> Diagnosis:
-    """The diagnosis that a row of hardware.tsv makes; `rest` as of `say`."""
+    """Return the diagnosis for a row of hardware.tsv; `rest` is passed to `say`."""
     return say(by_rule(hardware().rules[name], more=more), evidence, **rest)

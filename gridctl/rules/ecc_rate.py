@@ -4,7 +4,7 @@ from gridctl.rules.tables import DetectPolicy
 
 
 class CorrectedRate:
-    """Corrected errors a second: N of M samples under load; idle samples count neither way."""
+    """Track corrected errors per second: N of M samples under load; idle samples count neither way."""
 
     __slots__ = ("_last", "_level", "_limits", "_quiet", "_rates", "changed")
 
@@ -14,10 +14,10 @@ class CorrectedRate:
         self._rates = (0.0,) * self._limits.of  #: the newest last
         self._quiet = 0
         self._level = ""
-        self.changed = True  #: did the last sample change anything but the time?
+        self.changed = True  #: whether the last sample changed anything but the time
 
     def feed(self, t_unix_s: float, total: float | None, load_pct: float | None) -> tuple[str, float]:
-        """Returns the level that is newly reached ("watch", "critical", "clear") or "", and the rate."""
+        """Return the newly reached level ("watch", "critical", "clear") or "", and the rate."""
         self.changed = False
         if total is None:
             return "", 0.0
@@ -44,10 +44,10 @@ class CorrectedRate:
         return "", sustained
 
     def passed_over(self, t_unix_s: float) -> None:
-        """Until then samples came that changed nothing."""
+        """Advance the time of the last reading over skipped samples, which changed nothing."""
         if self._last is not None and t_unix_s > self._last[0]:
             self._last = (t_unix_s, self._last[1])
 
     def _sustained(self) -> float:
-        """The rate that the required number of the last samples reach."""
+        """Return the rate that the required number of recent samples reach."""
         return sorted(self._rates, reverse=True)[self._limits.samples - 1]

@@ -1,4 +1,4 @@
-"""The policy for what hardware, drivers and tools say: hardware.tsv, hardware.toml and the NVLink tables."""
+"""Load the rules for hardware, drivers and tools: hardware.tsv, hardware.toml and the NVLink tables."""
 
 import tomllib
 from functools import cache
@@ -9,7 +9,7 @@ from gridctl.rules.tables import PolicyRow, delivered, parse_table
 
 
 class Rule(PolicyRow, frozen=True, kw_only=True):
-    """What one rule concludes. `meaning` says it in words."""
+    """The conclusion of one rule. `meaning` describes it."""
 
     rule: str
     kind: str
@@ -18,7 +18,7 @@ class Rule(PolicyRow, frozen=True, kw_only=True):
 
 
 class _RegisterRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    register: int  #: from 1 on
+    register: int  #: 1-based
     bits: str
     class_: str = msgspec.field(name="class")
     source: str = ""
@@ -26,7 +26,7 @@ class _RegisterRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class _FaultRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     xid: int
-    unit: str  #: its spellings, parted by "/"
+    unit: str  #: its spellings, separated by "/"
     reasons: str  #: "" for any
     statuses: str  #: hexadecimal bits, "" for any
     bucket: str  #: reset, ignore or follow_154
@@ -37,11 +37,11 @@ class _FaultRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class _SwitchRow(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sxid: int
     rule: str
-    whatever_word: str  #: "yes": also where the line says Non-fatal
+    whatever_word: str  #: "yes": applies even if the line says Non-fatal
 
 
 class Hardware(msgspec.Struct, frozen=True, kw_only=True):
-    """All of it."""
+    """All hardware rules, limits and NVLink tables."""
 
     rules: dict[str, Rule]
     limits: dict[str, dict[str, float | list[str]]]
@@ -50,13 +50,13 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
     switches: dict[int, _SwitchRow]
 
     def limit(self, section: str, name: str) -> float:
-        """A number of hardware.toml."""
+        """Return a number from hardware.toml."""
         value = self.limits[section][name]
         assert not isinstance(value, list), f"{section}.{name} is a list"
         return value
 
     def words(self, section: str, name: str) -> list[str]:
-        """A list of hardware.toml."""
+        """Return a list from hardware.toml."""
         value = self.limits[section][name]
         assert isinstance(value, list), f"{section}.{name} is a number"
         return value
@@ -64,7 +64,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 
 @cache
 def hardware() -> Hardware:
-    """The policy that is delivered with gridctl."""
+    """Return the hardware rules that ship with gridctl."""
     tables = {
         name: delivered(name)
         for name in ("hardware.tsv", "nvlink_registers.tsv", "nvlink_faults.tsv", "sxid.tsv")

@@ -1,4 +1,4 @@
-"""The tables as one list, for who asks what a number or a kind means here, and which rules look at it."""
+"""List the rows of all rule tables, to look up what an Xid or a kind means and which rules use it."""
 
 from collections.abc import Iterator
 
@@ -19,7 +19,7 @@ from gridctl.rules.tables import (
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """A row of any table. `rule` is how findings name it."""
+    """A row of any table. `rule` is its name in findings."""
 
     table: str
     rule: str
@@ -27,7 +27,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     severity: str
     action: str
     fault: str
-    preempt: str  #: yes, no, or if-fatal: where the driver's line says so
+    preempt: str  #: yes, no, or if-fatal: only if the driver's line says Fatal
     when: str
     meaning: str
     source: str
@@ -35,15 +35,15 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Use(msgspec.Struct, frozen=True, kw_only=True):
-    """A rule that looks at an Xid, and what it does."""
+    """A rule that uses an Xid, and what it does."""
 
     rule: str
-    table: str  #: where it stands; "" for what no file can switch off
+    table: str  #: the file that defines it; "" for a built-in rule that no file can disable
     says: str
 
 
 def xid_entry(policy: DetectPolicy, xid: int) -> Entry:
-    """The row of an Xid, or the one for numbers without a row."""
+    """Return the entry of an Xid, or the default for Xids without a row."""
     row = xid_row(policy, xid)
     table = "policy.toml" if xid in policy.overrides else "xid.tsv" if xid in policy.xids else ""
     entry = _entry(table, f"xid.{xid}", row.kind, row.fault, row.meaning, row)
@@ -51,21 +51,28 @@ def xid_entry(policy: DetectPolicy, xid: int) -> Entry:
 
 
 def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
-    """Every row of every table, the numbers first."""
+    """Yield every row of every table, Xids first."""
     policy = policy or builtin()
     yield from (xid_entry(policy, xid) for xid in sorted(policy.xids))
     for table in ("hardware.tsv", "cluster.tsv"):
         for rule in parse_table(delivered(table), Rule, table):
             yield Entry(table=table, **msgspec.structs.asdict(rule))
     for value, advice in policy.recovery.items():
-        told = f"the driver asks for: {advice.name}"
-        yield _entry("recovery.tsv", f"recovery.{value}", "recovery_action_pending", "node", told, advice)
+        meaning = f"the driver asks for: {advice.name}"
+        yield _entry("recovery.tsv", f"recovery.{value}", "recovery_action_pending", "node", meaning, advice)
     for metric, row in policy.devices.items():
         yield _entry("device.tsv", f"device.{metric}", row.kind, row.fault, row.meaning, row)
     for level in (level for levels in policy.levels.values() for level in levels):
         yield _entry("levels.tsv", f"level.{level.rule}", level.kind, level.fault, level.meaning, level)
-    for own in policy.sources:
-        yield _entry("sources.tsv", f"source.{own.rule}", own.kind, own.fault, own.meaning, own)
+    for source_row in policy.sources:
+        yield _entry(
+            "sources.tsv",
+            f"source.{source_row.rule}",
+            source_row.kind,
+            source_row.fault,
+            source_row.meaning,
+            source_row,
+        )
 
 
 def _entry(
@@ -86,7 +93,7 @@ def _entry(
 
 
 def uses(policy: DetectPolicy, xid: int) -> list[Use]:
-    """The rules that look at an Xid, from the nearest to the most general."""
+    """Return the rules that use an Xid, from the most specific to the most general."""
     found = [Use(rule=f"xid.{xid}", table=xid_entry(policy, xid).table, says="a kernel line with the number")]
     for rule, number in EVENT_NUMBERS.items():
         if number == xid:
@@ -105,15 +112,15 @@ def uses(policy: DetectPolicy, xid: int) -> list[Use]:
 def _decoded(xid: int) -> Iterator[Use]:
     if xid == 74:
         count = len(hardware().registers)
-        says = f"the registers in the line decide: {count} bits are known"
-        yield Use(rule="xid.74.*", table="nvlink_registers.tsv", says=says)
+        text = f"the registers in the line decide: {count} bits are known"
+        yield Use(rule="xid.74.*", table="nvlink_registers.tsv", says=text)
     elif xid in NVLINK5:
         count = sum(row.xid == xid for row in hardware().faults)
-        says = f"the sub-code in the line decides: {count} rows are of this number"
-        yield Use(rule="xid.nvlink5.*", table="nvlink_faults.tsv", says=says)
+        text = f"the sub-code in the line decides: {count} rows are of this number"
+        yield Use(rule="xid.nvlink5.*", table="nvlink_faults.tsv", says=text)
     elif xid == 154:
-        says = "its text names the driver's advice, which sets the action of what came before it"
-        yield Use(rule="recovery.*", table="recovery.tsv", says=says)
+        text = "its text names the driver's advice, which sets the action of what came before it"
+        yield Use(rule="recovery.*", table="recovery.tsv", says=text)
 
 
 def _general(policy: DetectPolicy, xid: int) -> Iterator[Use]:
@@ -127,8 +134,8 @@ def _general(policy: DetectPolicy, xid: int) -> Iterator[Use]:
     yield Use(
         rule="burst", table="thresholds.toml", says=f"repeats less than {chain.burst_gap_s:g} s apart are one"
     )
-    says = f"after another Xid of the GPU within {chain.window_s:g} s, and no worse: that one is the cause"
-    yield Use(rule="chain.*", table="thresholds.toml", says=says)
+    text = f"after another Xid of the GPU within {chain.window_s:g} s, and no worse: that one is the cause"
+    yield Use(rule="chain.*", table="thresholds.toml", says=text)
     if xid_row(policy, xid).fault == "app":
         yield Use(rule="application", table="", says="applications cause it: it never moves a job alone")
     elif xid not in policy.xids:

@@ -1,7 +1,7 @@
-"""A site's own word on Xids, on top of the tables, and what no site can say.
+"""Validate a site's Xid overrides and apply them on top of the tables.
 
-It replaces fields of the number's row, also where the line's own text was decoded (74, 144 to 150). The
-driver's recovery advice still comes first, and rules about repeats are rows of their own.
+An override replaces fields of the Xid's row, even if the line's text was decoded (74, 144 to 150). The
+driver's recovery advice still takes precedence, and the rules about repeats are separate rows.
 """
 
 import difflib
@@ -15,7 +15,7 @@ from gridctl.model.policy import Caps, XidOverride
 from gridctl.rules.listing import all_rows
 from gridctl.rules.tables import WHEN, DetectPolicy, XidRow, said, site_source, xid_row
 
-#: Numbers that programs cause (NVIDIA Xid catalogue): whatever a file says, they never move a job alone.
+#: Xids that applications cause (NVIDIA Xid catalogue): no override can make one move a job by itself.
 APPLICATIONS = (13, 31, 43, 45, 68)
 #: Actions that take a GPU or a node away from the job that is on it.
 _MOVING = ("evacuate", "drain", "isolate", "quarantine", "hold_node", "keep_drained", "replace_gpu", "page_")
@@ -23,7 +23,7 @@ _XID_MAX = 99_999
 
 
 class OverrideError(Exception):
-    """An override that cannot be: of which number, in which field ("" for the whole), and why."""
+    """An invalid override, with its Xid, its field ("" for the whole override) and the reason."""
 
     def __init__(self, xid: int, field: str, text: str) -> None:
         super().__init__(text)
@@ -31,15 +31,15 @@ class OverrideError(Exception):
 
 
 def with_overrides(policy: DetectPolicy, overrides: Mapping[int, XidOverride]) -> DetectPolicy:
-    """The policy with these words on top. Raises `OverrideError`."""
+    """Return the policy with the overrides applied. Raises `OverrideError`."""
     rows = {xid: _merged(policy, xid, override) for xid, override in sorted(overrides.items())}
     return msgspec.structs.replace(policy, xids={**policy.xids, **rows}, overrides=dict(overrides))
 
 
 def with_caps(policy: DetectPolicy, caps: Caps) -> DetectPolicy:
-    """Where a site allows more hand-overs than the breaker would decide on, the breaker gives way.
+    """Raise the breaker's limits where the site's caps allow more handovers.
 
-    Lower caps leave it as it is: they hold back acts, and a person should still get the plan.
+    Lower caps leave the breaker as it is: they hold back actions, and an operator should still get the plan.
     """
     limits, replace = policy.thresholds.breaker, msgspec.structs.replace
     limits = replace(
@@ -63,8 +63,8 @@ def _merged(policy: DetectPolicy, xid: int, override: XidOverride) -> XidRow:
     if xid not in policy.xids and row.preempt != "no":
         raise OverrideError(xid, "preempt", "this number has no known meaning: it never moves a job")
     if (row.preempt == "no") == (row.when == "now"):
-        says = "does not move a job" if row.preempt == "no" else "moves the job"
-        raise OverrideError(xid, "when", f"when is {row.when!r}, but preempt {says}: set both, or neither")
+        effect = "does not move a job" if row.preempt == "no" else "moves the job"
+        raise OverrideError(xid, "when", f"when is {row.when!r}, but preempt {effect}: set both, or neither")
     if row.preempt != "no" and row.severity == "info":
         raise OverrideError(
             xid, "severity", "info moves nobody, but preempt does: set preempt = false as well"
@@ -94,5 +94,5 @@ def _moves(action: str) -> bool:
 
 @cache
 def actions() -> tuple[str, ...]:
-    """Every action that a delivered row names."""
+    """Return every action that a built-in row names."""
     return tuple(sorted({row.action for row in all_rows()}))

@@ -1,4 +1,4 @@
-"""Turns what a layer saw into a diagnosis, by a row of policy/cluster.tsv and the limits of cluster.toml."""
+"""Build diagnoses from the rows of cluster.tsv and the limits of cluster.toml."""
 
 import re
 import tomllib
@@ -13,15 +13,15 @@ from gridctl.rules.tables import PolicyRow, delivered, parse_table
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _EVIDENCE_CHARS_MAX = 240
-#: What stands behind it in a line is never shown.
+#: Characters of a line beyond this are never shown.
 SHOWN_CHARS_MAX = 2 * _EVIDENCE_CHARS_MAX
 _EVIDENCE_MAX = 6
-#: Single events or devices that one diagnosis lists.
+#: Most events or devices that one diagnosis lists.
 EVENTS_MAX = 4096
 
 
 class Rule(PolicyRow, frozen=True, kw_only=True):
-    """What one rule concludes. `meaning` says it in words."""
+    """The conclusion of one rule. `meaning` describes it."""
 
     rule: str
     kind: str
@@ -42,18 +42,18 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 @cache
 def rules() -> dict[str, Rule]:
-    """All rules by their id."""
+    """Return all rules by id."""
     return {row.rule: row for row in parse_table(delivered("cluster.tsv"), Rule, "cluster.tsv")}
 
 
 @cache
 def limits() -> Limits:
-    """The limits that are delivered with gridctl."""
+    """Return the limits that ship with gridctl."""
     return msgspec.convert(tomllib.loads(delivered("cluster.toml")), Limits)
 
 
 def clean(text: object) -> str:
-    """Text from outside as one short line without control characters."""
+    """Return untrusted text as one short line without control characters."""
     line = _CONTROL.sub(" ", str(text)[:SHOWN_CHARS_MAX])
     return line if len(line) <= _EVIDENCE_CHARS_MAX else line[: _EVIDENCE_CHARS_MAX - 3] + "..."
 
@@ -66,7 +66,7 @@ def rule_says(
     event_count: int | None = 1,
     raw_lines: int | None = None,
 ) -> Diagnosis:
-    """The diagnosis that a rule makes of what was seen. `rule_id` must stand in the table."""
+    """Return the diagnosis of a rule for this evidence. `rule_id` must be in cluster.tsv."""
     row = rules()[rule_id]
     seen = [clean(line) for line, _ in zip(evidence, range(_EVIDENCE_MAX), strict=False)]
     return Diagnosis(
@@ -84,5 +84,5 @@ def rule_says(
 
 
 def safe(event: dict[str, Any]) -> dict[str, Any]:
-    """An event whose texts are as `clean` makes them."""
+    """Return the event with `clean` applied to its strings."""
     return {key: clean(value) if isinstance(value, str) else value for key, value in event.items()}

@@ -1,7 +1,7 @@
-"""The policy as data: what an Xid, a recovery action or a device's value means, and the thresholds.
+"""Load the detection policy: the meaning of Xids, recovery actions and device metrics, and the thresholds.
 
-The tables stand beside this file, with the source of every row. An Xid that has no row is reported as
-`unknown_xid` and moves nobody.
+The tables are stored next to this file, with the source of every row. An Xid without a row is reported as
+`unknown_xid` and never moves a job.
 """
 
 import pkgutil
@@ -20,7 +20,7 @@ WHEN = ("none", "now", "after_job", "after_restart", "window", "before_admission
 
 
 class PolicyRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What all tables say of a row: how bad, what to do, and by whose word."""
+    """The columns that all tables share: severity, action, urgency and source."""
 
     severity: str
     action: str
@@ -43,7 +43,7 @@ class XidRow(PolicyRow, frozen=True, kw_only=True):
 
 
 class RecoveryRow(PolicyRow, frozen=True, kw_only=True):
-    """What one value of NVML field 230 (also told by Xid 154) means."""
+    """What one value of NVML field 230 (also reported by Xid 154) means."""
 
     value: int
     name: str
@@ -60,16 +60,16 @@ class DeviceRow(PolicyRow, frozen=True, kw_only=True):
 
 
 class LevelRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A value that says something only if it stays: in `count` of the last `of` samples.
+    """A rule for a value that matters only if it persists: in `count` of the last `of` samples.
 
-    `test`: "at_least", "at_most" and "mask" compare with `value`, "below_max" with the metric of the same
-    name and "_max"; "rate" compares what a counter gains a second with `value`; "rises" wants `count`
-    increases by whole steps of `value` within `window_s`. With `load_pct` only samples of a device that is
-    used so much count.
+    `test`: "at_least", "at_most" and "mask" compare with `value`; "below_max" with the metric of the same
+    name plus "_max"; "rate" compares a counter's increase per second with `value`; "rises" requires `count`
+    increases by whole steps of `value` within `window_s`. With `load_pct`, only samples with at least that
+    utilisation count.
     """
 
     rule: str
-    device: str  #: the kind of device: what stands before the colon of its name
+    device: str  #: the kind of device: the part of its name before the colon
     metric: str
     test: str
     value: float
@@ -94,10 +94,11 @@ class LevelRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class SourceRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a source says of its own reading; the rows of one end stand from the mildest to the gravest.
+    """A rule for a source's report about itself. Rows with the same end are ordered by rising severity.
 
-    `record`: "log" (`says` begins the line, `ends` ends it) or "note" (both are states). `from`: the source,
-    or "*". It counts once it was said `count` times within `window_s`; without `ends` it is over at once.
+    `record`: "log" (the line starts with `says`, or ends with `ends`) or "note" (both are states). `from`:
+    the source, or "*". The rule fires after `count` matches within `window_s`; without `ends` it is over at
+    once.
     """
 
     rule: str
@@ -124,7 +125,7 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a node counts as blind, and when as failed."""
+    """When a node counts as unmonitored, and when as failed."""
 
     silent_s: float
     phi: float
@@ -136,7 +137,7 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class Blindness(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a device that is listed and gives no value counts as unknown."""
+    """When a listed device that returns no values counts as unmonitored."""
 
     node_samples: int
     device_samples: int
@@ -144,20 +145,20 @@ class Blindness(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class Late(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a kernel line is told too late to act on it alone."""
+    """When a kernel line arrives too late to act on it alone."""
 
     decisive_max_s: float
 
 
 class Boot(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a reboot excuses."""
+    """Grace periods around a reboot."""
 
     grace_s: float
     planned_s: float
 
 
 class SharedFate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When the same on several nodes has one cause."""
+    """When the same finding on several nodes has one cause."""
 
     nodes: int
     window_s: float
@@ -166,7 +167,7 @@ class SharedFate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When a job that trains does not get on."""
+    """When a training job counts as not making progress."""
 
     hang_min_s: float
     gone_min_s: float
@@ -180,7 +181,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class BreakerLimits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many evictions there may be."""
+    """How many evictions are allowed."""
 
     fleet_nodes: int
     fleet_share: float
@@ -239,7 +240,7 @@ class LossSpike(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
 
 class SharedCause(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """When findings of several devices or nodes have a cause that lies in none of them."""
+    """When findings of several devices or nodes have a common external cause."""
 
     nodes: int
     gpu_share: float
@@ -278,7 +279,7 @@ class Thresholds(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class DetectPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """All of it. `xids` by number, `recovery` by value, `devices` by metric."""
+    """The whole detection policy. `xids` is keyed by number, `recovery` by value, `devices` by metric."""
 
     xids: dict[int, XidRow]
     recovery: dict[int, RecoveryRow]
@@ -286,7 +287,7 @@ class DetectPolicy(msgspec.Struct, frozen=True, kw_only=True):
     thresholds: Thresholds
     levels: dict[str, list[LevelRow]] = {}  #: by kind of device
     sources: list[SourceRow] = []
-    overrides: dict[int, XidOverride] = {}  #: what the site has said; `xids` has it already
+    overrides: dict[int, XidOverride] = {}  #: the site's overrides, already merged into `xids`
 
 
 _R = TypeVar("_R", bound=msgspec.Struct)
@@ -305,12 +306,12 @@ _UNKNOWN = XidRow(
 
 
 def xid_row(policy: DetectPolicy, xid: int) -> XidRow:
-    """The row of an Xid, or the one for unknown numbers."""
+    """Return the row of an Xid, or the default for unknown Xids."""
     return policy.xids.get(xid) or msgspec.structs.replace(_UNKNOWN, xid=xid)
 
 
 def said(override: XidOverride, when: str) -> dict[str, str]:
-    """The fields of a row that a site replaces. Who takes `preempt` back, or adds it, moves `when` along."""
+    """Return the fields that an override replaces. Setting `preempt` also adjusts `when`, unless given."""
     words = {"severity": override.severity, "action": override.action, "when": override.when}
     fields = {name: word for name, word in words.items() if word is not None}
     if override.preempt is not None:
@@ -323,12 +324,12 @@ def said(override: XidOverride, when: str) -> dict[str, str]:
 
 
 def site_source(override: XidOverride) -> str:
-    """Whose word an override is."""
+    """Return the `source` text of an override."""
     return f"policy.toml: {override.reason}"
 
 
 def parse_table(text: str, row: type[_R], name: str) -> list[_R]:
-    """Rows of a tab-separated table with a heading. Raises `ConfigError` with the line's number."""
+    """Parse a tab-separated table with a header. Raises `ConfigError` with the line number."""
     heading, *lines = text.splitlines()
     rows = []
     for number, line in enumerate(lines, start=2):
@@ -341,7 +342,7 @@ def parse_table(text: str, row: type[_R], name: str) -> list[_R]:
 
 
 def builtin() -> DetectPolicy:
-    """The policy that is delivered with gridctl."""
+    """Return the policy that ships with gridctl."""
     return DetectPolicy(
         xids={row.xid: row for row in parse_table(delivered("xid.tsv"), XidRow, "xid.tsv")},
         recovery={
@@ -362,7 +363,7 @@ def _levels(rows: list[LevelRow]) -> dict[str, list[LevelRow]]:
 
 
 def delivered(name: str) -> str:
-    """A file that stands beside this one."""
+    """Return the text of a data file of this package."""
     content = pkgutil.get_data(__name__, name)
     assert content is not None, f"{name} is a part of this package"
     return content.decode()
