@@ -1,3 +1,3 @@
-"""gridagent, the node's side: the agent and, in `gridagent.train`, the library of a training process."""
+"""The node's side of gridctl: the agent and, in `gridagent.train`, the library for training processes."""
 
 __version__ = "0.1.0"

@@ -1,4 +1,4 @@
-"""The node over HTTPS: mutual TLS, and the certificate's role decides who may do what."""
+"""Serve the node's HTTPS API over mutual TLS; the client certificate's role authorizes each request."""
 
 import asyncio
 import contextlib
@@ -54,7 +54,7 @@ NODE = ("node",)
 
 
 class Node(Protocol):
-    """The parts of the daemon that the service answers from."""
+    """The parts of the daemon that the endpoints use."""
 
     home: Home
     spool: Spool
@@ -72,7 +72,7 @@ class Node(Protocol):
     checkpoints: Checkpoints
 
     def status(self) -> NodeStatus:
-        """GET /v1/status"""
+        """Return the body of GET /v1/status."""
         ...
 
 
@@ -87,7 +87,7 @@ class Service:
         self._streams: set[asyncio.Task[Any]] = set()
 
     def application(self) -> web.Application:
-        """The aiohttp application; every way out of it that is no success is a `Refusal`."""
+        """Build the aiohttp application. Every error response is a `Refusal`."""
         app = web.Application(middlewares=[_refusals], client_max_size=BODY_BYTES_MAX)
         app.add_routes(
             [
@@ -118,7 +118,7 @@ class Service:
         return app
 
     async def stop(self) -> None:
-        """Ends the streams, which would go on for ever."""
+        """Cancel the open streams, which never end by themselves."""
         for task in self._streams:
             task.cancel()
         await asyncio.gather(*self._streams, return_exceptions=True)
@@ -157,7 +157,7 @@ class Service:
                 self._peer(request)  # it may have been revoked since
                 await response.write(lines)
         except (ConnectionError, Refused):
-            pass  # the reader is gone, or no reader any more
+            pass  # the client disconnected or is no longer authorized
         finally:
             self._streams.discard(task)
         return response
@@ -179,7 +179,7 @@ class Service:
         freeze = await _body(request, FreezeRequest)
         if not (freeze.scope and freeze.who and freeze.reason):
             raise Refused("bad-request", "a freeze needs a scope, a who and a reason")
-        unsaved = self._node.freezes.put(freeze)  # a full disk must not stand in the way of a stop
+        unsaved = self._node.freezes.put(freeze)  # a full disk must not prevent a freeze
         with contextlib.suppress(Refused):
             self._node.log.note(_actor(peer), {"event": "freeze", **msgspec.to_builtins(freeze)})
         text = f"a restart of this agent would undo it until it can be written: {unsaved}" if unsaved else ""
@@ -250,9 +250,9 @@ class Service:
         port = _number(request, "port", 0)
         if not (target and host and 0 < port < 1 << 16):
             raise Refused("bad-request", "a probe needs a node, its host and its port")
-        found = {"target": target, "rtt_us": await round_trip_us(host, port)}
-        self._node.spool.append("probe", found)
-        return _json(found)
+        result = {"target": target, "rtt_us": await round_trip_us(host, port)}
+        self._node.spool.append("probe", result)
+        return _json(result)
 
     async def _crl(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         try:
@@ -260,7 +260,7 @@ class Service:
         except identity.IdentityError as error:
             raise Refused("bad-request", str(error)) from None
         if changed:
-            with contextlib.suppress(Refused):  # it is in force all the same
+            with contextlib.suppress(Refused):  # the list applies even if this cannot be logged
                 self._node.log.note(_actor(peer), {"event": "crl"})
         return _json({})
 

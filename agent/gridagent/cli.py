@@ -1,4 +1,4 @@
-"""`gridagent`: the command line of a node. Everything heavy is imported by the command that needs it."""
+"""The `gridagent` command line. Each command imports its own heavy dependencies."""
 
 import argparse
 import json
@@ -16,8 +16,9 @@ EXIT_INTERRUPTED = 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Runs one command. Exit status: 0 done, 1 refused or failed (the reason is on stderr), 2 wrong usage,
-    130 interrupted.
+    """Run one command and return its exit status.
+
+    0: done; 1: refused or failed (the reason is on stderr); 2: wrong usage; 130: interrupted.
     """
     arguments = _parser().parse_args(argv)
     command: Callable[[argparse.Namespace], int] = arguments.command
@@ -49,22 +50,22 @@ def _parser() -> argparse.ArgumentParser:
     serve.add_argument(
         "--allow-damage",
         action="store_true",
-        help="let a drill spoil a hand-over on purpose (never on a production node)",
+        help="let a drill inject faults into a handover (never on a production node)",
     )
     execute = add("exec", _exec, "Register a rank with the agent, then run it.")
     execute.add_argument(
-        "--job", help="its name (default: from torchrun's --rdzv-id, Slurm's job, or the script's name)"
+        "--job", help="job name (default: from torchrun's --rdzv-id, Slurm's job, or the script's name)"
     )
-    execute.add_argument("--tenant", help="whose job it is: checkpoints open for that tenant alone")
+    execute.add_argument("--tenant", help="the job's owner: only that tenant can decrypt its checkpoints")
     execute.add_argument("--resume", action="store_true", help="wait for `gridctl checkpoint restore`")
     execute.add_argument(
-        "--auto", action="store_true", help="serve an unchanged transformers.Trainer or Lightning script"
+        "--auto", action="store_true", help="support an unchanged transformers.Trainer or Lightning script"
     )
     execute.add_argument(
         "--spares",
         type=int,
         metavar="N",
-        help="the last N tasks park as spares, as does each whose rank has left",
+        help="park the last N tasks as spares, and any task whose rank has moved away",
     )
     execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
     add("park", _park, "Wait as a warm spare until a rank is given to this process.")
@@ -99,16 +100,16 @@ def _exec(arguments: argparse.Namespace) -> int:
         os.environ["GRIDAGENT_TENANT"] = arguments.tenant
     if arguments.auto:
         os.environ["GRIDAGENT_AUTO"] = "1"
-    words = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
-    words += [] if arguments.job is None else [f"--job={arguments.job}"]
+    exec_args = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
+    exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
     spares = [] if arguments.spares is None else [f"--spares={arguments.spares}"]
-    if launch_line := launcher_first(argv, [*words, *spares]):
+    if launch_line := launcher_first(argv, [*exec_args, *spares]):
         return _run(launch_line, dict(os.environ))
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
     if spares:
         from gridagent.launcher.slot import Slot
 
-        return Slot(home, job, arguments.spares, [*words, "--", *argv]).run()
+        return Slot(home, job, arguments.spares, [*exec_args, "--", *argv]).run()
     command = command_to_run(argv)
     supervised = place_in_job()[1] > 1 and "GRIDAGENT_SLOT" not in os.environ and launcher_name(os.environ)
     if supervised:
@@ -124,7 +125,7 @@ def _exec(arguments: argparse.Namespace) -> int:
 
 
 def _run(command: list[str], environment: dict[str, str], supervise_in: Home | None = None) -> int:
-    """Become the command, or stay as its supervisor."""
+    """Replace this process with the command or, with `supervise_in`, run it as a supervised child."""
     from gridagent.launcher.spec import LaunchError
 
     try:
@@ -148,8 +149,8 @@ def _park(arguments: argparse.Namespace) -> int:
     home = Home(arguments.home)
     config = home.config()
     os.environ.update(session_environment(home, config, job=""))
-    doing = "waits for a rank" if _answers(home) else f"waits for `gridagent serve --home {home.root}`"
-    print(f"gridagent: a spare of node {config.node}; it {doing}", file=sys.stderr, flush=True)
+    activity = "waits for a rank" if _answers(home) else f"waits for `gridagent serve --home {home.root}`"
+    print(f"gridagent: a spare of node {config.node}; it {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park
     from gridagent.train.supervisors import REPORTER
@@ -166,7 +167,7 @@ def _park(arguments: argparse.Namespace) -> int:
 
 
 def _answers(home: Home) -> bool:
-    """Whether an agent listens on the node's socket."""
+    """Return whether an agent listens on the node's socket."""
     import socket
 
     with socket.socket(socket.AF_UNIX) as probe:
@@ -184,13 +185,13 @@ def _join(arguments: argparse.Namespace) -> int:
 
 
 def _hook(arguments: argparse.Namespace) -> int:
-    """Only a clear word fails it: Slurm drains a node for that, and agents that restart are no reason."""
+    """Fail only on a cordon: Slurm drains the node on failure, which an agent restart must not cause."""
     from gridagent.launcher.agent_client import ask
 
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
-    told = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
+    request = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
     try:
-        status = ask(Home(arguments.home), *told)
+        status = ask(Home(arguments.home), *request)
     except AgentError as error:
         print(f"gridagent: {error}", file=sys.stderr)
         return 0

@@ -1,4 +1,4 @@
-"""The daemon: puts the rooms together, starts them, and ends them in the right order."""
+"""The agent daemon: wire up the components, start them, and stop them in order."""
 
 import asyncio
 import gc
@@ -46,15 +46,15 @@ from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, NodeStatus
 
 HOUSEKEEPING_S = 1.0
-#: How often the agent looks whether its certificate must be renewed.
+#: Interval between checks whether the certificate must be renewed.
 RENEWAL_S = 900.0
-#: How long SIGTERM waits for operations that run.
+#: How long shutdown waits for running operations.
 PATIENCE_S = 10.0
 PATH_CHARS_MAX = 4096
 
 
 class Daemon:
-    """Everything that one agent has. Raises `ConfigError` where the home does not allow a start."""
+    """All components of one agent. Raises `ConfigError` if it cannot start with this home."""
 
     def __init__(self, home: Home, config: AgentConfig, *, allow_damage: bool) -> None:
         self.home, self._config = home, config
@@ -131,7 +131,7 @@ class Daemon:
         }
 
     def status(self) -> NodeStatus:
-        """What this node is and does now."""
+        """Return the node's current status."""
         config, cordon = self._config, self._cordons.state
         commands = {"gpu": config.reset_gpu, "reboot": config.reboot, "renew": config.renew}
         return NodeStatus(
@@ -171,7 +171,7 @@ class Daemon:
         )
 
     async def run(self) -> None:
-        """Serves until SIGTERM or SIGINT. Raises `AgentError` if a part of the agent fails."""
+        """Serve until SIGTERM or SIGINT. Raises `AgentError` if a component fails."""
         loop = asyncio.get_running_loop()
         stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -190,7 +190,7 @@ class Daemon:
         ]
         parts += [self._play(text, source) for text, source in self.sources.items()]
         tasks = [asyncio.ensure_future(part) for part in (stop.wait(), *parts)]
-        gc.freeze()  # what was imported stays: no collection need look at it while a job stands
+        gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         print(f"gridagent: node {self._config.node} serves {self._url}", file=sys.stderr, flush=True)
         await self._until_one_ends(stop, tasks)
         await self.dispatcher.stop(PATIENCE_S)
@@ -199,20 +199,20 @@ class Daemon:
         await self.sessions.stop()
         await self.meetings.close()
         self.checkpoints.close()
-        ends: list[object] = []
+        results: list[object] = []
         writer = tasks.pop(1)
-        for group in (tasks, [writer]):  # sources wait at their end until the spool has what they told
+        for group in (tasks, [writer]):  # writer last: sources wait until their readings are stored
             for task in group:
                 task.cancel()
-            ends += await asyncio.gather(*group, return_exceptions=True)
+            results += await asyncio.gather(*group, return_exceptions=True)
         self.spool.close()
         self.log.close()
-        for end in ends:
-            if isinstance(end, Exception):
-                raise AgentError(f"a part of the agent failed: {end!r}; please report it") from end
+        for result in results:
+            if isinstance(result, Exception):
+                raise AgentError(f"a part of the agent failed: {result!r}; please report it") from result
 
     async def _until_one_ends(self, stop: asyncio.Event, tasks: list[asyncio.Task[Any]]) -> None:
-        """Waits for the word to stop. A source may end before; a part that fails stops the agent."""
+        """Wait until `stop` is set or a task fails. A task that ends normally does not stop the agent."""
         while not stop.is_set():
             done, _ = await asyncio.wait(
                 [task for task in tasks if not task.done()], return_when=asyncio.FIRST_COMPLETED
@@ -221,7 +221,7 @@ class Daemon:
                 return
 
     async def _listen(self, runner: web.AppRunner) -> None:
-        """Binds. A port that the kernel chose once is kept over restarts, if it is still free."""
+        """Bind the listener. A port that the kernel chose is reused after a restart if it is still free."""
         host, port = self._config.host, self._config.port
         choices = [*_port_before(self.home.url_file), 0] if port == 0 else [port]
         for choice in choices:
@@ -234,11 +234,11 @@ class Daemon:
                     raise ConfigError(f"cannot listen on {self._config.listen}: {error.strerror}") from None
         port = runner.addresses[0][1]
         self._url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
-        if not _says(self.home.url_file, self._url):  # a full disk keeps no agent from coming back
+        if not _says(self.home.url_file, self._url):  # a full disk must not prevent a restart
             identity.write_file(self.home.url_file, self._url.encode(), 0o600)
 
     async def _play(self, name: str, source: Source) -> None:
-        """Puts what a source tells into the spool; a source that fails says so there, and is blind."""
+        """Append a source's readings to the spool. If it fails, note that there and stop reading it."""
         try:
             async for reading in source:
                 self.spool.append(reading.kind, reading.v)
@@ -262,7 +262,7 @@ class Daemon:
             await asyncio.sleep(HOUSEKEEPING_S)
 
     async def _renew(self) -> None:
-        """Renews the node's certificate once that is due. A failure is told, and tried again later."""
+        """Renew the node's certificate if due. A failure is noted in the spool and retried later."""
         from gridagent.enrolment import renew
 
         try:
@@ -271,7 +271,7 @@ class Daemon:
             peer = await asyncio.to_thread(renew, self.home.root)
             for context in (self._server_tls, self._client_tls):
                 identity.reload(context, self.home.trust)
-        except (identity.IdentityError, OSError, ValueError) as error:  # also a folder that somebody works in
+        except (identity.IdentityError, OSError, ValueError) as error:  # e.g. the folder is being edited
             self.spool.append("note", {"text": f"the certificate could not be renewed: {error}"})
         else:
             self.spool.append("note", {"text": f"renewed the certificate of {peer}"})
@@ -285,7 +285,9 @@ class Daemon:
             case "vault":
                 return self.checkpoints.vault()
             case "saved":
-                figures = {name: its for name in ("step", "bytes") if type(its := ask.args.get(name)) is int}
+                figures = {
+                    name: value for name in ("step", "bytes") if type(value := ask.args.get(name)) is int
+                }
                 path = str(ask.args.get("path"))[:PATH_CHARS_MAX]
                 self.spool.append("checkpoint", {"job": session.job, "path": path, **figures})
                 return {}
@@ -304,7 +306,7 @@ def _says(path: Path, text: str) -> bool:
 
 
 def _port_before(url_file: Path) -> list[int]:
-    """The port of an earlier start: a hint, whatever the file says."""
+    """Return the previous run's port as a list; empty if the file is missing or malformed."""
     try:
         port = url_file.read_bytes().rpartition(b":")[2].strip()
     except OSError:
@@ -313,7 +315,7 @@ def _port_before(url_file: Path) -> list[int]:
 
 
 def serve(home: Home, *, allow_damage: bool) -> int:
-    """Runs the agent until SIGTERM. Raises `AgentError`."""
+    """Run the agent until SIGTERM. Raises `AgentError`."""
     config = home.config()
     home.prepare()
 
@@ -328,6 +330,6 @@ def serve(home: Home, *, allow_damage: bool) -> int:
 
 
 def _on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """A stranger whose handshake fails is no event; everything else is said."""
+    """Log event loop errors, except failed TLS handshakes and broken connections."""
     if not isinstance(context.get("exception"), ssl.SSLError | ConnectionError):
         loop.default_exception_handler(context)

@@ -1,8 +1,7 @@
-"""How a node gets its identity, and a new one before it ends. Keys are made here and never leave.
+"""Obtain and renew a node's certificate. Private keys are generated on the node and never leave it.
 
 The token that `gridctl enroll` prints carries the controller's join address, a one-time secret and the
-SHA-256 of the fleet's root certificate. So the node knows the fleet before it trusts a connection, and
-the secret goes to nobody else.
+SHA-256 of the fleet's root certificate, so the node authenticates the controller before sending the secret.
 """
 
 import argparse
@@ -41,7 +40,7 @@ _ANSWER_BYTES_MAX = 4 << 20
 
 @dataclass(frozen=True)
 class JoinToken:
-    """What `gridctl enroll` prints and `gridagent join` takes."""
+    """The token that `gridctl enroll` prints and `gridagent join` takes."""
 
     url: str  #: https URL of the controller's join endpoint
     node: str
@@ -55,16 +54,16 @@ class JoinToken:
 
     @classmethod
     def decode(cls, text: str) -> Self:
-        """Raises `IdentityError` for anything but a whole token."""
+        """Parse a token. Raises `IdentityError` if it is incomplete or malformed."""
         text = text.strip()
         body = text.removeprefix(_PREFIX)
         try:
             if body == text:
                 raise ValueError("wrong prefix")
             token = cls(**json.loads(base64.urlsafe_b64decode(body + "=" * (-len(body) % 4))))
-            whole = all(isinstance(value, str) for value in asdict(token).values())
+            all_strings = all(isinstance(value, str) for value in asdict(token).values())
             if not (
-                whole
+                all_strings
                 and identity.NAME.fullmatch(token.node)
                 and re.fullmatch("[0-9a-f]{64}", token.ca_sha256)
             ):
@@ -75,7 +74,7 @@ class JoinToken:
 
 
 def join_command(arguments: argparse.Namespace) -> int:
-    """`gridagent join`. Raises `IdentityError`."""
+    """Run `gridagent join`. Raises `IdentityError`."""
     text = sys.stdin.readline() if arguments.token == "-" else arguments.token
     peer = join(text, Path(arguments.home))
     print(f"joined as {peer}", file=sys.stderr)
@@ -83,9 +82,9 @@ def join_command(arguments: argparse.Namespace) -> int:
 
 
 def join(token_text: str, home: Path) -> Peer:
-    """Enrols this node: afterwards `home/trust` is complete, or (on any error) absent as before.
+    """Enrol this node. Afterwards `home/trust` is complete or, on any error, still absent.
 
-    Writes `home/agent.toml` (node and listen) where there is none. Raises `IdentityError`.
+    Writes `home/agent.toml` (node and listen) if there is none. Raises `IdentityError`.
     """
     token = JoinToken.decode(token_text)
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -110,10 +109,10 @@ def join(token_text: str, home: Path) -> Peer:
 
 
 def renew(home: Path, url: str = "") -> Peer:
-    """Gets a new key and certificate from the controller's join endpoint (default: where it joined).
+    """Certify a new key at the controller's join endpoint (default: where the node joined).
 
-    Both files change together; the caller then runs `identity.reload` on its TLS contexts. Blocking:
-    call it in a thread. Raises `IdentityError`; then the old pair stays in force.
+    Both files change atomically; the caller then runs `identity.reload` on its TLS contexts. Blocks, so call
+    it in a thread. Raises `IdentityError`, in which case the old pair stays in use.
     """
     trust = home / "trust"
     own = identity.own_identity(trust)
@@ -130,7 +129,7 @@ def renew(home: Path, url: str = "") -> Peer:
     ca = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
     chain, crl, peer = _checked(answer, ca, key, own.name)
     try:
-        with suppress(IdentityError):  # the list that is in force here is newer
+        with suppress(IdentityError):  # the installed revocation list is newer
             identity.install_crl(trust, crl)
         identity.replace_pair(trust, "node", chain, _key_pem(key))
     except OSError as error:
@@ -162,7 +161,7 @@ def _join_into(folder: Path, token: JoinToken) -> Peer:
 
 
 def _pinned_ca(token: JoinToken) -> x509.Certificate:
-    """The fleet's root. Fetched over a connection that proves nothing, and proven by its fingerprint."""
+    """Fetch the fleet's root certificate over an unverified connection and check its fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -185,7 +184,7 @@ def _pinned_ca(token: JoinToken) -> x509.Certificate:
 def _checked(
     answer: dict[str, Any], ca: x509.Certificate, key: ec.EllipticCurvePrivateKey, node: str
 ) -> tuple[bytes, bytes, Peer]:
-    """Chain, lists and identity of an answer, once all of it holds together."""
+    """Verify the controller's response and return its chain, revocation lists and identity."""
     try:
         chain, crl = answer["chain"].encode(), answer["crl"].encode()
         leaf, issuer = x509.load_pem_x509_certificates(chain)
@@ -258,8 +257,8 @@ def _ask(
     if not isinstance(answer, dict):
         raise IdentityError(f"{path} was answered with status {response.status} and no JSON")
     if response.status != 200:
-        said = "".join(filter(str.isprintable, str(answer.get("text", response.status))))  # it may be anybody
-        raise IdentityError(f"the controller refuses: {said[:500]}")
+        reason = "".join(filter(str.isprintable, str(answer.get("text", response.status))))  # untrusted
+        raise IdentityError(f"the controller refuses: {reason[:500]}")
     return answer
 
 

@@ -1,8 +1,8 @@
-"""Environment variables of a training process: which go from a rank to its spare, and which are compared.
+"""Decide which environment variables are copied from a rank to its spare, and which are compared.
 
-What is carried is a list of names. Everything else a spare has from where it was parked, and a script that
-reads it there may train something else. So ranks and spares tell a short digest for each variable that they
-were started with, but never a value, and a plan says which differ.
+Only listed names are copied. A spare keeps all others from where it was parked, and a script that reads them
+may train differently. So ranks and spares report a short digest, never the value, of each variable they were
+started with, and a plan lists those that differ.
 """
 
 import hashlib
@@ -17,12 +17,12 @@ from gridagent.launcher.notices import CONTACT
 from gridagent.redact import is_secret, redacted_text
 from gridagent.wire import Seat
 
-#: Exit status of a process that ends itself so that its scheduler requeues the job (sysexits EX_TEMPFAIL).
+#: Exit status of a process that wants its scheduler to requeue the job (sysexits EX_TEMPFAIL).
 EXIT_REQUEUE = 75
-#: Under a slot or a supervisor, the exit status of a process that was sent away: 0 would be the job's end.
+#: Exit status of a released process under a slot or supervisor, where 0 would mean the job has finished.
 EXIT_LEFT = 76
 _HOLD_S = 600.0
-#: By these, frameworks find their cluster and their place in it, and decide whether to start processes.
+#: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
 OF_THE_LAUNCHER = (
     *("LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"),
     *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"),
@@ -32,7 +32,7 @@ OF_THE_LAUNCHER = (
     *(f"SLURM_{name}" for name in ("JOB_ID", "JOBID", "JOB_NAME", "ARRAY_JOB_ID", "RESTART_COUNT")),
     *(f"SLURM_{name}" for name in ("NODELIST", "JOB_NODELIST", "CPUS_PER_TASK", "GPUS_ON_NODE")),
 )
-#: What a job decides: a spare forgets its own and takes the rank's.
+#: Per-job settings: a spare drops its own values and takes the rank's.
 OF_THE_JOB = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     "GRIDAGENT_RECOVERY",
@@ -58,8 +58,8 @@ CARRIED = (
     *OF_THE_JOB,
 )
 
-#: Read once, as an interpreter, libgomp or torch begins. A parked spare has begun: it has its own for good,
-#: so these are compared and not carried.
+#: Read once, when the interpreter, libgomp or torch starts. A parked spare has already started, so these are
+#: compared and not copied.
 READ_AT_START = (
     "PYTHONHASHSEED",
     "PYTHONOPTIMIZE",
@@ -71,8 +71,8 @@ READ_AT_START = (
     "TORCH_LINALG_PREFER_*",
 )
 
-#: What is a process's, host's or login's own, or has no say in what is computed: it may differ. Narrow where
-#: a hyperparameter might be called so.
+#: Specific to a process, host or login, or without effect on the computation, so they may differ. Patterns
+#: are narrow where a hyperparameter could have such a name.
 NOT_COMPARED = (
     # gridctl, and a rank's place in its job
     *("GRIDAGENT_*", "GRIDCTL_*", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR"),
@@ -88,7 +88,7 @@ NOT_COMPARED = (
     *("TORCHELASTIC_*", "PET_NNODES", "PET_NPROC_PER_NODE", "PET_NODE_RANK", "PET_RDZV_*", "PET_MASTER_*"),
     *("PET_MAX_RESTARTS", "PET_MONITOR_INTERVAL", "PET_STANDALONE", "PET_NO_PYTHON", "PET_MODULE", "PET_TEE"),
     *("PET_LOG_DIR", "PET_REDIRECTS", "PET_LOCAL_*", "PYTHON_EXEC", "KMP_AFFINITY", "KMP_BLOCKTIME"),
-    # which devices (a spare has its own, their model is a fact), and which network interfaces
+    # device selection (a spare has its own; the GPU model is compared separately), network interfaces
     *("*_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER", "GPU_DEVICE_ORDINAL", "NVIDIA_DRIVER_CAPABILITIES"),
     *("NVIDIA_REQUIRE_*", "*_SOCKET_IFNAME", "NCCL_IB_HCA", "ZE_AFFINITY_MASK"),
     # host, login, shell and terminal; LANG and LC_* too, the language of messages
@@ -118,7 +118,7 @@ NOT_COMPARED = (
     ),
     *("BASH_*", "ZSH", "ZSH_*", "WINDOWID", "TMUX*", "STY", "VTE_*", "DISPLAY", "XAUTHORITY", "WAYLAND_*"),
     *("XDG_*", "DBUS_*", "SSH_*", "GPG_*", "SUDO_*", "MOTD_*", "DEBIAN_FRONTEND", "which_declare", "GIT_SS*"),
-    # a service of systemd
+    # systemd services
     *(
         "INVOCATION_ID",
         "JOURNAL_STREAM",
@@ -137,11 +137,11 @@ NOT_COMPARED = (
         "CACHE_DIRECTORY",
     ),
     *("LOGS_DIRECTORY", "CONFIGURATION_DIRECTORY", "MEMORY_PRESSURE_*"),
-    # a step of a scheduler, and what starts processes for it
+    # schedulers and their process launchers
     *("SLURM_*", "SLURMD_*", "SBATCH_*", "SRUN_*", "PBS_*", "PALS_*", "PMI_*", "PMIX_*", "PRTE_*", "OMPI_*"),
     *("HYDRA_*", "HYDI_*", "MPIR_*", "LSB_*", "LSF_*", "SGE_*", "FLUX_URI", "FLUX_JOB_*", "FLUX_TASK_*"),
     *("FLUX_KVS_*", "FLUX_PMI_*", "FLUX_EXEC_*", "FLUX_CONNECTOR_*", "COBALT_*", "NOMAD_*", "JOB_ID"),
-    # a pod or container, and the addresses of the services about it
+    # pods, containers and the addresses of their services
     *(
         "KUBERNETES_*",
         "POD_*",
@@ -153,7 +153,7 @@ NOT_COMPARED = (
     ),
     *("*_PORT", "*_PORT_*_TCP*", "*_PORT_*_UDP*", "container", "CONTAINER_*", "DOCKER_*", "SINGULARITY*"),
     *("APPTAINER*", "NV_*"),
-    # where programs and code lie: the code of a script is compared by its content, see `train/code_digest.py`
+    # search paths: a script's code is compared by content, see `train/code_digest.py`
     *(
         "PATH",
         "MANPATH",
@@ -176,7 +176,7 @@ NOT_COMPARED = (
         "PYTHONNOUSERSITE",
         "PYTHONPYCACHEPREFIX",
     ),
-    # how a program talks, not what it computes
+    # output and diagnostics
     *(
         "PYTHONUNBUFFERED",
         "PYTHONDONTWRITEBYTECODE",
@@ -185,26 +185,26 @@ NOT_COMPARED = (
         "PYTHONWARNINGS",
     ),
     *("PYTHONIOENCODING", "PYTHONUTF8", "RUST_BACKTRACE", "RUST_LOG", "RUSTUP_*", "NODE_OPTIONS"),
-    # scratch and caches, ways to the outside, trackers
+    # scratch and caches, proxies and cloud access, experiment trackers
     *("TMPDIR", "TMP", "*_CACHE_DIR", "*_CACHE_PATH", "MPLCONFIGDIR", "MALLOC_*", "*_proxy", "*_PROXY"),
     *("*_CA_BUNDLE", "*_CA_CERTS*", "*CACERT*", "SSL_CERT_*", "AWS_*", "AZURE_*", "GOOGLE_*", "GCLOUD_*"),
     *("CLOUDSDK_*", "WANDB_*", "MLFLOW_*", "COMET_*", "NEPTUNE_*", "CLEARML_*", "OTEL_*", "SENTRY_*"),
 )
 
-#: Compared in spite of that: an index in an array of jobs, or a sweep, chooses hyperparameters.
+#: Compared despite `NOT_COMPARED`: a job array index or a sweep selects hyperparameters.
 CHOOSES = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY*", "SGE_TASK_ID", "LSB_JOBINDEX", "WANDB_SWEEP_*")
 
-_NOT_COMPARED = re.compile("|".join(map(translate, NOT_COMPARED)))  # many names meet many patterns
-#: More are told as one digest under `ALL`, which is no name of a variable.
+_NOT_COMPARED = re.compile("|".join(map(translate, NOT_COMPARED)))  # one regex, for speed
+#: With more variables than this, a single digest is reported under `ALL`, which no variable can be named.
 TOLD_MAX = 128
 ALL = "="
 _NAME_CHARS_MAX = 64
 
 
 def carried(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
-    """The part of `environ` that a launch keeps. `also` holds further patterns (agent.toml: env_allow).
+    """Return the variables that a launch spec keeps. `also` adds patterns (`env_allow` in agent.toml).
 
-    A name that looks like a secret's is never kept, whatever the lists say.
+    A name that looks like a secret's is never kept, even if a pattern matches it.
     """
     allow = (*CARRIED, *also)
     return {
@@ -215,14 +215,14 @@ def carried(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
 
 
 def withheld(environ: Mapping[str, str]) -> int:
-    """How many variables are neither carried nor compared because they may be secrets."""
+    """Return how many variables are neither copied nor compared because they may be secrets."""
     return sum(_is_compared(name) and _may_be_secret(name, value) for name, value in environ.items())
 
 
 def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
-    """Name -> a short digest of name and value, of all variables that are compared; None: not known.
+    """Return name -> short digest of name and value for each compared variable; None if unknown.
 
-    Names are ASCII and cut; of too many there is one digest of all.
+    Names are escaped to ASCII and truncated. More than `TOLD_MAX` variables get one digest together.
     """
     if environ is None:
         return None
@@ -233,7 +233,7 @@ def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
         ascii(name)[1:-1][:_NAME_CHARS_MAX]: f"{name}={value}"
         for name, value in sorted(environ.items())
         if _is_compared(name) and not _may_be_secret(name, value)
-        if (name, value) != ("ENVIRONMENT", "BATCH")  # sbatch's
+        if (name, value) != ("ENVIRONMENT", "BATCH")  # set by sbatch
     }
     if len(lines) > TOLD_MAX:
         return {ALL: _digest("\0".join(lines.values()))}
@@ -241,7 +241,7 @@ def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
 
 
 def seat_of(environ: Mapping[str, str]) -> Seat:
-    """By what Slurm, NVIDIA's tools and `gridagent exec --spares` leave in a process's variables."""
+    """Build the `Seat` from the variables that Slurm, NVIDIA's tools and `gridagent exec --spares` set."""
     percent, shards = environ.get("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"), environ.get("SLURM_SHARDS_ON_NODE")
     fractions = (
         "MIG" * ("MIG-" in environ.get("CUDA_VISIBLE_DEVICES", "")),
@@ -257,17 +257,17 @@ def seat_of(environ: Mapping[str, str]) -> Seat:
 
 
 def status_on_leaving() -> int:
-    """Of this process, once its rank has moved or it is not needed as a spare."""
+    """Return the exit status for a process whose rank has moved or that is no longer needed as a spare."""
     return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") or CONTACT in os.environ else 0
 
 
 def hold_s() -> float:
-    """Return how long ranks wait for a dead one's replacement before they give the job back."""
+    """Return how long ranks wait for a dead rank's replacement before leaving the job to its scheduler."""
     return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
 
 
 def started_with() -> dict[str, str] | None:
-    """The environment that this process was started with, which no script has changed; None: not readable."""
+    """Return this process's initial environment, without the script's changes; None if unreadable."""
     try:
         items = Path("/proc/self/environ").read_bytes().split(b"\0")
     except OSError:

@@ -1,6 +1,6 @@
-"""What goes wrong in the agent. Messages say what happened, to what, and what to do next."""
+"""The agent's exceptions. Messages say what happened, to what, and what to do next."""
 
-#: HTTP status of every refusal code; the code is the contract, the status a courtesy to HTTP tools.
+#: HTTP status of each refusal code. Clients rely on the code; the status is for generic HTTP tools.
 HTTP_STATUS = {
     "bad-request": 400,
     "unknown-op": 400,
@@ -27,7 +27,7 @@ HTTP_STATUS = {
 
 
 class AgentError(Exception):
-    """Base of everything that the daemon raises on purpose."""
+    """Base class of the errors that the daemon raises deliberately."""
 
 
 class ConfigError(AgentError):
@@ -35,7 +35,7 @@ class ConfigError(AgentError):
 
 
 class Refused(AgentError):
-    """A request is refused and nothing was changed. `code` is a stable word of `HTTP_STATUS`."""
+    """A request was refused and nothing changed. `code` is a stable key of `HTTP_STATUS`."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)
@@ -47,8 +47,8 @@ class Refused(AgentError):
 
 
 class OpFailed(AgentError):
-    """An accepted operation did not reach its effect, or not all of it."""
+    """An accepted operation failed, wholly or in part."""
 
 
 class SessionLost(OpFailed):
-    """The process behind a session is gone, or nobody knows it here."""
+    """A session's process is gone, or the session is unknown on this node."""

@@ -1,4 +1,4 @@
-"""Messages as bytes on the node's Unix socket: 4 bytes length, big endian, then msgpack."""
+"""Frame messages on the node's Unix socket: a 4-byte big-endian length, then msgpack."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ import msgspec
 
 from gridagent.wire import WIRE_VERSION, FromSession, Message, ToSession
 
-#: A frame may not be larger: state never travels there.
+#: Training state is never sent over this socket, so frames stay small.
 FRAME_BYTES_MAX = 16 << 20
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -15,11 +15,11 @@ _decode_to_session = msgspec.msgpack.Decoder(ToSession).decode
 
 
 class WireError(Exception):
-    """The peer sent something that is no message of this version. Close the connection."""
+    """The peer sent an invalid message for this wire version. Close the connection."""
 
 
 def frame(message: Message) -> bytes:
-    """Encodes one message for the Unix socket: 4 bytes length, big endian, then msgpack."""
+    """Encode one message as a 4-byte big-endian length followed by msgpack."""
     body = _encode(message)
     if len(body) > FRAME_BYTES_MAX:
         raise WireError(f"a {type(message).__name__} of {len(body)} bytes exceeds the frame limit")
@@ -27,14 +27,14 @@ def frame(message: Message) -> bytes:
 
 
 class Unframer:
-    """Collects bytes from a stream and gives back whole messages."""
+    """Incremental decoder from a byte stream to messages."""
 
     def __init__(self, *, at_agent: bool) -> None:
         self._decode: Any = _decode_from_session if at_agent else _decode_to_session
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[Any]:
-        """Messages completed by `data`. Raises `WireError` on garbage or an oversized frame."""
+        """Return the messages that `data` completes. Raises `WireError` on garbage or an oversized frame."""
         self._buffer += data
         messages: list[Any] = []
         while len(self._buffer) >= 4:

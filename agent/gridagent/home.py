@@ -12,15 +12,15 @@ import msgspec
 from gridagent.errors import ConfigError
 
 DEFAULT_HOME = "/var/lib/gridagent"
-#: The kernel's limit for a Unix socket's path, without the closing zero.
+#: The kernel's limit for a Unix socket's path, without the terminating NUL.
 SOCKET_PATH_BYTES_MAX = 107
 SPOOL_BYTES_MAX = 256 << 20
-#: What stands for the GPU in the command that resets one.
+#: Placeholders for the GPU in the `reset_gpu` command.
 GPU_NAMES = ("{uuid}", "{pci}", "{index}")
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """agent.toml. `node` and `listen` are needed, everything else has a default."""
+    """The contents of agent.toml. Only `node` and `listen` are required."""
 
     node: str
     listen: str  #: "host:port" of this node's own address; port 0 lets the kernel choose
@@ -32,16 +32,16 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     gpu_model: str = ""
     driver: str = ""
     sources: list[str] = []  #: telemetry, e.g. "kmsg", "ethernet?interval=5"
-    env_allow: list[str] = []  #: further patterns of environment names that a launch keeps
+    env_allow: list[str] = []  #: further patterns of environment variables that a launch spec keeps
     reset_gpu: list[str] = []  #: the command that resets a GPU, e.g. ["nvidia-smi", "-r", "-i", "{uuid}"]
     reboot: list[str] = []  #: the command that reboots the node, e.g. ["systemctl", "reboot"]
-    renew: list[str] = []  #: what a maintenance does to the node, e.g. ["/usr/local/sbin/update-firmware"]
-    load: list[str] = []  #: the load of an acceptance test, e.g. ["gpu_burn", "{seconds}"]; []: our own
+    renew: list[str] = []  #: the maintenance command, e.g. ["/usr/local/sbin/update-firmware"]
+    load: list[str] = []  #: the load of an acceptance test, e.g. ["gpu_burn", "{seconds}"]; []: built-in
     snapshot_memory: str = "/dev/shm"  #: a tmpfs, for snapshots, and for checkpoints of other nodes
     snapshot_disk: str = ""  #: a folder on the node's fastest disk; "": the home
     snapshot_remote: str = ""  #: a folder that all nodes mount; "": there is none
     checkpoint_object: str = ""  #: URL of object storage, e.g. "s3://bucket/checkpoints"; "": there is none
-    checkpoint_timeout_s: float = 30.0  #: for one chunk, to or from there or another node
+    checkpoint_timeout_s: float = 30.0  #: per chunk, to or from object storage or another node
     spool_bytes_max: int = SPOOL_BYTES_MAX
     sysroot: str = "/"  #: where /sys and /proc are read
 
@@ -80,7 +80,7 @@ class Home:
         self._lock_fd = -1
 
     def config(self) -> AgentConfig:
-        """Reads agent.toml. Raises `ConfigError` that names the file and the key."""
+        """Read agent.toml. Raises `ConfigError`, naming the file and the key."""
         try:
             table = tomllib.loads(self.config_file.read_text())
         except FileNotFoundError:
@@ -113,7 +113,7 @@ class Home:
         return config
 
     def prepare(self) -> None:
-        """Makes the folders and takes the home for this process. Raises `ConfigError`."""
+        """Create the folders and lock the home for this process. Raises `ConfigError`."""
         try:
             for folder in (self.root, self.spool, self.ops, self.launch, self.handovers):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -126,20 +126,20 @@ class Home:
             raise ConfigError(
                 f"another agent serves {self.root}; stop it first, or give this one its own --home"
             ) from None
-        path = self.socket.absolute()  # as sessions are told it, which were started elsewhere
+        path = self.socket.absolute()  # sessions get the absolute path: their working directory differs
         if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:
             raise ConfigError(f"{path} is too long for a Unix socket; use a shorter --home")
-        with contextlib.suppress(FileNotFoundError):  # what a killed agent left behind
+        with contextlib.suppress(FileNotFoundError):  # left behind by a killed agent
             self.socket.unlink()
 
 
 def boot_id(sysroot: str) -> str:
-    """The kernel's id of this boot, "" where there is none."""
+    """Return the kernel's boot ID, or "" if there is none."""
     return _read_line(Path(sysroot) / "proc/sys/kernel/random/boot_id")
 
 
 def chassis_serial(config: AgentConfig) -> str:
-    """The chassis serial from agent.toml or the firmware, "" if neither tells."""
+    """Return the chassis serial from agent.toml or the firmware, or "" if neither has one."""
     return config.serial or _read_line(Path(config.sysroot) / "sys/class/dmi/id/product_serial")
 
 

@@ -1,13 +1,13 @@
-"""Who is who: certificates, mutual TLS and revocation, as a node (and any other party) sees them.
+"""Certificates, mutual TLS and revocation, for nodes and all other parties.
 
 A *trust folder* holds `ca.crt` (the fleet's root), one identity (`node.crt`/`node.key`, or
-`operator.crt`/`operator.key`; the `.crt` is the chain: leaf, then issuer) and `crl.pem`. An identity
-is one URI in the certificate: `gridctl://FLEET/ROLE/NAME`.
+`operator.crt`/`operator.key`; the `.crt` is the chain: leaf, then issuer) and `crl.pem`. An identity is one
+URI in the certificate: `gridctl://FLEET/ROLE/NAME`.
 
-`crl.pem` is a bundle: the issuer's certificate, the issuer's list of revoked certificates (valid for
-the whole fleet, whoever issued them) and the root's list of revoked issuers. A bundle replaces
-another only if it is newer. A list's "next update" is not enforced: a fleet whose controller is away
-goes on with the last list it got.
+`crl.pem` is a bundle: the issuer's certificate, the issuer's list of revoked certificates (valid for the
+whole fleet, whoever issued them) and the root's list of revoked issuers. A bundle replaces another only if it
+is newer. A list's "next update" is not enforced, so a fleet whose controller is down keeps running with the
+last list it received.
 """
 
 import os
@@ -29,7 +29,7 @@ from gridagent.errors import AgentError
 from gridagent.folder import sync_folder
 
 ROLES = ("node", "operator", "viewer")
-#: Fleet, node and operator names: also DNS-like, so that they are safe in a URI, a path and a terminal.
+#: Fleet, node and operator names are DNS-like, so that they are safe in a URI, a path and a terminal.
 NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _URI = re.compile(rf"gridctl://({NAME.pattern})/({'|'.join(ROLES)})/({NAME.pattern})")
 _PEM = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.+?-----END \1-----\n?", re.DOTALL)
@@ -37,7 +37,7 @@ _WARN_AHEAD_S = 14 * 86400.0
 
 
 class IdentityError(AgentError):
-    """An identity is missing, wrong, expired or revoked. The text says whose and what to do."""
+    """An identity is missing, wrong, expired or revoked. The message says whose and what to do."""
 
 
 @dataclass(frozen=True)
@@ -67,12 +67,12 @@ class RevocationLists:
     revoked_issuers: frozenset[str]
 
     def name(self, peer: Peer) -> bool:
-        """Do they name it, or its issuer?"""
+        """Return whether the peer's certificate or its issuer is revoked."""
         return peer.serial in self.revoked or peer.issuer_serial in self.revoked_issuers
 
     @property
     def age(self) -> tuple[int, int]:
-        """Sorts bundles: the root's word counts more than that of any issuer."""
+        """The sort key of bundles: the root's list number takes precedence over the issuer's."""
         return (self.root_number, self.number)
 
 
@@ -81,9 +81,9 @@ class RevocationLists:
 
 
 def server_context(trust_dir: Path) -> ssl.SSLContext:
-    """TLS 1.3 for a listener that asks every client for a certificate of the fleet.
+    """Return a TLS 1.3 server context that requires a certificate of the fleet from every client.
 
-    Raises `IdentityError` where the trust folder is incomplete.
+    Raises `IdentityError` if the trust folder is incomplete.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     # No session tickets: a resumed session would skip the check of the certificate chain.
@@ -92,17 +92,17 @@ def server_context(trust_dir: Path) -> ssl.SSLContext:
 
 
 def client_context(trust_dir: Path) -> ssl.SSLContext:
-    """TLS 1.3 for a client; the server's certificate must bear the host name or IP that is called.
+    """Return a TLS 1.3 client context that checks the server's host name or IP address.
 
-    Raises `IdentityError` where the trust folder is incomplete.
+    Raises `IdentityError` if the trust folder is incomplete.
     """
     return _mutual(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), trust_dir)
 
 
 def reload(context: ssl.SSLContext, trust_dir: Path) -> None:
-    """New handshakes on `context` use the pair that lies in the folder now; open connections stay.
+    """Load the folder's current certificate and key for new handshakes; open connections are unaffected.
 
-    To be called by the thread that also runs the handshakes (the event loop's).
+    Call it from the thread that runs the handshakes (the event loop's).
     """
     crt, key = _pair(trust_dir)
     try:
@@ -131,11 +131,11 @@ def peer_of(
     node: str = "",
     now_unix_s: float | None = None,
 ) -> Peer:
-    """Who is at the other end. To be asked on every request: an open connection proves nothing later.
+    """Authenticate the peer. Call it on every request: a certificate can lapse on an open connection.
 
-    The handshake has checked the chain and, at a client, the address. This checks that the peer is of
-    our own fleet, has one known role, is not expired by now, and that neither it nor its issuer is
-    revoked; with `node`, that it is the node of this name. Raises `IdentityError`.
+    The handshake has checked the chain and, at a client, the address. This checks that the peer belongs to
+    this fleet, has one known role, has not expired, and that neither it nor its issuer is revoked; with
+    `node`, that it is the node of this name. Raises `IdentityError`.
     """
     der = ssl_object.getpeercert(True) if ssl_object is not None else None
     if not der:
@@ -158,7 +158,7 @@ def peer_of(
 
 
 def is_revoked(peer: Peer, trust_dir: Path) -> bool:
-    """Its certificate, or its issuer's. Raises `IdentityError`."""
+    """Return whether the peer's certificate or its issuer is revoked. Raises `IdentityError`."""
     return _state(trust_dir)[1].name(peer)
 
 
@@ -168,7 +168,7 @@ def _peer_in(der: bytes) -> Peer:
 
 
 def read_peer(certificate: x509.Certificate) -> Peer:
-    """The identity that a certificate states. Raises `IdentityError` where it states none of ours."""
+    """Return the identity in a certificate. Raises `IdentityError` if it has no gridctl identity."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except (x509.ExtensionNotFound, ValueError):
@@ -177,8 +177,8 @@ def read_peer(certificate: x509.Certificate) -> Peer:
     match = _URI.fullmatch(uris[0]) if len(uris) == 1 else None
     if match is None:
         raise IdentityError(f"the certificate names no party of a fleet: {ascii(uris)[:200]}")
-    # An issuer's subject bears its own serial, and a chain only holds where the names agree:
-    # so a leaf cannot lie about who issued it.
+    # An issuer's subject contains its own serial, and a chain verifies only if the names match, so a leaf
+    # cannot lie about its issuer.
     issuer = certificate.issuer.get_attributes_for_oid(NameOID.SERIAL_NUMBER)
     addresses = [str(name) for name in names.get_values_for_type(x509.DNSName)]
     addresses += [str(ip) for ip in names.get_values_for_type(x509.IPAddress)]
@@ -199,14 +199,14 @@ def read_peer(certificate: x509.Certificate) -> Peer:
 
 
 def own_identity(trust_dir: Path) -> Peer:
-    """The identity in a trust folder. Raises `IdentityError` where there is none."""
+    """Return the identity in a trust folder. Raises `IdentityError` if there is none."""
     return _state(trust_dir)[0]
 
 
 def install_crl(trust_dir: Path, pem: bytes) -> bool:
-    """Puts a newer `crl.pem` in force. False: it was in force already.
+    """Install a newer `crl.pem`. Return False if it was already installed.
 
-    Raises `IdentityError` for a bundle that the fleet's root does not vouch for, or an older one.
+    Raises `IdentityError` if the bundle is older or does not chain to the fleet's root.
     """
     path = trust_dir / "crl.pem"
     new = read_lists(pem, _certificate(trust_dir / "ca.crt"))
@@ -222,7 +222,7 @@ def install_crl(trust_dir: Path, pem: bytes) -> bool:
 
 
 def read_lists(pem: bytes, ca: x509.Certificate) -> RevocationLists:
-    """Parses and verifies a bundle. Raises `IdentityError`."""
+    """Parse and verify a bundle. Raises `IdentityError`."""
     try:
         issuer = x509.load_pem_x509_certificate(pem)
         issuer.verify_directly_issued_by(ca)
@@ -246,7 +246,7 @@ def read_lists(pem: bytes, ca: x509.Certificate) -> RevocationLists:
 
 
 def expiry_warnings(trust_dir: Path, now_unix_s: float) -> list[str]:
-    """One line for each certificate of the folder that ends within 14 days, has ended or has not begun."""
+    """Return a warning for each certificate that expires within 14 days, has expired or is not yet valid."""
     lines = []
     for path in sorted(trust_dir.glob("*.crt")):
         certificate = _certificate(path)
@@ -262,7 +262,7 @@ def expiry_warnings(trust_dir: Path, now_unix_s: float) -> list[str]:
 
 
 def permission_warnings(trust_dir: Path) -> list[str]:
-    """One line for each private key of the folder that others than its owner may read."""
+    """Return a warning for each private key that is accessible to others than its owner."""
     lines = []
     for path in sorted(trust_dir.glob("*.key")):
         mode = stat.S_IMODE(path.stat().st_mode)
@@ -272,15 +272,15 @@ def permission_warnings(trust_dir: Path) -> list[str]:
 
 
 def renewal_due(trust_dir: Path, now_unix_s: float) -> bool:
-    """True once less than a third of the certificate's lifetime is left."""
+    """Return whether less than a third of the certificate's lifetime is left."""
     own = own_identity(trust_dir)
     return own.not_after_unix_s - now_unix_s < (own.not_after_unix_s - own.not_before_unix_s) / 3
 
 
 def write_file(path: Path, data: bytes, mode: int) -> None:
-    """Replaces a file at once: a reader, or a crash, sees the old content or the new.
+    """Replace a file atomically: a reader sees the old content or the new, even after a crash.
 
-    Raises `OSError` that names the file.
+    Raises `OSError`, naming the file.
     """
     part = path.with_name(f"{path.name}.{os.getpid()}.part")
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode)
@@ -300,24 +300,24 @@ def write_file(path: Path, data: bytes, mode: int) -> None:
 
 
 def replace_pair(trust_dir: Path, name: str, chain_pem: bytes, key_pem: bytes) -> None:
-    """Replaces NAME.crt and NAME.key together, also if the process dies in the middle."""
-    made, ready = trust_dir / "next.part", trust_dir / "next"
-    shutil.rmtree(made, ignore_errors=True)
-    made.mkdir(mode=0o700)
-    write_file(made / f"{name}.key", key_pem, 0o600)
-    write_file(made / f"{name}.crt", chain_pem, 0o644)
+    """Replace NAME.crt and NAME.key together, even if the process dies midway."""
+    staging, ready = trust_dir / "next.part", trust_dir / "next"
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(mode=0o700)
+    write_file(staging / f"{name}.key", key_pem, 0o600)
+    write_file(staging / f"{name}.crt", chain_pem, 0o644)
     settle(trust_dir)
-    os.rename(made, ready)
+    os.rename(staging, ready)
     sync_folder(trust_dir)
     settle(trust_dir)
 
 
 def settle(trust_dir: Path) -> None:
-    """Ends a replacement that was decided (`next` is there) but not carried through."""
+    """Finish a replacement that was committed (`next` exists) but interrupted."""
     ready = trust_dir / "next"
     if not ready.is_dir():
         return
-    with suppress(FileNotFoundError):  # another process settles it in the same moment
+    with suppress(FileNotFoundError):  # another process is finishing it concurrently
         for path in list(ready.iterdir()):
             os.replace(path, trust_dir / path.name)
         sync_folder(trust_dir)
@@ -347,7 +347,7 @@ def _state(trust_dir: Path) -> tuple[Peer, RevocationLists]:
 
 @lru_cache(maxsize=32)
 def _read_state(paths: tuple[Path, Path, Path], stamps: object) -> tuple[Peer, RevocationLists]:
-    """Read once for each state of the files (`stamps`), for it is asked on every request."""
+    """Read the trust folder, cached per version of the files (`stamps`): every request needs it."""
     ca, own, crl = paths
     try:
         return read_peer(_certificate(own)), read_lists(crl.read_bytes(), _certificate(ca))
@@ -367,7 +367,7 @@ def _number(crl: x509.CertificateRevocationList) -> int:
 
 
 def crl_blocks(pem: bytes) -> tuple[bytes, bytes]:
-    """The two lists of a bundle: the issuer's, the root's. Raises `ValueError`."""
+    """Return a bundle's two lists: the issuer's, then the root's. Raises `ValueError`."""
     blocks = _blocks(pem, b"X509 CRL")
     if len(blocks) != 2:
         raise ValueError(f"{len(blocks)} lists where two belong")

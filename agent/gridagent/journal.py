@@ -1,16 +1,16 @@
-"""The append-only, hash-chained log: an agent's operations and a controller's history.
+"""The append-only, hash-chained log of an agent's operations and a controller's history.
 
 A journal is a folder of segments `NNNNNNNN.jsonl`. One line is one record:
 
     {"seq", "t_unix_s", "kind", "actor", "data", "prev", "hash"}
 
-`seq` starts at 1 and rises by one; `prev` is the hash of the record before (64 zeros for the
-first); `hash` is the SHA-256 of the line's own bytes without the hash member. Keys are written in
-one fixed order, so a hash depends on nothing but the content, and a check needs no re-encoding.
+`seq` starts at 1 and rises by one; `prev` is the hash of the previous record (64 zeros for the first); `hash`
+is the SHA-256 of the line's own bytes without the hash member. Keys are written in a fixed order, so a hash
+depends only on the content, and verification needs no re-encoding.
 
-A record that `append` has returned is on the disk. There is one writer (a lock file); any number of
-readers look at the files without a lock. What the chain cannot show is the loss of the newest
-records as a whole: compare `Verification.head` with a copy kept elsewhere for that.
+A record is on disk once `append` returns. A lock file allows one writer; readers take no lock. The chain
+cannot reveal that the newest records were removed: to detect that, compare `Verification.head` with a copy
+kept elsewhere.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ from gridagent.folder import make_folder, sync_folder
 GENESIS = "0" * 64
 SEGMENT_BYTES = 16 << 20
 
-LEAP_S = 30 * 86400.0  #: `verify` tells of a pause so long: a controller at work writes more often
+LEAP_S = 30 * 86400.0  #: `verify` reports longer gaps: a running controller writes more often
 _SEGMENT_NAME = re.compile(r"[0-9]{8}\.jsonl")
 _HASH_MEMBER = re.compile(rb',"hash":"([0-9a-f]{64})"}\n')
 _HASH_MEMBER_BYTES = 76
@@ -40,11 +40,11 @@ _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
 class JournalError(Exception):
-    """Base of everything that this module raises."""
+    """Base class of this module's errors."""
 
 
 class JournalLocked(JournalError):
-    """Another process writes this journal."""
+    """Another process holds this journal's write lock."""
 
 
 class JournalFull(JournalError):
@@ -52,7 +52,7 @@ class JournalFull(JournalError):
 
 
 class JournalDamaged(JournalError):
-    """A line that ought to be a record is none. `verify` says where the chain breaks."""
+    """A line is not a valid record. `verify` reports where the chain breaks."""
 
 
 class _Body(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,36 +65,36 @@ class _Body(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Record(_Body, frozen=True, kw_only=True):
-    """One record. `kind`: finding, incident, decision, plan, gate, run, step, audit, lease, note."""
+    """One record. `kind`: finding, incident, decision, plan, `gate`, run, step, audit, lease, note."""
 
     hash: str
 
 
 class Repair(msgspec.Struct, frozen=True, kw_only=True):
-    """What opening found at the end of the last segment, and what became of it."""
+    """An unterminated last line that was found on opening, and how it was repaired."""
 
     segment: str
     bytes: int
-    kept: bool  #: True: a whole record that lacked its line end. False: a torn write, cut off
+    kept: bool  #: True: a whole record that lacked its newline. False: a torn write, truncated
     text: str  #: the bytes themselves (the first 4096), undecodable ones replaced
 
 
 class Verification(msgspec.Struct, frozen=True, kw_only=True):
-    """What `verify` found."""
+    """The result of `verify`."""
 
     ok: bool
-    records: int  #: sound records, from the first one on
-    first_bad: int | None  #: the seq that ought to stand where the chain breaks
+    records: int  #: number of valid records, counted from the first
+    first_bad: int | None  #: the seq expected where the chain breaks
     what: str  #: what is wrong there, "" if nothing
-    head: str  #: hash of the last sound record
+    head: str  #: hash of the last valid record
     torn_bytes: int = 0  #: bytes of an unfinished last line: not damage, the next open repairs it
-    clock_back: int = 0  #: records older than the one before them: a note, not damage
+    clock_back: int = 0  #: records older than their predecessor: not damage
     clock_back_first: int | None = None  #: seq of the first of these
-    clock_leaps: int = 0  #: records more than `LEAP_S` after the one before: nobody wrote, or a clock was set
+    clock_leaps: int = 0  #: records more than `LEAP_S` after their predecessor: a pause, or a clock change
     clock_leaps_first: int | None = None  #: seq of the first of these
     segment: str = ""  #: the segment in which the chain breaks
     offset: int = 0  #: of the first bad line in it, in bytes
-    foreign: tuple[str, ...] = ()  #: what lies in the folder and is no part of a journal
+    foreign: tuple[str, ...] = ()  #: entries of the folder that are not part of the journal
 
 
 _encode = msgspec.json.Encoder(order="deterministic").encode
@@ -102,11 +102,13 @@ _decode = msgspec.json.Decoder(Record).decode
 
 
 class Journal:
-    """The one writer of a journal folder (made if missing, readable by its owner only).
+    """The single writer of a journal folder (created if missing, readable by its owner only). Thread-safe.
 
-    Raises `JournalLocked` if another writer is alive, `JournalDamaged` if the last record is not
-    sound. A torn last line (power loss, `kill -9`) is cut off; `repair` and a record of kind `note`
-    tell of it. Safe to use from several threads.
+    A torn last line (power loss, `kill -9`) is truncated and reported in `repair` and in a `note` record.
+
+    Raises:
+        JournalLocked: Another writer is alive.
+        JournalDamaged: The last record is invalid.
     """
 
     def __init__(
@@ -136,10 +138,10 @@ class Journal:
             raise
 
     def append(self, kind: str, actor: str, data: dict[str, Any]) -> Record:
-        """Writes one record and flushes it to the disk before it returns.
+        """Write one record and fsync it.
 
-        Raises `JournalFull` without space and `JournalError` for any other failure; the journal is
-        then as it was before, and can be appended to again.
+        Raises `JournalFull` if there is no space and `JournalError` for any other failure; the journal is
+        then unchanged and can be appended to again.
         """
         with self._guard:
             if self._lock_fd < 0:
@@ -168,7 +170,7 @@ class Journal:
             return _decode(line)
 
     def close(self) -> None:
-        """Ends writing and gives the lock back. Closing twice is fine."""
+        """Close the journal and release the lock. Idempotent."""
         with self._guard:
             for fd in (self._fd, self._lock_fd):
                 if fd >= 0:
@@ -182,7 +184,7 @@ class Journal:
         self.close()
 
     def _open(self) -> None:
-        """Finds the end of the chain, repairs a torn tail, opens the last segment for appending."""
+        """Find the end of the chain, repair a torn tail, and open the last segment for appending."""
         segments = _segments(self.directory)
         for path in reversed(segments):
             content = path.read_bytes()
@@ -201,11 +203,11 @@ class Journal:
         else:
             self._next_segment()
         if self.repair:
-            with contextlib.suppress(JournalFull):  # the attribute still tells of it
+            with contextlib.suppress(JournalFull):  # `self.repair` still reports it
                 self.append("note", "journal", {"repair": msgspec.to_builtins(self.repair)})
 
     def _mend(self, path: Path, content: bytes, end: int) -> int:
-        """Repairs the unfinished last line of `path`. Returns where the content now ends."""
+        """Repair the unfinished last line of `path` and return the new end of the content."""
         tail = content[end:]
         kept = _sound(tail + b"\n") is not None
         fd = os.open(path, os.O_WRONLY)
@@ -244,7 +246,7 @@ class Journal:
 
     def _next_segment(self) -> None:
         path = self.directory / f"{self._number + 1:08d}.jsonl"
-        # Not blocking: what somebody has put there may be a pipe, and is an error then.
+        # O_NONBLOCK: if the path is a FIFO, fail instead of hanging.
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
         try:
             sync_folder(self.directory)
@@ -270,10 +272,9 @@ class Journal:
 
 
 class Tail:
-    """Reads on from where it stopped, without waiting and without a lock. `damaged`: past what is no record.
+    """A non-blocking, lock-free reader that resumes where it stopped. With `damaged`, skips invalid lines.
 
-    `new()` yields the whole records that came since the last call. A record may show up here in
-    the instant before its writer has flushed it.
+    A record may be read just before its writer has flushed it.
     """
 
     def __init__(self, directory: Path | str, after: int = 0, *, damaged: bool = False) -> None:
@@ -284,7 +285,7 @@ class Tail:
         self._offset = 0
 
     def new(self) -> Iterator[Record]:
-        """Raises `JournalDamaged` at a line that is no record."""
+        """Yield the complete records since the last call. Raises `JournalDamaged` at an invalid line."""
         segments = _segments(self._directory)
         if not self._segment:
             segments = _from(segments, self._after + 1)
@@ -313,19 +314,18 @@ class Tail:
 
 
 def read(directory: Path | str, after: int = 0, *, damaged: bool = False) -> Iterator[Record]:
-    """All whole records with a seq above `after`, as of now. No lock; hashes are not checked.
+    """Yield the complete records with a seq above `after`, without locking or checking hashes.
 
-    Raises `JournalDamaged` at a line that is no record, or leaves it out: `damaged`. A torn last line is
-    left out.
+    An invalid line raises `JournalDamaged`, or is skipped with `damaged`. A torn last line is skipped.
     """
     return Tail(directory, after, damaged=damaged).new()
 
 
 def follow(directory: Path | str, after: int, wait: Callable[[], bool]) -> Iterator[Record]:
-    """Records above `after`, then new ones as they come.
+    """Yield the records above `after`, then new ones as they arrive.
 
-    `wait` is called whenever there is nothing new; it returns False to end. Code on an event loop
-    calls `Tail.new` itself.
+    `wait` is called whenever there is nothing new; it returns False to stop. Code on an event loop should
+    call `Tail.new` instead.
     """
     tail = Tail(directory, after)
     while True:
@@ -335,15 +335,15 @@ def follow(directory: Path | str, after: int, wait: Callable[[], bool]) -> Itera
 
 
 def segments(directory: Path | str, after: int = 0) -> list[Path]:
-    """The files that hold the records above `after`, in order; the first may begin below it."""
+    """Return the files with the records above `after`, in order; the first may also hold earlier ones."""
     return _from(_segments(Path(directory)), after + 1)
 
 
 def sound(directory: Path | str, after: int, head: str) -> Iterator[tuple[Record, bytes]]:
-    """Records above `after` with their lines; each hash is checked, and the chain from `head` on.
+    """Yield the records above `after` with their lines, verifying each hash and the chain.
 
-    `head` is the hash of record `after`. Raises `JournalDamaged` at the first that does not hold; all
-    before it were yielded. A torn last line is left out.
+    `head` is the hash of record `after`. Raises `JournalDamaged` at the first invalid record, after yielding
+    all before it. A torn last line is skipped.
     """
     checker = _Checker(after, head)
     files = segments(directory, after)
@@ -355,14 +355,14 @@ def sound(directory: Path | str, after: int, head: str) -> Iterator[tuple[Record
                 record = _parse(line)
                 if record is not None and record.seq <= after:
                     continue
-                if what := checker.feed(line):
-                    raise JournalDamaged(f"{path}: {what}; run `gridctl journal verify`")
+                if problem := checker.feed(line):
+                    raise JournalDamaged(f"{path}: {problem}; run `gridctl journal verify`")
                 assert record is not None
                 yield record, line
 
 
 def verify(directory: Path | str) -> Verification:
-    """Checks every byte of a journal: each hash, the chain, the order. Never raises for damage."""
+    """Check every byte of a journal: hashes, chain and order. Damage is returned, never raised."""
     checker = _Checker()
     segments = _segments(Path(directory))
     checker.foreign = _foreign(Path(directory))
@@ -372,14 +372,14 @@ def verify(directory: Path | str) -> Verification:
             for line in file:
                 if not line.endswith(b"\n") and path is segments[-1]:
                     checker.torn_bytes = len(line)
-                elif what := checker.feed(line):
-                    return checker.result(f"{what} (in {path.name})", path.name, offset)
+                elif problem := checker.feed(line):
+                    return checker.result(f"{problem} (in {path.name})", path.name, offset)
                 offset += len(line)
     return checker.result("")
 
 
 def _foreign(directory: Path) -> tuple[str, ...]:
-    """Names in a journal's folder that are neither segments nor its lock."""
+    """Return the names in a journal's folder that are neither segments nor its lock."""
     own = {"writer.lock", *(path.name for path in _segments(directory))}
     names = os.listdir(directory) if directory.is_dir() else []
     return tuple(sorted(name for name in names if name not in own))
@@ -398,7 +398,7 @@ class _Checker:
         self.foreign: tuple[str, ...] = ()
 
     def feed(self, line: bytes) -> str:
-        """Takes the next line; returns what is wrong with it, or ""."""
+        """Check the next line and return what is wrong with it, or ""."""
         record = _parse(line)
         expected = self.records + 1
         if record is None:
@@ -446,7 +446,7 @@ def _parse(line: bytes) -> Record | None:
 
 
 def _sound(line: bytes) -> Record | None:
-    """The record of a line whose hash fits its bytes, else None."""
+    """Return the line's record if its hash matches its bytes, else None."""
     member = _HASH_MEMBER.fullmatch(line[-_HASH_MEMBER_BYTES:])
     if member is None:
         return None
@@ -455,7 +455,7 @@ def _sound(line: bytes) -> Record | None:
 
 
 def _segments(directory: Path) -> list[Path]:
-    """What has a segment's name and is no file (a pipe would be waited for, for ever) is none of them."""
+    """Return the segments in order. Only regular files count: reading a FIFO would block forever."""
     try:
         with os.scandir(directory) as entries:
             names = sorted(e.name for e in entries if _SEGMENT_NAME.fullmatch(e.name) and e.is_file())
@@ -465,7 +465,7 @@ def _segments(directory: Path) -> list[Path]:
 
 
 def _from(segments: list[Path], seq: int) -> list[Path]:
-    """The segments from the one on that holds record `seq`."""
+    """Return the segments from the one that holds record `seq` onward."""
     for index in range(len(segments) - 1, 0, -1):
         with segments[index].open("rb") as file:
             record = _parse(file.readline())
@@ -475,7 +475,7 @@ def _from(segments: list[Path], seq: int) -> list[Path]:
 
 
 def _lock(directory: Path) -> int:
-    """Takes the writer's lock, which the kernel gives back when the process ends in any way."""
+    """Take the writer's lock. The kernel releases it however the process ends."""
     fd = os.open(directory / "writer.lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -486,7 +486,7 @@ def _lock(directory: Path) -> int:
             f"the journal {directory} is being written by process {holder or 'unknown'};"
             " a journal has one writer: end that process, or use another folder"
         ) from None
-    with contextlib.suppress(OSError):  # a full disk: the lock holds all the same
+    with contextlib.suppress(OSError):  # the lock holds even if the disk is full
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd

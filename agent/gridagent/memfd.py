@@ -1,10 +1,10 @@
-"""Make anonymous files in memory."""
+"""Create anonymous files in memory."""
 
 import os
 
 
 def memfd_create(name: str) -> int:
-    """Return the descriptor of a new one, as `os.memfd_create` does; conda-forge's Python lacks that."""
+    """Return a new memfd's descriptor, like `os.memfd_create`, which conda-forge's Python lacks."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     import ctypes

@@ -1,14 +1,14 @@
-"""Names that stand in tables, file names, journals and metrics of the whole fleet."""
+"""Validate job names, which appear in tables, file names, journals and metrics across the fleet."""
 
 import re
 
-#: Where jobs are named, all of them.
+#: The reserved name that means all jobs.
 FLEET = "fleet"
 _JOB_NAME = re.compile(r"(?!\.)[A-Za-z0-9_.:-]{1,64}")
 
 
 def job_flaw(job: str) -> str:
-    """Why this is no name of a job; "" if it is one."""
+    """Return why `job` is not a valid job name, or "" if it is valid."""
     if job == FLEET:
         return f"{job} is no name of a job: it stands for all jobs, e.g. in `gridctl freeze {job}`"
     if _JOB_NAME.fullmatch(job):

@@ -1,4 +1,4 @@
-"""Carries a session's request for a sealed channel to the agent of the node where its peer lives."""
+"""Forward a session's request for an encrypted channel to the agent on its peer's node."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ _FAILURES = (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.
 
 
 class OnlyTo(aiohttp.TCPConnector):
-    """Says nothing to a server before its certificate has shown that it is the expected node."""
+    """A connector that sends nothing until the server's certificate proves it is the expected node."""
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, node: str) -> None:
         super().__init__(ssl=tls, keepalive_timeout=INTRODUCED_S)
@@ -49,14 +49,14 @@ class OnlyTo(aiohttp.TCPConnector):
 
 
 class _NotYet(OpFailed):
-    """The other agent is on its way: just started again, or not told of this hand-over yet."""
+    """The other agent is not ready: it is restarting, or does not know of this handover yet."""
 
 
 class Meetings:
-    """This node's calls of others. Close it on the loop that used it.
+    """This node's client for other agents. Close it on the loop that used it.
 
-    A handshake costs both ends more than all else of a meeting, and the chair's agent makes one for each
-    member. So connections to the nodes that this one was introduced to are made before, and kept.
+    The TLS handshake is most of a `meet` call's cost at both ends, and the coordinator's agent needs one per
+    member. So connections to the nodes passed to `introduce` are opened in advance and kept.
     """
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, handovers: Handovers) -> None:
@@ -64,21 +64,24 @@ class Meetings:
         self._kept: dict[str, aiohttp.ClientSession] = {}
 
     async def introduce(self, urls: Mapping[str, str]) -> list[str]:
-        """Connects to these nodes, or stays connected, for `INTRODUCED_S`. Returns those that answer."""
+        """Open or keep connections to these nodes for `INTRODUCED_S`. Return the nodes that respond."""
         await asyncio.gather(*(self._greet(node, url) for node, url in urls.items()))
         return sorted(urls.keys() & self._kept.keys())
 
     async def meet(self, session: str, args: dict[str, Any]) -> dict[str, Any]:
-        """`args`: the fields of `MeetRequest`, and `url`. Returns a `MeetReply`'s. Raises `OpFailed`."""
+        """Send a `MeetRequest` (its fields and `url` in `args`) and return the fields of the `MeetReply`.
+
+        Raises `OpFailed`.
+        """
         try:
             request, url = msgspec.convert(args, MeetRequest), msgspec.convert(args.get("url"), str)
         except msgspec.ValidationError as error:
             raise OpFailed(f"meet: {error}") from None
         node = self._handovers.check_outgoing(request, url, session).node
         url = f"{url.rstrip('/')}/v1/meet"
-        if kept := self._kept.get(node):
-            with contextlib.suppress(OpFailed):  # an old connection proves nothing: its certificates age
-                return await _call(kept, url, node, request)
+        if open_client := self._kept.get(node):
+            with contextlib.suppress(OpFailed):  # an old connection's certificates may have expired
+                return await _call(open_client, url, node, request)
         until_s = time.monotonic() + MEET_DEADLINE_S
         while True:
             try:
@@ -121,8 +124,8 @@ async def _call(client: aiohttp.ClientSession, url: str, node: str, request: Mee
                 raise kind(f"node {node} refused to meet: {refusal.text}")
             return plain(msgspec.json.decode(content, type=MeetReply))
     except _FAILURES as error:
-        nobody = isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
+        unreachable = isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
             error, aiohttp.ClientSSLError
         )
         text = f"node {node} could not be met at {url}: {str(error) or type(error).__name__}"
-        raise (_NotYet if nobody else OpFailed)(text) from None
+        raise (_NotYet if unreachable else OpFailed)(text) from None

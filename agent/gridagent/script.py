@@ -1,16 +1,16 @@
-"""Which command lines a spare can run in its own process, in the place of the rank's interpreter."""
+"""Recognize the Python command lines that a spare can run in its own process."""
 
 import os
 import re
 from collections.abc import Sequence
 
-#: Options of the interpreter that change nothing that is computed: no buffering, no .pyc files, no greeting.
+#: Interpreter options without effect on the computation: no buffering, no .pyc files, no banner.
 _IDLE = ("-u", "-B", "-q")
 _PYTHON = re.compile(r"python[0-9.]*t?")
 
 
 def script_of(argv: Sequence[str]) -> list[str]:
-    """SCRIPT or -m MODULE with its arguments, of `python ...`; [] for any other command line."""
+    """Return SCRIPT or -m MODULE and its arguments from `python ...`; [] for any other command line."""
     words = list(argv[1:])
     while words and words[0] in _IDLE:
         del words[0]

@@ -1,4 +1,4 @@
-"""What an agent knows of one process of its node."""
+"""The agent's record of one process on its node."""
 
 import asyncio
 import statistics
@@ -26,7 +26,7 @@ class Session:
         self.greet(hello)
 
     def greet(self, hello: Hello) -> None:
-        """Takes over what the process says of itself now."""
+        """Update the session from the process's latest `Hello`."""
         self.role, self.job, self.rank = hello.role, hello.job, hello.rank
         self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
         self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
@@ -44,14 +44,14 @@ class Session:
         return self.state in ("finished", "lost")
 
     def advance(self, entries: list[StepEntry]) -> None:
-        """Takes finished steps over."""
+        """Record finished steps."""
         for entry in entries:
             self.steps_s.append(entry.step_s)
             self.step, self.t_step_unix_s = entry.step, entry.t_unix_s
             self.loss = entry.loss if entry.loss is not None else self.loss
 
     def as_rank(self) -> RankStatus:
-        """The session as NodeStatus shows it."""
+        """Return the session as an entry of `NodeStatus.ranks`."""
         return RankStatus(
             job=self.job,
             rank=self.rank,
@@ -73,7 +73,7 @@ class Session:
         )
 
     def as_spare(self) -> SpareStatus:
-        """The session as NodeStatus shows it."""
+        """Return the session as an entry of `NodeStatus.spares`."""
         return SpareStatus(
             session=self.id,
             pid=self.pid,

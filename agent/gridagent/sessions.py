@@ -1,7 +1,7 @@
-"""The agent's end of the Unix socket: which ranks and spares live on this node, and talking to them.
+"""The agent's end of the Unix socket: track the node's ranks and spares and send them commands.
 
-A session outlives its connection: a process that reconnects, or finds a new agent, goes on under
-the same id. It counts as lost once its process is gone, or after `RECONNECT_S` without one.
+A session outlives its connection: a process that reconnects, even to a new agent, keeps its id. It counts as
+lost once its process is gone, or after `RECONNECT_S` without a connection.
 """
 
 import asyncio
@@ -43,15 +43,15 @@ HELLO_S = 10.0
 RECONNECT_S = 10.0
 SWEEP_S = 0.5
 READ_BYTES = 64 << 10
-#: A session's answer may come this much after the deadline that it was given.
+#: How long after its deadline a session's reply is still accepted.
 GRACE_S = 2.0
-#: Ended sessions that the status still shows.
+#: The most ended sessions that the status shows.
 ENDED_MAX = 64
 MARK_BYTES_MAX = 96
 MARK = re.compile(r"[0-9]{1,20} [0-9a-f]{64}( begun)?")
-#: Marks of unknown sessions that the status tells.
+#: The most marks of unknown sessions that the status reports.
 MARKS_MAX = 32
-#: What a process wrote down last is of no use to a job that has long ended.
+#: Older marks are useless: their job ended long ago.
 MARK_AGE_S_MAX = 7 * 86400.0
 #: Session ids become file names.
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")
@@ -60,8 +60,12 @@ AskHandler = Callable[[Session, Ask], Awaitable[Any]]
 
 
 class Sessions:
-    """All sessions of the node. `on_ask` answers what a session wants of the agent; `successor`: another
-    agent had this home before, whose sessions come here now."""
+    """All sessions of the node.
+
+    Args:
+        on_ask: Handles a session's requests to the agent.
+        successor: Whether an earlier agent used this home, whose sessions may reconnect.
+    """
 
     def __init__(
         self, path: Path, spool: Spool, launches: Launches, on_ask: AskHandler, *, successor: bool
@@ -74,14 +78,14 @@ class Sessions:
         self._server: asyncio.Server | None = None
         self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
         self._by_id: dict[str, Session] = {}
-        # Not from 1: a late reply to an agent that died must not answer its successor.
+        # Not from 1: a late reply to a dead agent must not match a command of its successor.
         self._next_id = time.time_ns()
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
         self._tasks: set[asyncio.Task[None]] = set()
         self._complaint = ""
 
     async def start(self) -> None:
-        """Listens. The socket is made for its owner only. Clears away what processes of old left."""
+        """Delete stale marks and listen on a socket that only its owner can use."""
         for mark in self._marks.glob("*"):
             with contextlib.suppress(OSError):
                 if time.time() - mark.stat().st_mtime > MARK_AGE_S_MAX:
@@ -93,7 +97,7 @@ class Sessions:
             os.umask(mask)
 
     async def stop(self) -> None:
-        """Closes all connections; the processes go on and look for the next agent."""
+        """Close all connections. The processes keep running and reconnect to the next agent."""
         if self._server:
             self._server.close()
         for session in self._by_id.values():
@@ -106,11 +110,11 @@ class Sessions:
 
     @property
     def complete(self) -> bool:
-        """Whether no session of an earlier agent can be on its way here any more."""
+        """Whether the sessions of an earlier agent have had time to reconnect."""
         return time.monotonic() >= self._complete_at_s
 
     def ranks(self) -> list[RankStatus]:
-        """Ranks that live here, or ended here, by job and rank."""
+        """Return this node's live and ended ranks, sorted by job and rank."""
         found = [
             session.as_rank() if session.connected else self._with_mark(session.as_rank())
             for session in self._by_id.values()
@@ -122,14 +126,14 @@ class Sessions:
         return msgspec.structs.replace(rank, mark=self._mark(rank.session))
 
     def marks(self) -> dict[str, str]:
-        """What processes wrote down last that no agent since has met: session -> mark, the newest ones."""
+        """Return session -> last fingerprint for the newest sessions that this agent does not know."""
         oldest_unix_s = time.time() - MARK_AGE_S_MAX
         found: list[tuple[float, str]] = []
         with contextlib.suppress(OSError), os.scandir(self._marks) as entries:
             for entry in entries:
                 if entry.name in self._by_id or not NAME.fullmatch(entry.name):
                     continue
-                with contextlib.suppress(FileNotFoundError):  # its process ends just now
+                with contextlib.suppress(FileNotFoundError):  # its process is exiting
                     if (t_unix_s := entry.stat(follow_symlinks=False).st_mtime) > oldest_unix_s:
                         found.append((t_unix_s, entry.name))
         newest = [name for _, name in sorted(found, reverse=True)[:MARKS_MAX]]
@@ -145,26 +149,26 @@ class Sessions:
         return mark if MARK.fullmatch(mark) else ""
 
     def spares(self) -> list[SpareStatus]:
-        """Spares whose process lives."""
+        """Return the live spares."""
         found = [s.as_spare() for s in self._by_id.values() if s.role == "spare" and not s.ended]
         return sorted(found, key=lambda spare: spare.session)
 
     def get(self, session: str) -> Session:
-        """A session that has not ended. Raises `SessionLost`."""
+        """Return a session that has not ended. Raises `SessionLost`."""
         found = self._by_id.get(session)
         if found is None or found.ended:
             raise SessionLost(f"session {session} does not live on this node; look at the node's status")
         return found
 
     def parked_by(self, pid: int) -> Session | None:
-        """The spare that this process announced."""
+        """Return the live spare with this pid, if any."""
         found = (s for s in self._by_id.values() if s.pid == pid and s.role == "spare" and not s.ended)
         return next(found, None)
 
     async def command(self, session: str, kind: str, args: dict[str, Any], deadline_s: float) -> Any:
-        """Asks a session to do something and returns the value of its reply.
+        """Send a command to a session and return the value of its reply.
 
-        Raises `SessionLost` if its process ends first, `OpFailed` if it refuses, fails or is silent.
+        Raises `SessionLost` if its process ends first, `OpFailed` if it refuses, fails or times out.
         """
         target = self.get(session)
         self._next_id += 1
@@ -173,7 +177,7 @@ class Sessions:
         self._waiting[command.id] = (session, kind, future)
         try:
             async with asyncio.timeout(deadline_s + GRACE_S):
-                while target.writer is None and not future.done():  # on its way back, or lost by the sweep
+                while target.writer is None and not future.done():  # until it reconnects or is marked lost
                     await asyncio.wait([future], timeout=SWEEP_S / 5)
                 if target.writer and not future.done():
                     await _send(target.writer, command)
@@ -192,7 +196,7 @@ class Sessions:
             raise OpFailed(f"session {session} answered {kind} with {error}") from None
 
     async def sweep(self) -> None:
-        """Calls disconnected sessions lost once that is certain. Runs until it is cancelled."""
+        """Mark disconnected sessions as lost once that is certain. Runs until cancelled."""
         while True:
             now_s = time.monotonic()
             for session in list(self._by_id.values()):
@@ -211,11 +215,11 @@ class Sessions:
             if uid not in (0, os.getuid()):
                 raise WireError(f"a process of user {uid} may not be a session of this agent")
             unframer = Unframer(at_agent=True)
-            async with asyncio.timeout(HELLO_S) as patience:
+            async with asyncio.timeout(HELLO_S) as hello_timeout:
                 while data := await reader.read(READ_BYTES):
                     for message in unframer.feed(data):
                         session = self._admit(session, message, pid, writer)
-                        patience.reschedule(None)
+                        hello_timeout.reschedule(None)
                         self._take(session, message)
         except TimeoutError:
             _complain("a process connected and did not say who it is")
@@ -229,7 +233,7 @@ class Sessions:
             writer.close()
 
     def _closed(self, why: str) -> None:
-        """Complains, but not again and again of a process that tries again and again."""
+        """Log why a connection was closed, once for a process that keeps retrying."""
         if why != self._complaint:
             self._complaint = why
             _complain(why)
@@ -237,7 +241,7 @@ class Sessions:
     def _admit(
         self, session: Session | None, message: Message, pid: int, writer: asyncio.StreamWriter
     ) -> Session:
-        """The session that speaks on this connection. Raises `WireError` for a stranger."""
+        """Return this connection's session. Raises `WireError` without a valid `Hello`."""
         if not isinstance(message, Hello):
             if session is None:
                 raise WireError(f"the first message was no Hello but {type(message).__name__}")
@@ -300,7 +304,7 @@ class Sessions:
             session.role, session.state = "rank", "training"
         moved = (session.job, session.rank) != (message.job, message.rank)
         session.job, session.rank = message.job, message.rank
-        session.epoch = max(session.epoch, message.epoch)  # steps of an epoch before may come after a hello
+        session.epoch = max(session.epoch, message.epoch)  # an older generation's steps may follow a hello
         session.advance(message.entries)
         if moved:
             self._settle_launch(session)
@@ -317,7 +321,7 @@ class Sessions:
             self._spool.append("progress", values, entry.t_unix_s)
 
     def _settle_launch(self, session: Session) -> None:
-        """From now on this node knows how its rank was started, also one that came as a spare."""
+        """Register the rank's launch spec on this node, including that of a former spare."""
         try:
             spec = self._launches.take(session.id, session.gpus) or self._launches.get(
                 session.job, session.rank
@@ -343,10 +347,13 @@ class Sessions:
         try:
             if state == "finished" or not _alive(session.pid):  # else it may come back with its rank
                 self._launches.forget(session.id)
-            here = {
-                (its.job, its.rank) for its in self._by_id.values() if its.role == "rank" and not its.ended
+            live_ranks = {
+                (other.job, other.rank)
+                for other in self._by_id.values()
+                if other.role == "rank" and not other.ended
             }
-            if reason == "released" and (session.job, session.rank) not in here:  # on another device by now
+            # Keep the spec if the rank has only moved to another device of this node.
+            if reason == "released" and (session.job, session.rank) not in live_ranks:
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
             _complain(f"the launch of {session.job} rank {session.rank} stays registered: {error}")
@@ -354,7 +361,7 @@ class Sessions:
             if owner != session.id or future.done():
                 continue
             if (kind, reason) in (("release", "released"), ("retire", "retired")):
-                future.set_result(Reply(id=command, ok=True, value={}))  # it went before it could say so
+                future.set_result(Reply(id=command, ok=True, value={}))  # it exited before replying
             else:
                 future.set_exception(SessionLost(f"session {session.id} ended: {reason}"))
 
@@ -369,22 +376,22 @@ class Sessions:
         except (OpFailed, OSError) as error:
             answer = Answer(id=ask.id, ok=False, error=str(error))
         if session.writer:
-            with contextlib.suppress(ConnectionError):  # then it asks again, or is gone
+            with contextlib.suppress(ConnectionError):  # it will retry, or is gone
                 await _send(session.writer, answer)
 
 
 def _open_at_once(path: str, flags: int) -> int:
-    """No pipe that somebody put there holds the agent up."""
+    """Open without blocking, so that a FIFO at the path cannot hang the agent."""
     return os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
 
 
 def _check_job(job: str, pid: int) -> None:
-    if why := job_flaw(job):
-        raise WireError(f"process {pid} trains without this agent: {why}")
+    if flaw := job_flaw(job):
+        raise WireError(f"process {pid} trains without this agent: {flaw}")
 
 
 def _builtin(value: Any) -> Any:
-    """A value that a session made up, as JSON can hold it. Raises `WireError`."""
+    """Convert a session's value to JSON-compatible builtins. Raises `WireError`."""
     try:
         return msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True)
     except (TypeError, ValueError, RecursionError) as error:
@@ -402,14 +409,14 @@ async def _send(writer: asyncio.StreamWriter, message: Message) -> None:
 
 
 def _peer(writer: asyncio.StreamWriter) -> tuple[int, int]:
-    """(pid, uid) of the process at the other end, as the kernel says."""
+    """Return the (pid, uid) of the process at the other end, from SO_PEERCRED."""
     connection: socket.socket = writer.get_extra_info("socket")
     pid, uid, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
     return pid, uid
 
 
 def _alive(pid: int) -> bool:
-    """Whether the process runs; one that waits for its parent's attention does not."""
+    """Return whether the process is running; a zombie is not."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
     except OSError:
