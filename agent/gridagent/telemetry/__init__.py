@@ -1,4 +1,4 @@
-"""What a node tells: sources (one file each) and the spool, which every record passes through."""
+"""Node telemetry: the sources (one module each) and the spool that every record passes through."""
 
 from collections.abc import AsyncIterator
 from typing import Any, Protocol
@@ -14,6 +14,6 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 class Source(Protocol):
-    """Something that reports for as long as it is iterated. It never blocks the event loop."""
+    """Yields readings for as long as it is iterated, without blocking the event loop."""
 
     def __aiter__(self) -> AsyncIterator[Reading]: ...

@@ -1,23 +1,23 @@
-"""The arithmetic of counters that start again, at a reset or at the end of their range. Pure."""
+"""Arithmetic for counters that reset or wrap around. No I/O."""
 
 from collections.abc import Mapping
 
-#: No CPU package or memory takes more: a higher result is a counter that was reset.
+#: No CPU package or memory draws more, so a higher result means that the counter was reset.
 WATTS_MAX = 2000.0
 
 
 class Total:
-    """A sum over counters of which each may be reset or vanish. It never falls."""
+    """A monotonic sum of counters, each of which may reset or vanish."""
 
     def __init__(self) -> None:
         self._last: dict[str, float] = {}
         self._sum = 0.0
 
     def add(self, values: Mapping[str, float | None]) -> float | None:
-        """Takes a reading of all counters. None (unknown) if none of them ever had a value.
+        """Add a reading of all counters and return the sum; None (unknown) if none ever had a value.
 
-        A counter counts from its first value on, which is its number since boot; one that vanishes
-        keeps what it had, and when it is back what it has more, or all of it after a reset.
+        A counter's first value, its count since boot, is added in full. A vanished counter keeps its
+        contribution; when it returns, its increase is added, or its whole value after a reset.
         """
         for key, value in values.items():
             if value is not None:
@@ -27,14 +27,14 @@ class Total:
 
 
 def rise(before: float, after: float) -> float:
-    """How far a counter rose between two readings. One that fell was reset, and has risen from 0."""
+    """Return a counter's increase between two readings. One that fell was reset and counts from 0."""
     return after - before if after >= before else after
 
 
 def watts(before_uj: float, after_uj: float, range_uj: float | None, elapsed_s: float) -> float | None:
-    """Mean power between two readings of an energy counter that starts again from 0 after `range_uj`.
+    """Return the mean power between two readings of an energy counter that wraps at `range_uj`.
 
-    None where it cannot be known: the counter may have gone round more than once, or was reset.
+    Returns None if the counter may have wrapped more than once, or was reset.
     """
     if elapsed_s <= 0 or min(before_uj, after_uj) < 0:
         return None

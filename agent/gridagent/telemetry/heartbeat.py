@@ -1,4 +1,4 @@
-"""The heartbeat: one record a second. Its absence is what says that a node is blind."""
+"""The heartbeat: one record per second. A node without it counts as unmonitored."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,7 @@ INTERVAL_S = 1.0
 
 
 class Beat:
-    """Counts up from 1 at every start of the agent; the boot id tells a reboot from a restart."""
+    """Counts from 1 at each agent start; the boot ID distinguishes a reboot from a restart."""
 
     def __init__(self, boot: str) -> None:
         self._boot = boot

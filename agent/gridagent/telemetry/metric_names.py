@@ -1,7 +1,7 @@
-"""How the page of metrics calls what sources report, in base units, and the names that DCGM's exporter has.
+"""Map the sources' metrics to Prometheus names in base units, and to dcgm-exporter's names.
 
-Prometheus asks for base units in names (prometheus.io/docs/practices/naming), OpenMetrics for the unit as
-the name's end. So `temp_c` is `gridagent_gpu_temp_celsius`, and `util_pct` is `gridagent_gpu_util_ratio`.
+Prometheus asks for base units in names (prometheus.io/docs/practices/naming), OpenMetrics for the unit as a
+suffix. So `temp_c` is `gridagent_gpu_temp_celsius`, and `util_pct` is `gridagent_gpu_util_ratio`.
 """
 
 from functools import lru_cache
@@ -10,7 +10,7 @@ import msgspec
 
 PREFIX = "gridagent"
 _TOTAL = "_total"
-#: End of a source's name -> (unit on the page, factor).
+#: Suffix of a source's metric -> (exported unit, factor).
 _UNITS = {
     "c": ("celsius", 1.0),
     "w": ("watts", 1.0),
@@ -100,7 +100,7 @@ _HELP = {
 
 
 class Named(msgspec.Struct, frozen=True):
-    """A metric as the page names it. `kind`: gauge, counter or unknown; `unit`: "" or the name's end."""
+    """An exported metric. `kind`: gauge, counter or unknown; `unit`: "" or the name's suffix."""
 
     name: str
     kind: str
@@ -111,7 +111,7 @@ class Named(msgspec.Struct, frozen=True):
 
 @lru_cache(maxsize=4096)
 def neutral(device_kind: str, metric: str) -> Named:
-    """The vendor-neutral name of a source's metric."""
+    """Return the vendor-neutral name of a source's metric."""
     stem = metric.removesuffix(_TOTAL)
     counted = stem != metric
     head, _, end = stem.rpartition("_")
@@ -123,10 +123,10 @@ def neutral(device_kind: str, metric: str) -> Named:
     )
 
 
-#: Metric of a GPU -> DCGM's name and unit; the value stays as it is. Names after DCGM's list of fields
-#: (github.com/NVIDIA/DCGM, dcgm_fields.h). What DCGM counts has no "_total" there, which counters of
-#: OpenMetrics must have: such a family is of type unknown. DCGM_FI_DEV_XID_ERRORS is left out: a gauge of
-#: the last number hides repeats and never clears (github.com/NVIDIA/dcgm-exporter issue 500).
+#: GPU metric -> DCGM's name and unit; the value is unchanged. Names follow DCGM's list of fields
+#: (github.com/NVIDIA/DCGM, dcgm_fields.h). DCGM's counters lack the "_total" that OpenMetrics requires, so
+#: they get the type unknown. DCGM_FI_DEV_XID_ERRORS is left out: a gauge of the last Xid hides repeats and
+#: never clears (github.com/NVIDIA/dcgm-exporter issue 500).
 DCGM = {
     "sm_clock_mhz": ("DCGM_FI_DEV_SM_CLOCK", "MHz"),
     "mem_clock_mhz": ("DCGM_FI_DEV_MEM_CLOCK", "MHz"),
@@ -160,7 +160,7 @@ DCGM = {
 
 @lru_cache(maxsize=1024)
 def dcgm(metric: str) -> Named | None:
-    """The name under which dashboards for DCGM's exporter look for a metric of a GPU."""
+    """Return the name that dcgm-exporter dashboards use for a GPU metric, if there is one."""
     if metric not in DCGM:
         return None
     name, unit = DCGM[metric]

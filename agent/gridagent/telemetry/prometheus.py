@@ -1,4 +1,4 @@
-"""The text that a Prometheus server scrapes: OpenMetrics where it asks for that, else its own format."""
+"""Render /metrics: OpenMetrics if the client asks for it, else Prometheus's text format."""
 
 import math
 import re
@@ -11,20 +11,20 @@ from gridagent.wire import NodeStatus
 
 OPENMETRICS = "application/openmetrics-text; version=1.0.0; charset=utf-8"
 PLAIN = "text/plain; version=0.0.4; charset=utf-8"
-#: Values of more devices than a node has are somebody's mistake and are not kept.
+#: More values than any real node has indicate a mistake and are dropped.
 SAMPLES_MAX = 10_000
 
-#: Longer labels are somebody's mistake; a page has thousands of them.
+#: Longer labels indicate a mistake and are truncated: a page has thousands of labels.
 LABEL_CHARS_MAX = 256
 
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,99}")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
-#: What a sample of a GPU tells of the GPU itself.
+#: The fields of a sample that identify the GPU.
 _ABOUT = ("pci", "uuid", "serial", "model")
 
 
 def wants_openmetrics(accept: str) -> bool:
-    """Whether a reader's Accept header asks for OpenMetrics at least as much as for plain text."""
+    """Return whether an Accept header ranks OpenMetrics at least as high as plain text."""
     openmetrics = plain = 0.0
     for choice in accept.lower().split(","):
         kind, *parameters = (part.strip() for part in choice.split(";"))
@@ -46,16 +46,16 @@ def _weight(text: str) -> float:
 
 
 class Samples:
-    """The newest value of every metric of every device that passed by."""
+    """The latest value of every metric of every device."""
 
     def __init__(self) -> None:
         self._values: dict[str, dict[str, float]] = {}  #: device -> metric -> value
         self._about: dict[str, dict[str, str]] = {}
-        self._heard_s: dict[str, dict[str, float]] = {}  #: likewise -> when, by the monotonic clock
+        self._heard_s: dict[str, dict[str, float]] = {}  #: device -> metric -> monotonic time received
         self._count = 0
 
     def take(self, v: Mapping[str, Any]) -> None:
-        """Keeps the values of one `sample` record; a null takes the old value away."""
+        """Store the values of one `sample` record; a null deletes the old value."""
         device, values = v.get("device"), v.get("v")
         if not isinstance(device, str) or not isinstance(values, dict):
             return
@@ -81,19 +81,19 @@ class Samples:
             about.update({name: text for name in _ABOUT if isinstance(text := v.get(name), str) and text})
 
     def since(self, moment_s: float) -> dict[str, dict[str, float]]:
-        """By device, the values that were told after a moment of the monotonic clock."""
-        told = {
-            device: {name: value for name, value in its.items() if self._heard_s[device][name] > moment_s}
-            for device, its in self._values.items()
+        """Return device -> metric -> value for the values received after a monotonic time."""
+        fresh = {
+            device: {name: value for name, value in values.items() if self._heard_s[device][name] > moment_s}
+            for device, values in self._values.items()
         }
-        return {device: its for device, its in told.items() if its}
+        return {device: values for device, values in fresh.items() if values}
 
     def about(self, device: str) -> dict[str, str]:
-        """What was told of the GPU itself: its pci, uuid, serial and model, "" each where it was not."""
+        """Return a GPU's pci, uuid, serial and model; "" for each that was not reported."""
         return dict.fromkeys(_ABOUT, "") | self._about.get(device, {})
 
     def families(self, node: str) -> list["Family"]:
-        """One family a metric, in the order of names; those with DCGM's names last."""
+        """Return one family per metric, sorted by name, with the DCGM names last."""
         neutral: dict[str, Family] = {}
         dcgm: dict[str, Family] = {}
         for device, values in sorted(self._values.items(), key=lambda item: _in_order(item[0])):
@@ -104,19 +104,19 @@ class Samples:
                 if (family := neutral.get(named.name)) is None:
                     family = neutral[named.name] = Family.of(named)
                 family.add(value * named.factor, device=device)
-                if labels and (named_there := metric_names.dcgm(metric)):
-                    dcgm.setdefault(named_there.name, Family.of(named_there)).add(value, **labels)
+                if labels and (dcgm_named := metric_names.dcgm(metric)):
+                    dcgm.setdefault(dcgm_named.name, Family.of(dcgm_named)).add(value, **labels)
         return [found[name] for found in (neutral, dcgm) for name in sorted(found)]
 
     def gpus(self) -> "Family":
-        """Which GPU stands behind a device's name."""
+        """Return the info family that maps device names to physical GPUs."""
         info = Family("gridagent_gpu_info", "gauge", "Always 1; the labels say which GPU it is.")
         for device, about in sorted(self._about.items(), key=lambda item: _in_order(item[0])):
             info.add(1.0, device=device, **about)
         return info
 
     def _as_dcgm(self, device: str, node: str) -> dict[str, str]:
-        """The labels of DCGM's exporter, always all of them; none for what is no GPU."""
+        """Return dcgm-exporter's full set of labels for a GPU; {} for other devices."""
         match = _GPU.fullmatch(device)
         if match is None:
             return {}
@@ -133,7 +133,7 @@ class Samples:
 
 
 def _finite(value: object) -> float | None:
-    """A number; None for what is none, or none that can be told."""
+    """Return the value as a float, or None if it is not a finite number."""
     try:
         number = float(value) if isinstance(value, int | float) else math.nan
     except OverflowError:
@@ -142,7 +142,7 @@ def _finite(value: object) -> float | None:
 
 
 def _in_order(device: str) -> tuple[str, int, str]:
-    """gpu:9 stands before gpu:10."""
+    """Return a sort key that puts gpu:9 before gpu:10."""
     match = _GPU.fullmatch(device)
     return ("gpu", int(match[1]), "") if match else (device.partition(":")[0], -1, device)
 
@@ -152,24 +152,24 @@ class Family:
 
     def __init__(self, name: str, kind: str, text: str, unit: str = "") -> None:
         self.name, self.kind, self.text, self.unit = name, kind, text, unit
-        self.points: dict[str, float] = {}  #: labels as text -> value: no series may come twice
+        self.points: dict[str, float] = {}  #: label text -> value, so that no series appears twice
 
     @classmethod
     def of(cls, named: metric_names.Named) -> "Family":
-        """A family for this name, without values yet."""
+        """Return an empty family for this metric."""
         return cls(named.name, named.kind, named.text, named.unit)
 
     @property
     def title(self) -> str:
-        """The family's name in OpenMetrics: a counter's is without `_total`."""
+        """The family's name in OpenMetrics, where counters drop `_total`."""
         return self.name.removesuffix("_total") if self.kind == "counter" else self.name
 
     def add(self, value: float, **labels: str) -> None:
-        """Sets one value."""
+        """Set the value for these labels."""
         self.points[_labels(labels)] = value
 
     def lines(self, *, openmetrics: bool) -> list[str]:
-        """The family as text. Plain text has no units, and calls "untyped" what is of no known type."""
+        """Render the family. The plain format has no units and calls the unknown type "untyped"."""
         title = self.title if openmetrics else self.name
         kind = self.kind if openmetrics or self.kind != "unknown" else "untyped"
         head = [f"# HELP {title} {_escaped(self.text)}", f"# TYPE {title} {kind}"]
@@ -179,14 +179,14 @@ class Family:
 
 
 def render(status: NodeStatus, samples: Samples, *, openmetrics: bool) -> str:
-    """The whole page for this node."""
+    """Render the node's whole /metrics page."""
     families = [*_of_node(status), *_of_ranks(status), samples.gpus(), *samples.families(status.node)]
     lines = [line for family in _distinct(families) for line in family.lines(openmetrics=openmetrics)]
     return "\n".join([*lines, "# EOF"] if openmetrics else lines) + "\n"
 
 
 def _distinct(families: Iterable[Family]) -> Iterator[Family]:
-    """Families that have values. Where two would have one name, as a sample may wish, the first counts."""
+    """Yield the non-empty families. If a sample causes a name clash, the first family wins."""
     taken: set[str] = set()
     for family in families:
         names = {family.name, family.title}
@@ -215,19 +215,21 @@ def _of_ranks(status: NodeStatus) -> list[Family]:
     step = Family("gridagent_rank_step", "gauge", "The newest training step that the rank has finished.")
     epoch = Family("gridagent_rank_epoch", "gauge", "The job's membership in which the rank trains.")
     loss = Family("gridagent_rank_loss", "gauge", "Loss of the newest step that reported one.")
-    pace = Family(
+    duration = Family(
         "gridagent_rank_step_duration_seconds", "gauge", "Median time of the last steps.", "seconds"
     )
     up = Family("gridagent_rank_connected", "gauge", "1 while the rank's process is connected to the agent.")
-    for rank in sorted(status.ranks, key=lambda rank: rank.connected):  # the live one has the last word
+    for rank in sorted(
+        status.ranks, key=lambda rank: rank.connected
+    ):  # a connected process overwrites others
         labels = {"job": rank.job, "rank": str(rank.rank)}
         step.add(float(rank.step), **labels)
         epoch.add(float(rank.epoch), **labels)
-        pace.add(rank.step_s_median, **labels)
+        duration.add(rank.step_s_median, **labels)
         up.add(float(rank.connected), **labels)
         if rank.loss is not None:
             loss.add(rank.loss, **labels)
-    return [step, epoch, loss, pace, up]
+    return [step, epoch, loss, duration, up]
 
 
 def _labels(labels: Mapping[str, str]) -> str:
@@ -241,6 +243,6 @@ def _number(value: float) -> str:
 
 
 def _escaped(value: str) -> str:
-    """A label's value or a help as both formats want it; what is no text stays visible as "?"."""
+    """Truncate and escape a label value or help text for both formats; invalid Unicode becomes "?"."""
     value = value[:LABEL_CHARS_MAX].encode(errors="replace").decode()
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")

@@ -1,4 +1,4 @@
-"""The sources that read files, by the names that agent.toml knows."""
+"""Create telemetry sources from their names in agent.toml."""
 
 import hashlib
 import math
@@ -36,7 +36,7 @@ _SECONDS_MAX = 3600.0
 
 
 def open_files(text: str, home: Home, sysroot: str = "/") -> Polled | None:
-    """Reads `NAME?root=DIR&interval=SECONDS&deadline=SECONDS`; None if NAME is no source that reads files.
+    """Open `NAME?root=DIR&interval=SECONDS&deadline=SECONDS`; return None if NAME is not file-based.
 
     `log:FILE` also takes `as=NAME`, the name of the log in its records. Raises `ConfigError`.
     """
@@ -82,9 +82,9 @@ def _seconds(where: str, key: str, text: str) -> float:
 
 
 def open_source(text: str, home: Home, node: str, sysroot: str = "/") -> Source:
-    """The source that a `sources` entry of agent.toml names. Raises `ConfigError`.
+    """Open the source that a `sources` entry of agent.toml names. Raises `ConfigError`.
 
-    Files are read below `sysroot`, unless the entry names a root of its own.
+    Files are read below `sysroot`, unless the entry names its own root.
     """
     if (files := open_files(text, home, sysroot)) is not None:
         return files

@@ -1,7 +1,7 @@
-"""Plays a recording in place of a node's hardware, for a node that has none.
+"""Replay a recording as the telemetry of a node that lacks the hardware.
 
-Only what comes from hardware and kernel is played (`KINDS`): heartbeats and training progress are
-this agent's own. Times are shifted: a line of second t is reported t/speed seconds after the start.
+Only hardware and kernel records are replayed (`KINDS`); heartbeats and training progress come from this
+agent. A line recorded at second t is reported t/speed seconds after the start.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ TRIGGER_POLL_S = 0.2
 
 
 class Replay:
-    """One node's lines of a recording (`.jsonl` or `.jsonl.gz`), once, from `trigger` on (None: at once)."""
+    """Replays one node's lines of a `.jsonl` or `.jsonl.gz` file once, after `trigger` (if any) exists."""
 
     def __init__(self, file: Path, node: str, speed: float, trigger: Path | None) -> None:
         self._file = file
@@ -52,10 +52,10 @@ class Replay:
 
 
 def open_replay(text: str, home: Home, node: str) -> Replay:
-    """Reads `FILE?node=NAME&speed=1&start=trigger`. Raises `ConfigError`.
+    """Open `FILE?node=NAME&speed=1&start=trigger`. Raises `ConfigError`.
 
-    `node` is the name in the recording (default: this node's). With `start=trigger` the recording
-    waits until the file `replay.go` exists in the agent's home. A relative FILE lies below the home.
+    `node` is the name in the recording (default: this node's). With `start=trigger` the replay waits until
+    the file `replay.go` exists in the agent's home. A relative FILE is resolved against the home.
     """
     name, _, query = text.partition("?")
     options = dict(parse_qsl(query, keep_blank_values=True))

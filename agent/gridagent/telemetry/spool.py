@@ -1,10 +1,9 @@
-"""Everything that a node tells goes through here first: append-only segments, then the stream.
+"""The spool: every record of a node is appended to segment files before it is streamed.
 
-A segment is named after the seq of its first record. A record is handed to the kernel at once, so a
-killed agent loses none; it is flushed to the disk within `SYNC_S`, and only flushed records are
-streamed: what a reader has seen is on the disk, and its seq is never given again. When the spool is
-full its oldest segment goes, and a `gap` record says which records went; the same for records that
-the disk would not take.
+A segment is named after the seq of its first record. A record is written to the kernel at once, so a killed
+agent loses none, and fsynced within `SYNC_S`. Only fsynced records are streamed, so whatever a reader has
+seen is on disk and its seq is never reused. A full spool deletes its oldest segment and lists the lost
+records in a `gap` record; the same goes for records that could not be written.
 """
 
 import asyncio
@@ -25,7 +24,7 @@ from gridagent.wire import StreamRecord
 SYNC_S = 0.2
 RETRY_S = 1.0
 SEGMENT_BYTES = 8 << 20
-#: Records that are kept in memory while the disk refuses them.
+#: The most records kept in memory while writes fail.
 PENDING_MAX = 20_000
 READ_BYTES = 256 << 10
 
@@ -39,7 +38,7 @@ _decode_seq = msgspec.json.Decoder(_Seq).decode
 
 
 class Spool:
-    """The one writer of a spool folder, used from one event loop; `run` is a task of it."""
+    """The single writer of a spool folder. Use it from one event loop, with `run` as a task."""
 
     def __init__(
         self,
@@ -59,15 +58,15 @@ class Spool:
         self._changed = asyncio.Condition()
         self._version = 0
         self._hurried = False
-        self._dropped: tuple[int, int] | None = None  #: first and last seq that the disk did not take
-        self._fd, self._newest, self._size = -1, 0, 0  #: the newest segment and what the kernel has of it
+        self._dropped: tuple[int, int] | None = None  #: first and last seq that could not be written
+        self._fd, self._newest, self._size = -1, 0, 0  #: the newest segment and its written size
         self._segments: dict[int, int] = {}  #: first seq -> flushed bytes, oldest first
         self.seq = self._resume()  #: of the newest record
-        self._handed_seq = self.seq  #: so far the kernel has them
-        self._handed = asyncio.Event()  #: set, and replaced, when it has more
+        self._handed_seq = self.seq  #: the newest record written to the kernel
+        self._handed = asyncio.Event()  #: set and replaced whenever that advances
 
     def append(self, kind: str, v: dict[str, Any], t_unix_s: float | None = None) -> int:
-        """Takes a record over and returns its seq. Never waits, never fails."""
+        """Queue a record and return its seq. Never blocks and never fails."""
         self.seq += 1
         if t_unix_s is None or not math.isfinite(t_unix_s):
             t_unix_s = self._clock()
@@ -80,17 +79,17 @@ class Spool:
         return self.seq
 
     def hurry(self) -> None:
-        """What was taken over so far is flushed and published at once: a job waits for who reads it."""
+        """Flush and publish the queued records at once, because a stalled job is waiting for a reaction."""
         self._hurried = True
 
     async def stored(self) -> None:
-        """Returns once no end of this process can lose a record that was taken over so far."""
+        """Wait until all records appended so far would survive the death of this process."""
         wanted = self.seq
         while self._handed_seq < wanted:
             await self._handed.wait()
 
     async def run(self) -> None:
-        """Writes what is appended until it is cancelled; `close` does the rest."""
+        """Write appended records until cancelled; `close` writes the rest."""
         while True:
             await self._wake.wait()
             try:
@@ -100,9 +99,9 @@ class Spool:
                 self._wake.set()
 
     def close(self) -> None:
-        """Writes and flushes what is left, after `run` has ended."""
+        """Write and fsync the remaining records. Call it after `run` has ended."""
         if self._pending or self._fd >= 0:
-            with contextlib.suppress(OSError):  # the disk is full: nobody is left to be told
+            with contextlib.suppress(OSError):  # the disk is full, and there is nowhere left to report it
                 self._write()
                 os.fsync(self._fd)
         if self._fd >= 0:
@@ -110,9 +109,9 @@ class Spool:
             self._fd = -1
 
     async def follow(self, after: int) -> AsyncIterator[bytes]:
-        """Whole lines with a seq above `after`, many at a time; then new ones as they come, for ever.
+        """Yield batches of whole lines with a seq above `after`, then new ones as they arrive, forever.
 
-        A reader that is ahead has read another spool, which is gone: it is told everything.
+        A reader that is ahead has read an earlier, deleted spool, and is sent everything.
         """
         first, offset = self._locate(after if after <= self.seq else 0)
         while True:
@@ -129,7 +128,7 @@ class Spool:
                         await self._changed.wait()
 
     def _locate(self, after: int) -> tuple[int, int]:
-        """(segment, offset) of the first record with a seq above `after`."""
+        """Return the (segment, offset) of the first record with a seq above `after`."""
         first = max((first for first in self._segments if first <= after + 1), default=0)
         offset = 0
         if first:
@@ -147,7 +146,7 @@ class Spool:
             return chunk if chunk.endswith(b"\n") else chunk + file.readline()
 
     async def _store(self) -> None:
-        """Writes for `SYNC_S` whatever comes, then flushes and publishes it."""
+        """Write incoming records for `SYNC_S`, then fsync and publish them."""
         loop = asyncio.get_running_loop()
         end_s = loop.time() + SYNC_S
         while True:
@@ -168,7 +167,7 @@ class Spool:
         try:
             await asyncio.shield(flushing)
         finally:
-            await asyncio.wait([flushing])  # also when cancelled: `close` must not take the file away
+            await asyncio.wait([flushing])  # even if cancelled: `close` must not close the file mid-fsync
         self._segments[self._newest] = self._size
         self._trim()
         async with self._changed:
@@ -176,7 +175,7 @@ class Spool:
             self._changed.notify_all()
 
     def _write(self) -> None:
-        """Hands what is pending to the kernel, in whole records. Raises `OSError`; the rest stays pending."""
+        """Write pending records to the kernel, each whole. Raises `OSError`; the rest stays pending."""
         while self._pending:
             if self._fd < 0 or self._size >= self._segment_bytes:
                 self._open(self._pending[0][0])
@@ -199,7 +198,7 @@ class Spool:
             self._handed = asyncio.Event()
 
     def _open(self, first: int) -> None:
-        """Goes on in the segment `first`, once the one before is flushed."""
+        """Fsync the current segment and switch to the segment `first`."""
         fd = os.open(self._path(first), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
         if self._fd >= 0:
             os.fsync(self._fd)
@@ -217,7 +216,7 @@ class Spool:
             self._append_gap(first, following - 1)
 
     def _shed(self) -> None:
-        """Forgets the oldest of what the disk does not take, or not in time."""
+        """Drop the oldest pending records if the disk fails or cannot keep up."""
         while len(self._pending) > PENDING_MAX:
             last, _ = self._pending.popleft()
             self._dropped = (self._dropped[0] if self._dropped else last, last)
@@ -226,9 +225,9 @@ class Spool:
         self.append("gap", {"first": first, "last": last, "records": last - first + 1})
 
     def _resume(self) -> int:
-        """Finds what an earlier run left and returns its newest seq. Cuts a torn last line off."""
+        """Load the previous run's segments, truncate a torn last line, and return the newest seq."""
         found = (path for path in self._folder.glob("*.jsonl") if path.stem.isdecimal())
-        paths = sorted(path for path in found if path.is_file())  # a pipe of that name would never end
+        paths = sorted(path for path in found if path.is_file())  # reading a FIFO would block forever
         for path in paths:
             self._segments[int(path.stem)] = path.stat().st_size
         if not paths:

@@ -6,7 +6,7 @@ from gridagent.telemetry.gpu.source import Gpus, Timing
 
 
 class AmdSmi(Gpus):
-    """`root`: where /sys is looked for."""
+    """The AMD GPU source. `root` is the directory that contains /sys."""
 
     NAME = "amdsmi"
     LIBRARY = "AMD SMI"
@@ -18,7 +18,7 @@ class AmdSmi(Gpus):
 
 
 def open_amdsmi(rest: str, home: Home, sysroot: str) -> AmdSmi:
-    """Reads the source `amdsmi`, which takes no options. Raises `ConfigError`."""
+    """Open the source `amdsmi`, which takes no options. Raises `ConfigError`."""
     if rest:
         raise ConfigError(f"{home.config_file}: source amdsmi takes nothing after its name, not {rest!r}")
     return AmdSmi(root=sysroot, expected=home.config().gpus)

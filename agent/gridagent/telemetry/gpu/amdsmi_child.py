@@ -1,4 +1,4 @@
-"""What calls AMD SMI: `python -m gridagent.telemetry.gpu.amdsmi_child ROOT LOST_S`, see `gpu_child`."""
+"""Call AMD SMI: `python -m gridagent.telemetry.gpu.amdsmi_child ROOT LOST_S`. See `worker.py`."""
 
 import sys
 from pathlib import Path
@@ -15,9 +15,9 @@ def _start(out: Out) -> tuple[str, list[GpuReader]]:
     except (
         KeyError,
         AttributeError,
-    ) as error:  # it looks up the library and every function as it is imported
-        why = "libamd_smi.so is missing, or of another release than amdsmi"
-        raise Unusable(f"AMD SMI cannot be used: {why}: {error}") from None
+    ) as error:  # the import looks up the library and every function
+        reason = "libamd_smi.so is missing, or of another release than amdsmi"
+        raise Unusable(f"AMD SMI cannot be used: {reason}: {error}") from None
     try:
         amdsmi.amdsmi_init(amdsmi.AmdSmiInitFlags.INIT_AMD_GPUS)
         handles = amdsmi.amdsmi_get_processor_handles()

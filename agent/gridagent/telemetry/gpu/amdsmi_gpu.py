@@ -1,12 +1,12 @@
-"""Reads one GPU through AMD SMI. Only the child process does this: every call here may hang for ever.
+"""Read one GPU through AMD SMI. Only the child process does this: any call here may hang forever.
 
-A value that is not supported, not permitted or not known is None: some calls raise then, others give "N/A",
-all ones, or (lanes, limits) 0. What else goes wrong is None as well, and named in `errors`.
+An unsupported, forbidden or unknown value is None: some calls raise for it, others return "N/A", all ones, or
+(lanes, limits) 0. Any other failure also gives None and is listed in `errors`.
 
-AMD SMI has no word for a GPU that has left the bus. So the bus itself is asked first, as the kernel's driver
-does before it says "device lost from bus" (amdgpu_device.c): a device that does not answer reads as all ones.
-A GPU that sleeps is left alone: to ask it would wake it, or count all ones as errors.
-Names and units after ROCm's reference of amdsmi (rocm.docs.amd.com/projects/amdsmi), releases 6.3 and 7.0.
+AMD SMI has no status for a GPU that has fallen off the bus. So PCI config space is read first, as the kernel
+driver does before it logs "device lost from bus" (amdgpu_device.c): an absent device reads as all ones. A
+suspended GPU is skipped, since a query would wake it or count all ones as errors. Names and units follow
+ROCm's amdsmi reference (rocm.docs.amd.com/projects/amdsmi), releases 6.3 and 7.0.
 """
 
 import ctypes
@@ -19,15 +19,15 @@ from gridagent.telemetry.gpu.worker import Answer, Identity, Value
 
 _Call = Callable[["GpuReader"], tuple[object, ...]]
 
-#: How the library says "none" in its three widths; 16 bits only where no real value is as high.
+#: The library's "no value" in its three widths; the 16-bit one only where no real value is as high.
 _NONE = ((1 << 32) - 1, (1 << 64) - 1)
 _NONE_16 = (1 << 16) - 1
-#: "This GPU, driver or user has no such value": argument, support, implementation, permission, not found,
-#: no data, no file (amdsmi_status_t).
+#: The amdsmi_status_t codes that mean "no such value": invalid argument, unsupported, not implemented, no
+#: permission, not found, no data, no file.
 _NO_SUCH_VALUE = (1, 2, 3, 10, 31, 40, 52)
-#: A limit is in W in some releases and in uW in others; none lies between.
+#: A limit is in W in some releases and in uW in others; their ranges do not overlap.
 _LIMIT_W_MAX = 100_000
-#: Transfers a second of a lane, by PCIe generation from 1 on (PCI Express Base Specification).
+#: Megatransfers per second and lane, by PCIe generation from 1 (PCI Express Base Specification).
 _MTPS = (2500, 5000, 8000, 16000, 32000, 64000)
 
 
@@ -39,13 +39,13 @@ def _temperature(sensor: str) -> _Call:
 
 
 def _margin(gpu: "GpuReader") -> tuple[object, ...]:
-    """To the critical limit, at which it slows down (Documentation/gpu/amdgpu/thermal.rst)."""
+    """Return the margin to the critical limit, where it throttles (Documentation/gpu/amdgpu/thermal.rst)."""
     now_c, critical_c = gpu.temperature("HOTSPOT", "CURRENT"), gpu.temperature("HOTSPOT", "CRITICAL")
     return (critical_c - now_c if now_c is not None and critical_c else None,)
 
 
 def _power(gpu: "GpuReader") -> tuple[object, ...]:
-    """Which of them a GPU has depends on its series."""
+    """Return the current or the average power; which one a GPU has depends on its series."""
     info = gpu.smi.amdsmi_get_power_info(gpu.handle)
     known = (
         _number(info[name], *_NONE, _NONE_16) for name in ("current_socket_power", "average_socket_power")
@@ -71,22 +71,22 @@ def _memory(gpu: "GpuReader") -> tuple[object, ...]:
 
 
 def _link(gpu: "GpuReader") -> tuple[object, ...]:
-    """Where the GPU's own table of metrics counts no replays, the driver may."""
+    """Return the PCIe link's state. If the GPU's metrics table has no replay count, query the driver."""
     info = gpu.smi.amdsmi_get_pcie_info(gpu.handle)
-    now, most = info["pcie_metric"], info["pcie_static"]
-    speeds = now["pcie_speed"], most["max_pcie_speed"]
+    current, maximum = info["pcie_metric"], info["pcie_static"]
+    speeds = current["pcie_speed"], maximum["max_pcie_speed"]
     generations = (_MTPS.index(speed) + 1 if speed in _MTPS else None for speed in speeds)
-    replays = now["pcie_replay_count"]
+    replays = current["pcie_replay_count"]
     if _number(replays, *_NONE) is None:
         (replays,) = gpu.ask(("pcie_replay_total",), _driver_replays)
-    return *generations, now["pcie_width"] or None, most["max_pcie_width"] or None, replays
+    return *generations, current["pcie_width"] or None, maximum["max_pcie_width"] or None, replays
 
 
 def _driver_replays(gpu: "GpuReader") -> tuple[object, ...]:
     return (gpu.smi.amdsmi_get_gpu_pci_replay_counter(gpu.handle),)
 
 
-#: What is read each interval: metrics of the recording format -> how.
+#: Read every interval: metric names of the recording format -> reader.
 FAST: dict[tuple[str, ...], _Call] = {
     ("temp_c",): _temperature("HOTSPOT"),
     ("temp_margin_c",): _margin,
@@ -98,7 +98,7 @@ FAST: dict[tuple[str, ...], _Call] = {
     ("util_pct",): lambda gpu: (gpu.smi.amdsmi_get_gpu_activity(gpu.handle)["gfx_activity"],),
     ("mem_used_mib", "mem_total_mib"): _memory,
 }
-#: Counted by firmware, or found by a look at every process of the node.
+#: Read less often: counted by firmware, or found by scanning every process of the node.
 SLOW: dict[tuple[str, ...], _Call] = {
     ("ecc_sbe_total", "ecc_dbe_total"): lambda gpu: gpu.counted_errors(),
     ("retired_pages",): lambda gpu: (len(gpu.smi.amdsmi_get_gpu_bad_page_info(gpu.handle)),),
@@ -108,10 +108,12 @@ SLOW: dict[tuple[str, ...], _Call] = {
 
 
 class GpuReader:
-    """One GPU of this process.
+    """Reads one GPU.
 
-    `smi`: the module amdsmi; `root`: where /sys is looked for; `lost_s`: so long without an answer on the
-    bus means that it is lost. A GPU that is reset does not answer for some seconds either.
+    Args:
+        smi: The amdsmi module.
+        root: The directory that contains /sys.
+        lost_s: How long the GPU must be silent on the bus to count as lost; a reset also takes seconds.
     """
 
     def __init__(self, smi: Any, index: int, handle: Any, root: Path, lost_s: float) -> None:
@@ -120,19 +122,19 @@ class GpuReader:
         self._index, self._devices, self._lost_s = index, root / "sys/bus/pci/devices", lost_s
         self._identity = Identity()
         self._errors: dict[str, str] = {}
-        self._counting: set[int] = set()  #: the parts of the GPU that have counted errors before
+        self._counting: set[int] = set()  #: the GPU blocks that have reported error counts before
         self._mute_since_s: float | None = None
 
     def read(self, *, slow: bool) -> Answer:
-        """Asks for everything; `slow`: also for what firmware keeps."""
+        """Read the `FAST` metrics and, with `slow`, the `SLOW` ones too."""
         calls = {**FAST, **SLOW} if slow else FAST
         values: dict[str, Value] = {name: None for group in calls for name in group}
         self._errors = {}
         self._identify("pci", lambda: self.smi.amdsmi_get_gpu_device_bdf(self.handle).lower())
         if self._sleeps():
             return Answer(self._index, self._identity, values)
-        answers = self._answers()
-        if answers is False:  # nothing that the library says of it can be true, and it may take long
+        responds = self._answers()
+        if responds is False:  # the library's values would be wrong, and its calls may be slow
             now_s = time.monotonic()
             self._mute_since_s = now_s if self._mute_since_s is None else self._mute_since_s
             lost = True if now_s - self._mute_since_s >= self._lost_s else None
@@ -148,19 +150,19 @@ class GpuReader:
             none = (*_NONE, _NONE_16) if group in FAST else _NONE
             values.update(zip(group, (_number(value, *none) for value in self.ask(group, call)), strict=True))
         return Answer(
-            self._index, self._identity, values, self._errors, lost=None if answers is None else False
+            self._index, self._identity, values, self._errors, lost=None if responds is None else False
         )
 
     def temperature(self, sensor: str, metric: str) -> int | None:
-        """Degrees Celsius."""
+        """Return a temperature in degrees Celsius."""
         kind, which = self.smi.AmdSmiTemperatureType[sensor], self.smi.AmdSmiTemperatureMetric[metric]
         value = self.smi.amdsmi_get_temp_metric(self.handle, kind, which)
         return None if value in (*_NONE, _NONE_16) else value
 
     def counted_errors(self) -> tuple[object, ...]:
-        """Corrected and uncorrectable errors over all parts of the GPU; None while one that counts is silent.
+        """Return corrected and uncorrectable errors over all blocks; None while a known block is silent.
 
-        The library's own sum is 0 where nothing counts; where a part is silent once it falls, to rise again.
+        The library's own sum is 0 if nothing counts, and dips while a block is silent.
         """
         enabled = self.smi.amdsmi_get_gpu_ecc_enabled(self.handle)
         counts = {}
@@ -180,7 +182,7 @@ class GpuReader:
         return tuple(sum(count[kind] for count in counts.values()) for kind in kinds)
 
     def _sleeps(self) -> bool:
-        """Has the kernel suspended it (Documentation/ABI/testing/sysfs-devices-power)?"""
+        """Return whether the kernel has suspended it (Documentation/ABI/testing/sysfs-devices-power)."""
         try:
             status = (self._devices / self._identity.pci / "power/runtime_status").read_bytes()
         except OSError:
@@ -188,7 +190,7 @@ class GpuReader:
         return status.strip() == b"suspended"
 
     def _answers(self) -> bool | None:
-        """Does the GPU answer on the bus? None where that cannot be known. First stands who made it."""
+        """Return whether the GPU responds on the bus, by reading its vendor ID; None if unknown."""
         pci = self._identity.pci
         if not pci or not self._devices.is_dir():
             return None
@@ -201,14 +203,14 @@ class GpuReader:
             return None
 
     def ask(self, group: tuple[str, ...], call: _Call) -> tuple[object, ...]:
-        """The values of one call."""
+        """Return the values of one call, or a None for each if it fails."""
         try:
             return call(self)
         except self.smi.AmdSmiLibraryException as error:
             if error.get_error_code() not in _NO_SUCH_VALUE:
                 self._errors[group[0]] = error.get_error_info()
         except (AttributeError, KeyError, TypeError, ctypes.ArgumentError):
-            pass  # another release of amdsmi lacks that call, or calls it otherwise
+            pass  # this release of amdsmi lacks the call or has another signature
         return (None,) * len(group)
 
     def _identify(self, name: str, ask: Callable[[], str]) -> None:
@@ -216,7 +218,7 @@ class GpuReader:
             return
         try:
             text = ask()
-        except (self.smi.AmdSmiLibraryException, KeyError, ValueError):  # ValueError: no text, no number
+        except (self.smi.AmdSmiLibraryException, KeyError, ValueError):  # ValueError: undecodable value
             return
         if text != "N/A":
             setattr(self._identity, name, text)

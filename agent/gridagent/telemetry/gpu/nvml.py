@@ -8,7 +8,7 @@ from gridagent.telemetry.gpu.source import Gpus, Timing
 
 
 class Nvml(Gpus):
-    """`events`: also tells Xids."""
+    """The NVIDIA GPU source. With `events`, it also reports Xids."""
 
     NAME = "nvml"
     LIBRARY = "NVML"
@@ -21,7 +21,7 @@ class Nvml(Gpus):
 
 
 def open_nvml(rest: str, home: Home) -> Nvml:
-    """Reads the source `nvml`, which takes no options. Raises `ConfigError`."""
+    """Open the source `nvml`, which takes no options. Raises `ConfigError`."""
     if rest:
         raise ConfigError(f"{home.config_file}: source nvml takes nothing after its name, not {rest!r}")
     config = home.config()
@@ -29,6 +29,6 @@ def open_nvml(rest: str, home: Home) -> Nvml:
 
 
 def _is_kernel_log(text: str) -> bool:
-    """Whether a source hands on the kernel's own Xid lines, which say more than NVML's events."""
+    """Return whether a source forwards the kernel's Xid lines, which have more detail than NVML's events."""
     name, _, query = text.partition("?")
     return name == "kmsg" or (name.startswith("log:") and ("as", "kmsg") in parse_qsl(query))

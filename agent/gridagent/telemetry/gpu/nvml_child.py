@@ -1,4 +1,4 @@
-"""The process that calls NVML: `python -m gridagent.telemetry.gpu.nvml_child [--events]`, see `gpu_child`."""
+"""Call NVML: `python -m gridagent.telemetry.gpu.nvml_child [--events]`. See `worker.py`."""
 
 import contextlib
 import ctypes
@@ -11,14 +11,14 @@ from gridagent.telemetry.gpu.nvml_gpu import GpuReader
 from gridagent.telemetry.gpu.worker import Answer, Out, Said, Unusable, XidEvent, serve
 
 EVENT_WAIT_MS = 1000
-#: The wait for events fails at once and for ever while a GPU is lost.
+#: While a GPU is lost, every wait for events fails immediately.
 EVENT_PAUSE_S = 5.0
-#: NVML's mark for an event that concerns the whole GPU and no instance of it.
+#: NVML's instance ID for an event that concerns the whole GPU.
 _NO_INSTANCE = 0xFFFFFFFF
 
 
 class _Events(threading.Thread):
-    """Waits for Xids of the GPUs that `add` names, from the first on. A GPU joins between two waits."""
+    """Waits for Xids of the added GPUs. Starts at the first `add`; later GPUs join between two waits."""
 
     def __init__(self, nvml: Any, out: Out) -> None:
         super().__init__(daemon=True)
@@ -33,7 +33,7 @@ class _Events(threading.Thread):
 
     def run(self) -> None:
         nvml = self._nvml
-        with contextlib.suppress(OSError):  # the parent is gone, and so will be this process
+        with contextlib.suppress(OSError):  # the parent is gone, so this process will end too
             try:
                 events = nvml.nvmlEventSetCreate()
                 while True:
@@ -60,7 +60,7 @@ class _Events(threading.Thread):
             event = nvml.nvmlEventSetWait(events, EVENT_WAIT_MS)
         except nvml.NVMLError_Timeout:
             return
-        except nvml.NVMLError:  # what is wrong is told by the reads, GPU by GPU
+        except nvml.NVMLError:  # the per-GPU reads report what is wrong
             threading.Event().wait(EVENT_PAUSE_S)
             return
         mig = ""
@@ -73,7 +73,7 @@ class _Events(threading.Thread):
 
 
 class _Watched(GpuReader):
-    """A GPU whose Xids are waited for once it has been read."""
+    """A GPU that is registered for Xid events after its first read."""
 
     def __init__(self, nvml: Any, index: int, events: _Events) -> None:
         super().__init__(nvml, index)
@@ -88,7 +88,7 @@ class _Watched(GpuReader):
 
 
 def _driver(nvml: Any) -> str:
-    """The driver's version, "" where it is no text: a word for people, for which no GPU goes unread."""
+    """Return the driver's version, or "" if undecodable: it is informational and must not block reads."""
     try:
         return str(nvml.nvmlSystemGetDriverVersion())
     except UnicodeDecodeError:

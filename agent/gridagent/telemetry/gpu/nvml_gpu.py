@@ -1,7 +1,7 @@
-"""Reads one GPU through NVML. Only the child process does this: every call here may hang for ever.
+"""Read one GPU through NVML. Only the child process does this: any call here may hang forever.
 
-A value that is not supported, not permitted or not known is None. What the driver ought to know and does not
-tell ("Unknown Error", "GPU requires reset") is None as well, and named in `errors`. A lost GPU has no values.
+An unsupported, forbidden or unknown value is None. Any other driver error ("Unknown Error", "GPU requires
+reset") also gives None and is listed in `errors`. A lost GPU has no values.
 """
 
 import ctypes
@@ -14,13 +14,13 @@ from gridagent.telemetry.gpu.worker import Answer, Identity, Value
 _Call = Callable[[Any, Any], tuple[Value, ...]]
 
 MIB = 1 << 20
-#: NVML_NVLINK_MAX_LINKS; how many a GPU has is what the driver answers to.
+#: NVML_NVLINK_MAX_LINKS; a GPU's own count is found by querying link after link.
 _LINKS_MAX = 36
 _ALL_ONES = ((1 << 32) - 1, (1 << 64) - 1)  # NVML_VALUE_NOT_AVAILABLE in its two widths
 #: Names of the members of nvmlValue_t by nvmlValueType_t.
 _MEMBERS = ("dVal", "uiVal", "ulVal", "ullVal", "sllVal", "siVal", "usVal")
-#: "This GPU, driver or user has no such value": argument, support, permission, not found, function, no data,
-#: version, deprecated, not ready.
+#: The return codes that mean "no such value": invalid argument, unsupported, no permission, not found,
+#: function not found, no data, version, deprecated, not ready.
 _NO_SUCH_VALUE = (2, 3, 4, 6, 13, 21, 25, 26, 27)
 _LOST = 15  # NVML_ERROR_GPU_IS_LOST
 
@@ -54,20 +54,20 @@ def _throttle(nvml: Any, handle: Any) -> tuple[Value, ...]:
 def _memory(nvml: Any, handle: Any) -> tuple[Value, ...]:
     try:
         info = nvml.nvmlDeviceGetMemoryInfo(handle, version=nvml.nvmlMemory_v2)
-    except nvml.NVMLError_FunctionNotFound:  # driver before 510: what is reserved counts as used
+    except nvml.NVMLError_FunctionNotFound:  # driver before 510: reserved memory counts as used
         info = nvml.nvmlDeviceGetMemoryInfo(handle)
     return tuple(None if size in _ALL_ONES else size // MIB for size in (info.used, info.total))
 
 
 def _sram(nvml: Any, handle: Any) -> tuple[Value, ...]:
-    """Uncorrectable errors since boot, and whether the driver's threshold for a repair is reached."""
+    """Return uncorrectable SRAM errors since boot, and whether the driver's repair threshold is reached."""
     try:
         status = nvml.c_nvmlEccSramErrorStatus_v1_t()
-        nvml.nvmlDeviceGetSramEccErrorStatus(handle, ctypes.byref(status))  # it would hand over a copy
+        nvml.nvmlDeviceGetSramEccErrorStatus(handle, ctypes.byref(status))  # else it would pass a copy
     except nvml.NVMLError_FunctionNotFound:  # driver before 535: no threshold
         uncorrected, volatile = nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC
-        place = nvml.NVML_MEMORY_LOCATION_SRAM
-        return (nvml.nvmlDeviceGetMemoryErrorCounter(handle, uncorrected, volatile, place), None)
+        location = nvml.NVML_MEMORY_LOCATION_SRAM
+        return (nvml.nvmlDeviceGetMemoryErrorCounter(handle, uncorrected, volatile, location), None)
     return (status.volatileUncParity + status.volatileUncSecDed, status.bThresholdExceeded)
 
 
@@ -84,14 +84,14 @@ def _retired(nvml: Any, handle: Any) -> tuple[Value, ...]:
 
 
 def _dram(nvml: Any, handle: Any) -> tuple[Value, ...]:
-    """Errors of the memory beside the chip, since boot: corrected, uncorrectable."""
+    """Return the corrected and uncorrectable DRAM errors since boot."""
     kinds = (nvml.NVML_MEMORY_ERROR_TYPE_CORRECTED, nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED)
-    boot, place = nvml.NVML_VOLATILE_ECC, nvml.NVML_MEMORY_LOCATION_DRAM
-    return tuple(nvml.nvmlDeviceGetMemoryErrorCounter(handle, kind, boot, place) for kind in kinds)
+    volatile, location = nvml.NVML_VOLATILE_ECC, nvml.NVML_MEMORY_LOCATION_DRAM
+    return tuple(nvml.nvmlDeviceGetMemoryErrorCounter(handle, kind, volatile, location) for kind in kinds)
 
 
 def _held(field: int) -> _Call:
-    """Seconds, all together, in which clocks were held down for one reason."""
+    """Return a reader of the total seconds for which clocks were throttled for one reason."""
 
     def read(nvml: Any, handle: Any) -> tuple[Value, ...]:
         nanoseconds = _field(nvml, handle, field)
@@ -111,7 +111,7 @@ def _plain(function: str, *arguments: int) -> _Call:
     return lambda nvml, handle: (getattr(nvml, function)(handle, *arguments),)
 
 
-#: What is read each interval: metrics of the recording format -> how. Numbers are NVML's own.
+#: Read every interval: metric names of the recording format -> reader. Numbers are NVML's constants.
 FAST: dict[tuple[str, ...], _Call] = {
     ("temp_c",): _plain("nvmlDeviceGetTemperature", 0),
     ("temp_margin_c",): _plain("nvmlDeviceGetMarginTemperature"),
@@ -135,7 +135,7 @@ FAST: dict[tuple[str, ...], _Call] = {
     ("processes",): lambda nvml, handle: (len(nvml.nvmlDeviceGetComputeRunningProcesses(handle)),),
     ("mig_mode", "mig_mode_pending"): _mig,
 }
-#: Kept by firmware, which asking often disturbs; and what only counts, so that nothing is missed in between.
+#: Read less often: firmware values, which frequent polling disturbs, and counters, which miss nothing.
 SLOW: dict[tuple[str, ...], _Call] = {
     ("remap_corr_total", "remap_uncorr_total", "remap_pending", "remap_failed"): (
         lambda nvml, handle: tuple(nvml.nvmlDeviceGetRemappedRows(handle))
@@ -154,11 +154,11 @@ _LINK_FIELDS = {
     "nvlink_recovery_total": (59,),
 }
 _SWITCH = 2  # NVML_NVLINK_DEVICE_TYPE_SWITCH
-_RECOVERY_EVENTS = 215  # of one link, NVLink 5
+_RECOVERY_EVENTS = 215  # per link, NVLink 5
 
 
 class GpuReader:
-    """One GPU of this process. `nvml` is the module pynvml; the GPU is first touched by `read`."""
+    """Reads one GPU. `nvml` is the pynvml module; the GPU is not touched before `read`."""
 
     def __init__(self, nvml: Any, index: int) -> None:
         self._nvml = nvml
@@ -169,7 +169,7 @@ class GpuReader:
         self.identity = Identity()
 
     def read(self, *, slow: bool) -> Answer:
-        """Asks for everything; `slow`: also for what firmware keeps."""
+        """Read the `FAST` metrics and, with `slow`, the `SLOW` ones and the NVLinks too."""
         calls = {**FAST, **SLOW} if slow else FAST
         names = [name for group in calls for name in group] + (list(LINKS) if slow else [])
         values: dict[str, Value] = dict.fromkeys(names)
@@ -187,11 +187,11 @@ class GpuReader:
             if error.value == _LOST:
                 return Answer(self._index, self.identity, dict.fromkeys(names), lost=True)
             return Answer(self._index, self.identity, dict.fromkeys(names), {"handle": str(error)}, lost=None)
-        mute = self._errors and all(value is None for value in values.values())
-        return Answer(self._index, self.identity, values, self._errors, lost=None if mute else False)
+        unresponsive = self._errors and all(value is None for value in values.values())
+        return Answer(self._index, self.identity, values, self._errors, lost=None if unresponsive else False)
 
     def _ask(self, group: tuple[str, ...], call: _Call) -> tuple[Value, ...]:
-        """The values of one call. Raises NVML's error only where the GPU is lost."""
+        """Return the values of one call. Raises NVML's error only if the GPU is lost."""
         try:
             return tuple(None if value in _ALL_ONES else value for value in call(self._nvml, self.handle))
         except self._nvml.NVMLError as error:
@@ -200,22 +200,22 @@ class GpuReader:
             if error.value not in _NO_SUCH_VALUE:
                 self._errors[group[0]] = str(error)
         except (AttributeError, TypeError, ctypes.ArgumentError):
-            pass  # an older nvidia-ml-py lacks that call, or calls it otherwise
+            pass  # an older nvidia-ml-py lacks the call or has another signature
         return (None,) * len(group)
 
     def _identify(self) -> None:
         nvml, known = self._nvml, self.identity
-        asked: dict[str, Callable[[], str]] = {
+        queries: dict[str, Callable[[], str]] = {
             "pci": lambda: canonical_pci(_text(nvml.nvmlDeviceGetPciInfo(self.handle).busId)),
             "uuid": lambda: _text(nvml.nvmlDeviceGetUUID(self.handle)),
             "serial": lambda: _text(nvml.nvmlDeviceGetSerial(self.handle)),
             "model": lambda: _text(nvml.nvmlDeviceGetName(self.handle)),
         }
-        for name, ask in asked.items():
+        for name, query in queries.items():
             if getattr(known, name):
                 continue
             try:
-                setattr(known, name, ask())
+                setattr(known, name, query())
             except UnicodeDecodeError:
                 self._errors[name] = "no text"
             except nvml.NVMLError as error:
@@ -223,8 +223,11 @@ class GpuReader:
                     raise
 
     def _links(self) -> Iterator[tuple[str, Value]]:
-        """`nvlink_down` counts links that were up before, or that ought to be: where one link leads to a
-        switch all do, but between GPUs without a switch some are not wired, and "down" says nothing."""
+        """Yield the NVLink metrics. `nvlink_down` counts the links that were up before or should be.
+
+        If one link leads to a switch, all should be up. Without a switch some links are not wired, so "down"
+        alone means nothing.
+        """
         up: dict[int, bool] = {}
         for link in range(_LINKS_MAX):
             (state,) = self._ask(("nvlink_down",), _plain("nvmlDeviceGetNvLinkState", link))

@@ -1,4 +1,4 @@
-"""The parent's end of the processes that read GPUs: started, asked, left behind, never waited for."""
+"""Start, query and abandon the child processes that read GPUs, without ever waiting for their exit."""
 
 import asyncio
 import socket
@@ -14,7 +14,7 @@ _DECODER = msgspec.json.Decoder(Message)
 
 
 class ChildGone(Exception):
-    """The child has ended, or says what cannot be understood."""
+    """The child has exited or sent an invalid message."""
 
 
 class Child:
@@ -27,11 +27,11 @@ class Child:
         self._reader, self._writer = reader, writer
 
     def ask(self, request: str) -> None:
-        """Sends one request. It is small: it fits the socket also where the child does not read."""
+        """Send one request. It fits in the socket buffer even if the child does not read."""
         self._writer.write(request.encode() + b"\n")
 
     async def receive(self, until_s: float) -> Message | None:
-        """The next message; None if none comes until `until_s` (the loop's clock). Raises `ChildGone`."""
+        """Return the next message, or None at `until_s` (the loop's clock). Raises `ChildGone`."""
         try:
             async with asyncio.timeout_at(until_s):
                 line = await self._reader.readline()
@@ -40,19 +40,19 @@ class Child:
             return _DECODER.decode(line)
         except TimeoutError:
             return None
-        except (OSError, ValueError) as error:  # ValueError: a line beyond all measure, or no message
+        except (OSError, ValueError) as error:  # ValueError: an oversized line or an invalid message
             raise ChildGone(repr(error)) from None
 
     def leave(self) -> None:
-        """Kills the process and closes the socket; waits for neither."""
+        """Kill the process and close the socket, without waiting for either."""
         self.process.kill()
         self._writer.close()
 
 
 class Children:
-    """Starts children, and keeps those that were left until the kernel gives them back.
+    """Starts children and tracks abandoned ones until they can be reaped.
 
-    `command`: the module that a child runs, and its arguments.
+    `command` is the module that a child runs, with its arguments.
     """
 
     def __init__(self, command: Sequence[str]) -> None:
@@ -60,11 +60,11 @@ class Children:
         self._left: list[Child] = []
 
     async def start(self) -> Child:
-        """A new child. Raises `OSError` where none can be started."""
+        """Start a child. Raises `OSError` on failure."""
         ours, theirs = socket.socketpair()
         with theirs:
             try:
-                # stderr stays the agent's: a crash of the driver's library is said there
+                # stderr is inherited, so that a crash of the vendor's library shows in the agent's log
                 process = subprocess.Popen(
                     self._command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL, start_new_session=True
                 )
@@ -75,11 +75,11 @@ class Children:
         return Child(process, reader, writer)
 
     def abandon(self, child: Child) -> None:
-        """Leaves a child behind, whatever it does."""
+        """Kill a child without waiting for it."""
         child.leave()
         self._left.append(child)
 
     def reap(self) -> int:
-        """Collects children that have ended; how many are left."""
+        """Reap the abandoned children that have exited and return how many remain."""
         self._left = [child for child in self._left if child.process.poll() is None]
         return len(self._left)

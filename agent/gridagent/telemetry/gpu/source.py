@@ -1,15 +1,15 @@
-"""A source that reads all GPUs of a node through their vendor's library, in a child process.
+"""A source that reads all GPUs of a node through the vendor's library, in a child process.
 
-A call into the driver may never return. So each read of a GPU has a deadline; a child that misses it is
-killed and left behind (it may be beyond a signal's reach, so nobody waits for it), the GPU counts as silent
-and is asked again after pauses that grow, and a new child reads the other GPUs meanwhile. What is told:
+A call into the driver may never return, so each read has a deadline. A child that misses it is killed and
+abandoned, since it may be unkillable. That GPU counts as silent and is retried with growing pauses, while a
+new child reads the others. The source yields:
 
 * `sample` of `gpu:N`: the recording format's metrics, null where there is no value, and `lost` (1: the GPU
-  is lost). All null, `lost` too: the driver does not answer. Every `slow_s` also what firmware keeps, and
-  which GPU it is. N is the library's first number for it; it stays with the PCI address.
-* `log` of the source's name: "driver unresponsive: ...", a GPU lost or no longer listed, errors of the
-  driver; and, from NVML, Xids as the kernel prints them, where the agent reads no kernel log.
-* `note`: why the source has nothing to say (no driver, no library); it tries again by itself.
+  is lost). If all are null, `lost` too, the driver does not respond. Every `slow_s` it adds firmware
+  counters and the GPU's identity. N is the library's first index for the GPU and follows its PCI address.
+* `log` under the source's name: "driver unresponsive: ...", a GPU lost or no longer listed, driver errors;
+  and NVML's Xids in the kernel's format, if the agent reads no kernel log.
+* `note`: why the source has no data (no driver, no library); it retries by itself.
 """
 
 import asyncio
@@ -22,9 +22,9 @@ from gridagent.telemetry import Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
 from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Ready, Said, XidEvent
 
-#: A silent GPU is not asked again while so many children hang ...
+#: With this many hung children, a silent GPU is not retried.
 HUNG_MAX = 3
-#: ... and no child at all is started while so many do.
+#: With this many, no child is started at all.
 CHILDREN_MAX = 8
 _ERRORS_CHARS_MAX = 400
 _SAID_MAX = 64
@@ -32,20 +32,20 @@ _AWAY_POLL_S = 0.1
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
-    """When what is read, and how long an answer may take. Tests choose other values, users do not."""
+    """Polling intervals and timeouts. Only tests override them."""
 
     interval_s: float = 1.0
     slow_s: float = 10.0  #: between two reads of counters that firmware keeps
     read_s: float = 5.0  #: for one GPU
     start_s: float = 30.0  #: for the library's start: without NVIDIA's persistence mode it wakes every GPU
-    lost_s: float = 30.0  #: without an answer on the bus, where the library has no word for a lost GPU
+    lost_s: float = 30.0  #: silent on the bus, for a library that has no status for a lost GPU
     pause_min_s: float = 1.0
     pause_max_s: float = 60.0
-    relist_s: float = 600.0  #: while a GPU is missing; not often: the library's start touches all GPUs
+    relist_s: float = 600.0  #: while a GPU is missing; rare because the library's start touches all GPUs
 
 
 class _Pause:
-    """Doubles with every failure in a row."""
+    """An exponential backoff: doubles with each consecutive failure."""
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
@@ -62,13 +62,13 @@ class _Pause:
 
 
 class _Gpu:
-    """What is known of one GPU, over the lives of children."""
+    """The state of one GPU, kept across child processes."""
 
     def __init__(self, number: int, timing: Timing, slow_at_s: float) -> None:
         self.number = number
         self.identity = Identity()
         self.slow_at_s = slow_at_s
-        self.metrics: dict[str, None] = {}  #: what it has been asked for
+        self.metrics: dict[str, None] = {}  #: the metrics queried so far
         self.pause = _Pause(timing)
         self.silent = False
         self.lost = False
@@ -83,18 +83,18 @@ class _Gpu:
         return f"{self.device} ({self.identity.pci})" if self.identity.pci else self.device
 
     def blank(self) -> Reading:
-        """A sample without any value: unknown, also whether the GPU is lost."""
+        """Return a sample in which every value, including `lost`, is unknown."""
         return Reading("sample", {"device": self.device, "v": {**self.metrics, "lost": None}})
 
 
 class Gpus:
-    """All GPUs that `LIBRARY` lists; `expected`: how many there ought to be.
+    """Polls all GPUs that `LIBRARY` lists. Never blocks and never ends by itself.
 
-    `command` is the module that reads them, with its arguments. Never blocks, never ends by itself.
+    `command` is the module that reads them, with its arguments; `expected` is how many there should be.
     """
 
     NAME: str  #: of the source
-    LIBRARY: str  #: as people call it
+    LIBRARY: str  #: its display name
     LOST: str  #: why a GPU counts as lost
 
     def __init__(self, command: Sequence[str], expected: int, timing: Timing | None) -> None:
@@ -103,17 +103,17 @@ class Gpus:
         self._children = Children(command)
         self._child: Child | None = None
         self._pause = _Pause(self._timing)
-        self._told = ""  #: how it stands with this source, as told last
-        self._said: set[str] = set()  #: what children had to say
+        self._told = ""  #: the source's last reported state
+        self._said: set[str] = set()  #: the children's notices that were already reported
         self._known: dict[str, _Gpu] = {}  #: by PCI address
-        self._at: list[_Gpu | None] = []  #: by the library's index in the child that lives
-        self._unasked: list[int] = []  #: indices that this interval still has to ask
+        self._at: list[_Gpu | None] = []  #: by the library's index in the current child
+        self._unasked: list[int] = []  #: indices still to be polled in this interval
         self._tick_s = 0.0
-        self._identified = False  #: every GPU of this child has been
+        self._identified = False  #: whether the current child has identified every GPU
         self._relist_s = 0.0
-        self._slow_floor_s = 0.0  #: before it, a GPU that is not recognised yet may have been read
-        self._wanted_away = 0  #: by so many
-        self._away = asyncio.Event()  #: no process of this source has a GPU open
+        self._slow_floor_s = 0.0  #: earliest slow read of an unidentified GPU, which may have just had one
+        self._wanted_away = 0  #: number of callers inside `let_go`
+        self._away = asyncio.Event()  #: set while no process of this source has a GPU open
 
     async def __aiter__(self) -> AsyncIterator[Reading]:
         try:
@@ -125,9 +125,9 @@ class Gpus:
 
     @contextlib.asynccontextmanager
     async def let_go(self, limit_s: float) -> AsyncIterator[None]:
-        """No process of this source has a GPU open within the block: what resets one wants that.
+        """Keep all GPUs closed within the block, as a GPU reset requires.
 
-        Raises `TimeoutError`, e.g. where a driver that hangs does not let a process end.
+        Raises `TimeoutError`, e.g. if a hung driver keeps a process from exiting.
         """
         self._wanted_away += 1
         try:
@@ -147,11 +147,11 @@ class Gpus:
         return []
 
     def hanging(self) -> int:
-        """Processes that were left behind and still exist."""
+        """Return how many abandoned children still exist."""
         return self._children.reap()
 
     async def _turn(self) -> list[Reading]:
-        """One step: start a child, read one GPU, or wait for an event until the next interval."""
+        """Run one tick: start a child, read one GPU, or wait for an event until the next interval."""
         if self._wanted_away:
             return await self._stay_away()
         self._away.clear()
@@ -171,8 +171,8 @@ class Gpus:
             return []
         self._tick_s = max(self._tick_s + self._timing.interval_s, now_s)
         self._unasked = self._due(now_s)
-        asked = [self._at[index] for index in self._unasked]
-        return [gpu.blank() for gpu in self._known.values() if gpu not in asked]
+        polled = [self._at[index] for index in self._unasked]
+        return [gpu.blank() for gpu in self._known.values() if gpu not in polled]
 
     async def _start(self, now_s: float) -> list[Reading]:
         if now_s < self._pause.until_s or self._children.reap() >= CHILDREN_MAX:
@@ -180,23 +180,23 @@ class Gpus:
             return [gpu.blank() for gpu in self._known.values()]
         limit_s = self._timing.start_s
         until_s = now_s + limit_s
-        reads = f"the process that reads {self.LIBRARY}"
+        reader = f"the process that reads {self.LIBRARY}"
         try:
             child = self._child = await self._children.start()
             while not isinstance(message := await child.receive(until_s), Ready):
                 if message is None:
-                    said = f"driver unresponsive: {self.LIBRARY} has not started within {limit_s:g} s"
-                    return [self._log(said), *self._failed(said, _now_s())]
+                    text = f"driver unresponsive: {self.LIBRARY} has not started within {limit_s:g} s"
+                    return [self._log(text), *self._failed(text, _now_s())]
                 if isinstance(message, Failed):
                     return list(self._failed(message.text, _now_s()))
         except ChildGone as gone:
-            return list(self._failed(f"{reads} has ended: {gone}", _now_s()))
+            return list(self._failed(f"{reader} has ended: {gone}", _now_s()))
         except OSError as error:
-            return list(self._failed(f"{reads} cannot be started: {error}", _now_s()))
+            return list(self._failed(f"{reader} cannot be started: {error}", _now_s()))
         self._identified = False
         self._tick_s = _now_s()
         self._relist_s = self._tick_s + self._timing.relist_s
-        if len(self._at) != message.gpus:  # the indices have moved: find out anew which is which
+        if len(self._at) != message.gpus:  # the indices have shifted: identify the GPUs again
             self._at = [None] * message.gpus
             self._slow_floor_s = max((gpu.slow_at_s for gpu in self._known.values()), default=now_s)
         driver = f", driver {message.driver}" if message.driver else ""
@@ -208,7 +208,7 @@ class Gpus:
         return readings
 
     def _tell(self, text: str) -> Iterator[Reading]:
-        """How it stands with this source; once, and again after it was otherwise."""
+        """Report the source's state if it has changed."""
         if text != self._told:
             self._told = text
             yield self._note(text)
@@ -219,7 +219,7 @@ class Gpus:
         )
 
     def _failed(self, text: str, now_s: float) -> Iterator[Reading]:
-        """The child is of no use any more."""
+        """Abandon the child, back off, and report why."""
         self._drop_child()
         self._pause.fail(now_s)
         yield from self._tell(text)
@@ -230,11 +230,11 @@ class Gpus:
         self._child, self._unasked = None, []
 
     def _due(self, now_s: float) -> list[int]:
-        """The indices to ask now, those that were silent last; none of these while too many hang."""
+        """Return the indices to poll now. Silent GPUs come last, and not at all while too many hang."""
         may_hang = self._children.reap() < HUNG_MAX
         silent = [i for i, gpu in enumerate(self._at) if gpu is not None and gpu.silent]
-        again = [i for i in silent if may_hang and now_s >= self._silent_until_s(i)]
-        return [i for i in range(len(self._at)) if i not in silent] + again
+        retries = [i for i in silent if may_hang and now_s >= self._silent_until_s(i)]
+        return [i for i in range(len(self._at)) if i not in silent] + retries
 
     def _silent_until_s(self, index: int) -> float:
         gpu = self._at[index]
@@ -251,12 +251,12 @@ class Gpus:
         try:
             while not isinstance(message := await child.receive(until_s), Answer):
                 if message is None:
-                    said = f"{gpu} did not answer within {self._timing.read_s:g} s"
-                    return [*readings, *self._no_answer(gpu, said, _now_s())]
+                    text = f"{gpu} did not answer within {self._timing.read_s:g} s"
+                    return [*readings, *self._no_answer(gpu, text, _now_s())]
                 readings += self._unasked_for(message)
-        except ChildGone as gone:  # not of the source: the other GPUs can be read without this one
-            said = f"the process that read {gpu} has ended: {gone}"
-            return [*readings, *self._no_answer(gpu, said, _now_s())]
+        except ChildGone as gone:  # blame this GPU, not the source: the others can still be read
+            text = f"the process that read {gpu} has ended: {gone}"
+            return [*readings, *self._no_answer(gpu, text, _now_s())]
         self._pause.succeed()
         gpu = self._at[index] = self._recognised(gpu, message.identity)
         readings += self._taken(gpu, message, slow)
@@ -266,13 +266,13 @@ class Gpus:
         return readings
 
     def _new(self, index: int) -> _Gpu:
-        """A GPU of which nothing is known but the library's index."""
+        """Create the record of a GPU known only by the library's index."""
         taken = {gpu.number for gpu in [*self._known.values(), *self._at] if gpu is not None}
         number = next(n for n in [index, *range(len(taken) + 1)] if n not in taken)
         return _Gpu(number, self._timing, self._slow_floor_s)
 
     def _recognised(self, gpu: _Gpu, identity: Identity) -> _Gpu:
-        """The GPU at that PCI address: what the library calls 3 may have been 4 before one was lost."""
+        """Return the GPU at this PCI address: the library's indices shift when a GPU is lost."""
         pci = identity.pci
         if not pci:
             return gpu

@@ -1,8 +1,8 @@
-"""What a process that calls a GPU vendor's library does, whatever the vendor, and what it says to its parent.
+"""The vendor-independent main loop of a GPU reader process, and its messages to the parent.
 
-It may hang, in the kernel too: then its parent leaves it behind. It gets a connected socket as standard
-input. The parent writes "INDEX fast" or "INDEX slow" and gets an `Answer`; `XidEvent` and `Said` come
-unasked. It ends when the parent does.
+The process may hang, even in the kernel; its parent then abandons it. Its stdin is a connected socket. The
+parent writes "INDEX fast" or "INDEX slow" and gets an `Answer`; `XidEvent` and `Said` are unsolicited. The
+process ends when the parent does.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ PR_SET_PDEATHSIG = 1
 
 
 class Identity(msgspec.Struct, omit_defaults=True):
-    """Which GPU it is; "" where the driver does not tell. `pci` is "dddd:bb:dd.f", lower case."""
+    """A GPU's identity; "" where the driver reports none. `pci` is "dddd:bb:dd.f", lower case."""
 
     pci: str = ""
     uuid: str = ""
@@ -29,36 +29,36 @@ class Identity(msgspec.Struct, omit_defaults=True):
 
 
 class Answer(msgspec.Struct, tag="answer"):
-    """What one read of a GPU gave: metric -> value, and metric -> error of those that should have one."""
+    """The result of one read of a GPU: metric -> value, and metric -> error for failed queries."""
 
     gpu: int  #: the library's index
     identity: Identity
     v: dict[str, Value]
     errors: dict[str, str] = {}
-    lost: bool | None = False  #: None: nobody can say
+    lost: bool | None = False  #: None: unknown
 
 
 class Ready(msgspec.Struct, tag="ready"):
-    """The library has started: it lists `gpus` GPUs. `driver`: its version, "" where that is not told."""
+    """The library has started and lists `gpus` GPUs. `driver` is the driver's version, or ""."""
 
     gpus: int
     driver: str = ""
 
 
 class Failed(msgspec.Struct, tag="failed"):
-    """The library cannot be used, and why. The child ends."""
+    """The library cannot be used, and why. The child then exits."""
 
     text: str
 
 
 class Said(msgspec.Struct, tag="said"):
-    """Something that a person should know about this source."""
+    """A notice about this source for the operator."""
 
     text: str
 
 
 class XidEvent(msgspec.Struct, tag="xid"):
-    """An Xid, told by NVML. `mig`: the instances it concerns, as the kernel writes them, or ""."""
+    """An Xid reported by NVML. `mig`: the affected instances in the kernel's notation, or ""."""
 
     pci: str
     xid: int
@@ -69,10 +69,10 @@ Message = Ready | Failed | Said | XidEvent | Answer
 
 
 class Reader(Protocol):
-    """One GPU."""
+    """Reads one GPU."""
 
     def read(self, *, slow: bool) -> Answer:
-        """Asks for everything; `slow`: also for what firmware keeps."""
+        """Read the GPU's metrics; with `slow`, also those that firmware keeps."""
         ...
 
 
@@ -81,7 +81,7 @@ class Unusable(Exception):
 
 
 class Out:
-    """The socket to the parent; every thread writes whole lines."""
+    """The socket to the parent, shared by threads; each write is a whole line."""
 
     def __init__(self, link: socket.socket) -> None:
         self._link = link
@@ -93,9 +93,9 @@ class Out:
 
 
 def serve(start: Callable[[Out], tuple[str, Sequence[Reader]]]) -> None:
-    """Serves the parent until it closes the socket.
+    """Serve the parent until it closes the socket.
 
-    `start` starts the library and gives the driver's version and all GPUs; it may raise `Unusable`.
+    `start` initializes the library and returns the driver's version and all GPUs; it may raise `Unusable`.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     with socket.socket(fileno=0) as link, contextlib.suppress(OSError):

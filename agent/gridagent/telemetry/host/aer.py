@@ -1,7 +1,7 @@
-"""Source `aer`: PCIe errors as the kernel counts them for each device (Advanced Error Reporting).
+"""Source `aer`: the kernel's PCIe error counts for each device (Advanced Error Reporting).
 
-The kernel's ABI document `sysfs-bus-pci-devices-aer` says where: an error is counted where it was reported,
-which may be the root port and not the device that caused it.
+See the kernel's ABI document `sysfs-bus-pci-devices-aer`. An error is counted where it was reported, which
+may be the root port and not the device that caused it.
 """
 
 import re
@@ -23,7 +23,7 @@ FILES = {
 
 
 class Aer(Probe):
-    """Device `node`: the sums. Devices `pci:ADDRESS`: those that have counted an error."""
+    """Reports the sums as device `node`, and each device with errors as `pci:ADDRESS`."""
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, clock)
@@ -51,7 +51,7 @@ class Aer(Probe):
 
 
 def _count(text: str | None) -> float | None:
-    """The file's total: its line TOTAL_..., else the sum of its lines."""
+    """Return the file's TOTAL_... line, else the sum of its lines."""
     total: float | None = None
     for line in (text or "").splitlines():
         name, _, number = line.rpartition(" ")

@@ -12,7 +12,7 @@ _CONTROLLERS = "sys/devices/system/edac/mc"
 
 
 class Edac(Probe):
-    """Device `node`: the sums. Devices `dimm:CONTROLLER/DIMM`: those that have counted an error."""
+    """Reports the sums as device `node`, and each DIMM with errors as `dimm:CONTROLLER/DIMM`."""
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, clock)

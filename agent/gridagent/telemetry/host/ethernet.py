@@ -1,7 +1,7 @@
-"""Source `ethernet`: network interfaces with hardware of their own, from /sys/class/net.
+"""Source `ethernet`: physical network interfaces, from /sys/class/net.
 
-State and drops of the link are read at every turn, the rest every `SLOW_S`: a link's speed and its pause
-frames are questions to the adapter's firmware, and the statistics of many ports are many files.
+Link state and link-down counts are read on every poll, the rest every `SLOW_S`: speed and pause frames need
+queries to the adapter's firmware, and the statistics of many ports are many files.
 """
 
 import time
@@ -33,7 +33,7 @@ COUNTERS: dict[str, str] = {
 
 
 class Ethernet(Probe):
-    """Devices `nic:INTERFACE`. Bridges, tunnels and a host's virtual functions are none."""
+    """Reports devices `nic:INTERFACE`, skipping bridges, tunnels and a host's virtual functions."""
 
     INTERVAL_S = 1.0
 
@@ -43,7 +43,7 @@ class Ethernet(Probe):
         super().__init__(tree, clock)
         self._own = Tree("/", tree.source)
         self._ask = ask
-        self._next_s: dict[str, float] = {}  #: interface -> when the rest is read again
+        self._next_s: dict[str, float] = {}  #: interface -> time of its next slow read
 
     def read(self) -> list[Reading]:
         found = []
@@ -70,6 +70,6 @@ class Ethernet(Probe):
         return values
 
     def _is_own(self, folder: str) -> bool:
-        """Is it an interface of this process's network, too, and not only one of the tree that is read?"""
+        """Return whether the interface also exists in this process's network namespace."""
         address = self.tree.text(f"{folder}/address")
         return bool(address) and self._own.text(f"{folder}/address") == address

@@ -1,7 +1,7 @@
-"""What a network driver counts beyond /sys: its statistics by name, as `ethtool -S` shows them.
+"""Read the network driver statistics that /sys lacks, by name, as `ethtool -S` shows them.
 
-Asked through the ioctl SIOCETHTOOL (linux/ethtool.h: GSSET_INFO, GSTRINGS, GSTATS), which needs no privilege
-and knows the interfaces of this process's own network namespace only.
+Uses the ioctl SIOCETHTOOL (linux/ethtool.h: GSSET_INFO, GSTRINGS, GSTATS), which needs no privilege and sees
+only the interfaces of this process's network namespace.
 """
 
 import array
@@ -15,10 +15,10 @@ _SIOCETHTOOL = 0x8946
 _GSSET_INFO, _GSTRINGS, _GSTATS = 0x37, 0x1B, 0x1D
 _SS_STATS = 1
 _NAME_BYTES = 32
-#: A driver with many queues has some thousand; what is beyond is not asked for.
+#: A driver with many queues has a few thousand statistics; no more than this are requested.
 _COUNT_MAX = 1 << 15
-#: Names of pause frames by metric. A port has global pause or pause by priority, and drivers count the same
-#: frames under several names: what one name says in sum over its priorities is taken, the largest of all.
+#: Metric -> names of pause frame counters. A port has global or per-priority pause, and drivers count the
+#: same frames under several names, so each name is summed over its priorities and the largest sum is used.
 #: Sources: the kernel's documentation of mlx5 (device_drivers, ethernet, mellanox, counters); bnxt_ethtool.c.
 PAUSES: dict[str, tuple[str, ...]] = {
     f"{way}_pause_total": (
@@ -31,12 +31,12 @@ PAUSES: dict[str, tuple[str, ...]] = {
     for way in ("rx", "tx")
 }
 
-#: (interface, request) -> nothing; the answer stands in the request. Raises `OSError`.
+#: Called with (interface, request); writes the answer into the request. Raises `OSError`.
 Ask = Callable[[str, "array.array[int]"], None]
 
 
 def ask_kernel(interface: str, request: "array.array[int]") -> None:
-    """One ethtool command to the driver of an interface. Raises `OSError` where it has no answer."""
+    """Send one ethtool command to an interface's driver. Raises `OSError` on failure."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as channel:
         address, _ = request.buffer_info()
         name = interface.encode(errors="surrogateescape")[:15]
@@ -44,7 +44,7 @@ def ask_kernel(interface: str, request: "array.array[int]") -> None:
 
 
 def statistics(interface: str, ask: Ask = ask_kernel) -> dict[str, int]:
-    """The driver's statistics by name; none where it has none, or the interface is not there."""
+    """Return the driver's statistics by name; {} if it has none or the interface does not exist."""
     try:
         count = min(_size(interface, ask), _COUNT_MAX)
         names = array.array(
@@ -57,10 +57,10 @@ def statistics(interface: str, ask: Ask = ask_kernel) -> dict[str, int]:
         return {}
     texts = names.tobytes()[12:]
     numbers = struct.unpack(f"={count}Q", values.tobytes()[8:])
-    cut = (texts[at : at + _NAME_BYTES] for at in range(0, len(texts), _NAME_BYTES))
+    fields = (texts[at : at + _NAME_BYTES] for at in range(0, len(texts), _NAME_BYTES))
     return {
         text.split(b"\0")[0].decode(errors="replace").strip(): number
-        for text, number in zip(cut, numbers, strict=True)
+        for text, number in zip(fields, numbers, strict=True)
     }
 
 
@@ -72,7 +72,7 @@ def _size(interface: str, ask: Ask) -> int:
 
 
 def pauses(counted: Mapping[str, int]) -> dict[str, float | None]:
-    """The pause frames received and sent since the driver was loaded; None where it counts none."""
+    """Return the pause frames received and sent since the driver was loaded; None if not counted."""
     found: dict[str, float | None] = {}
     for metric, forms in PAUSES.items():
         families = [[n for name, n in counted.items() if re.fullmatch(form, name)] for form in forms]

@@ -1,6 +1,6 @@
 """Source `hwmon`: temperatures, fans and power supplies, from /sys/class/hwmon.
 
-Chips that another source reads better are left out. Many chips are a firmware's, so they are read slowly.
+Chips that another source reads better are skipped. Many chips are backed by firmware, so polling is slow.
 """
 
 import re
@@ -17,10 +17,10 @@ _INLET = re.compile(r"\b(inlet|ambient)\b", re.IGNORECASE)
 _TEMPERATURE = re.compile(r"temp[0-9]+_input")
 _FAN = re.compile(r"fan[0-9]+_input")
 _LABEL = re.compile(r"(in|power)[0-9]+_label")
-#: Drivers of power supplies; others are known by a mains voltage at their input.
+#: Drivers of power supplies; other supplies are recognized by a mains voltage at their input.
 _PSU_DRIVER = re.compile(r"psu|crps|cffps|pfe[13][0-9]{3}|dps[0-9]{3}|ipsps|fsp3y|fsp-3y", re.IGNORECASE)
 MAINS_V_MIN = 80.0
-#: What no sensor of a machine room measures is a driver's way to say "no value".
+#: A temperature outside this range is a driver's placeholder for "no value".
 CELSIUS_MIN, CELSIUS_MAX = -50.0, 200.0
 _ALARMS = ("lcrit_alarm", "crit_alarm", "min_alarm", "alarm")
 
@@ -32,7 +32,7 @@ class Hwmon(Probe):
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, clock)
-        self._supplies: dict[str, int] = {}  #: place of a power supply -> its number, for good
+        self._supplies: dict[str, int] = {}  #: a power supply's location -> its permanent number
 
     def read(self) -> list[Reading]:
         found: list[Reading] = []
@@ -41,7 +41,7 @@ class Hwmon(Probe):
         for number in self.tree.names(_CLASS, "hwmon"):
             folder = f"{_CLASS}/{number}"
             chip = self.tree.text(f"{folder}/name")
-            if chip is None and self.tree.has(f"{folder}/device/name"):  # as older drivers have it
+            if chip is None and self.tree.has(f"{folder}/device/name"):  # older drivers' layout
                 folder, chip = f"{folder}/device", self.tree.text(f"{folder}/device/name")
             if not chip or chip in _ELSEWHERE:
                 continue
@@ -50,7 +50,7 @@ class Hwmon(Probe):
             found += self._heat(f"hwmon:{chip[:40]}@{parent}", folder, files, node)
             if (supply := self._supply(parent, chip, folder, files)) is not None:
                 supplies[parent] = supply
-            if chip == "power_meter":  # ACPI's name for what the whole machine takes
+            if chip == "power_meter":  # ACPI's meter for the whole machine
                 node["in_w"] = self.tree.number(f"{folder}/power1_average", 1e-6)
         for place, values in sorted(supplies.items()):
             index = self._supplies.setdefault(place, len(self._supplies))
@@ -84,7 +84,7 @@ class Hwmon(Probe):
         if speeds:
             values["fan_min_rpm"] = min(_known(*speeds), default=None)
         if power := next((name for name in ("power1_input", "power1_average") if name in files), None):
-            values["power_w"] = self.tree.number(f"{folder}/{power}", 1e-6)  # further ones may be parts of it
+            values["power_w"] = self.tree.number(f"{folder}/{power}", 1e-6)  # power2 etc. may be parts of it
         return [sample(device, values, sensor=hottest[1] if hottest else "")] if values else []
 
     def _celsius(self, name: str) -> float | None:
@@ -92,7 +92,7 @@ class Hwmon(Probe):
         return value / 1000 if value is not None and CELSIUS_MIN <= value / 1000 <= CELSIUS_MAX else None
 
     def _supply(self, place: str, chip: str, folder: str, files: list[str]) -> dict[str, float | None] | None:
-        """Values of a power supply's input, None if the chip is none: regulators have inputs too."""
+        """Return a power supply's input values; None for other chips (regulators have inputs too)."""
         labels = {
             (self.tree.text(f"{folder}/{name}") or "").lower(): name.removesuffix("_label")
             for name in files

@@ -1,7 +1,7 @@
 """Source `infiniband`: ports of InfiniBand and RoCE adapters, from /sys/class/infiniband.
 
-The state is read at every turn. A counter costs a command to the adapter's firmware, so counters are read
-at most every `COUNTERS_S`; a sample between has the state only.
+The state is read on every poll. Each counter costs a command to the adapter's firmware, so counters are read
+at most every `COUNTERS_S`; the samples in between have only the state.
 """
 
 import time
@@ -13,7 +13,7 @@ from gridagent.telemetry.host.sysfs import Tree, sample
 
 COUNTERS_S = 10.0
 _CLASS = "sys/class/infiniband"
-#: Metric -> file in `counters`, and what one count is worth: data counts in words of four bytes.
+#: Metric -> file in `counters` and its scale: data is counted in 4-byte words.
 PORT: dict[str, tuple[str, int]] = {
     "link_downed_total": ("link_downed", 1),
     "link_error_recovery_total": ("link_error_recovery", 1),
@@ -26,7 +26,7 @@ PORT: dict[str, tuple[str, int]] = {
     "rx_bytes_total": ("port_rcv_data", 4),
     "tx_bytes_total": ("port_xmit_data", 4),
 }
-#: Metric -> files in `hw_counters` as drivers name them (mlx5, bnxt_re, irdma); those there are added up.
+#: Metric -> files in `hw_counters` as drivers name them (mlx5, bnxt_re, irdma); those present are summed.
 HARDWARE: dict[str, tuple[str, ...]] = {
     "ecn_marked_total": ("np_ecn_marked_roce_packets", "rx_ecn_marked_pkts", "RxECNMrkd"),
     "cnp_total": ("np_cnp_sent", "rp_cnp_handled", "tx_cnp_pkts", "rx_cnp_pkts", "cnpSent", "cnpHandled"),
@@ -40,7 +40,7 @@ HARDWARE: dict[str, tuple[str, ...]] = {
     "resp_cqe_error_total": ("resp_cqe_error",),
     "resp_cqe_flush_error_total": ("resp_cqe_flush_error",),
 }
-#: The kernel's number of a port state -> up; 0 says that nothing changes, which is no state.
+#: The kernel's port state -> up. 0 means "no change", which is not a state.
 _UP = {"1": 0, "2": 0, "3": 0, "4": 1, "5": 1}
 
 
@@ -66,27 +66,27 @@ class InfiniBand(Probe):
         values: dict[str, float | None] = {"state": _UP.get(state)}
         if self.clock() >= self._next_s.get(folder, 0.0):
             values["rate_gbps"] = _rate(self.tree.text(f"{folder}/rate"))
-            for metric, (name, worth) in PORT.items():
-                values[metric] = self.tree.count(f"{folder}/counters/{name}", worth)
+            for metric, (name, scale) in PORT.items():
+                values[metric] = self.tree.count(f"{folder}/counters/{name}", scale)
             values.update(self._hardware(adapter, folder))
             self._next_s[folder] = self.clock() + COUNTERS_S
         return sample(f"nic:{adapter}/{port}", values)
 
     def _hardware(self, adapter: str, folder: str) -> dict[str, float | None]:
-        """Some drivers keep these counters with the port, some with the adapter."""
+        """Read `hw_counters`, which some drivers keep per port and others per adapter."""
         values: dict[str, float | None] = {}
         own, shared = f"{folder}/hw_counters", f"{_CLASS}/{adapter}/hw_counters"
         place = own if self.tree.has(own) else shared
-        there = set(self.tree.names(place))
+        present = set(self.tree.names(place))
         for metric, names in HARDWARE.items():
-            counts = [self.tree.count(f"{place}/{name}") for name in names if name in there]
+            counts = [self.tree.count(f"{place}/{name}") for name in names if name in present]
             known = [count for count in counts if count is not None]
             values[metric] = sum(known) if known and len(known) == len(counts) else None
         return values
 
 
 def _rate(text: str | None) -> float | None:
-    """Gb/s of "400 Gb/sec (4X NDR)"."""
+    """Parse the Gb/s from e.g. "400 Gb/sec (4X NDR)"."""
     try:
         return float((text or "").split(" ", 1)[0][:20])
     except ValueError:

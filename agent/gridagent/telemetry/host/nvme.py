@@ -1,6 +1,6 @@
-"""Source `nvme`: health of NVMe controllers as far as /sys has it. Wear would need commands to the drive.
+"""Source `nvme`: the health of NVMe controllers, as far as /sys shows it (wear needs drive commands).
 
-A temperature is such a command too (the kernel sends it), hence the pace.
+Reading a temperature makes the kernel send such a command too, hence the long interval.
 """
 
 from gridagent.telemetry import Reading
@@ -11,7 +11,7 @@ _CLASS = "sys/class/nvme"
 
 
 class Nvme(Probe):
-    """Devices `nvme:CONTROLLER`, named by the kernel's name, with model and serial beside the values."""
+    """Reports devices `nvme:CONTROLLER` by their kernel name, with model and serial."""
 
     INTERVAL_S = 10.0
     INTERVAL_MIN_S = 10.0
@@ -37,7 +37,7 @@ class Nvme(Probe):
         return sample(f"nvme:{name}", values, **about)
 
     def _chip(self, folder: str) -> str | None:
-        """The folder of the controller's sensor; kernels before 5.13 hang it below the PCI device."""
+        """Return the folder of the controller's sensor; kernels before 5.13 put it below the PCI device."""
         for place in (folder, f"{folder}/hwmon", f"{folder}/device/hwmon"):
             for name in self.tree.names(place, "hwmon"):
                 if self.tree.has(f"{place}/{name}/temp1_input"):

@@ -1,6 +1,6 @@
-"""Asks a probe again and again, in a thread and with a deadline: nothing that hangs reaches the event loop.
+"""Poll a probe in a thread and with a deadline, so that a hung read cannot block the event loop.
 
-The thread is a daemon's: a read that never returns holds up neither the other sources nor the agent's end.
+It is a daemon thread: a read that never returns delays neither other sources nor the agent's exit.
 """
 
 import asyncio
@@ -14,45 +14,45 @@ from gridagent.telemetry import Reading
 from gridagent.telemetry.host.sysfs import Tree, note
 
 DEADLINE_S = 5.0
-#: How long the end of a source waits for the probe to keep where it stands.
+#: How long a stopping source waits for the probe to save its position.
 CLOSE_S = 1.0
 _ERRORS_MAX = 20
 
 
 class Probe:
-    """One kind of files. `read` runs in a thread and may block; a probe has one caller at a time."""
+    """Reads one kind of file. `read` runs in a thread and may block; a probe has one caller at a time."""
 
-    INTERVAL_S = 5.0  #: between two reads, if agent.toml says nothing else
-    INTERVAL_MIN_S = 0.1  #: and never more often than this
-    KEEPS_PLACE = False  #: `taken` is to be called
-    more = False  #: after a read: there is more to be had at once
+    INTERVAL_S = 5.0  #: between two reads, unless agent.toml overrides it
+    INTERVAL_MIN_S = 0.1  #: the lower bound for that override
+    KEEPS_PLACE = False  #: whether `taken` must be called
+    more = False  #: set by a read if more data is available at once
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
         self.tree, self.clock = tree, clock
 
     def read(self) -> list[Reading]:
-        """What there is now; nothing where the node has no such hardware. May raise `OSError`."""
+        """Return the current readings; [] if the node has no such hardware. May raise `OSError`."""
         raise NotImplementedError
 
     def taken(self) -> list[Reading]:
-        """What the last read gave is in the spool. Runs in the thread, as `read` does."""
+        """Acknowledge that the last read's results are in the spool. Runs in the thread, like `read`."""
         return []
 
     def close(self) -> None:
-        """The end: keep what the next start needs."""
+        """Save what the next start needs."""
 
 
 class Polled:
-    """The source of a probe. Raises nothing that a file, or its absence, can cause."""
+    """Turns a probe into a source. Bad or missing files never raise."""
 
     def __init__(self, probe: Probe, interval_s: float | None = None, deadline_s: float = DEADLINE_S) -> None:
         self.probe, self._source = probe, probe.tree.source
         self.interval_s = max(interval_s or probe.INTERVAL_S, probe.INTERVAL_MIN_S)
         self.deadline_s = deadline_s
-        #: Returns once what was told cannot be lost any more.
+        #: Waits until the yielded readings can no longer be lost.
         self.stored: Callable[[], Awaitable[None]] = _at_once
-        self._told = False  #: what the last read gave, and nobody has been told that it is kept
-        self._metrics: dict[str, dict[str, None]] = {}  #: device -> the metrics that were told of it
+        self._told = False  #: the last read was yielded, but `taken` has not been called yet
+        self._metrics: dict[str, dict[str, None]] = {}  #: device -> its metrics reported so far
         self._errors: set[str] = set()
 
     async def __aiter__(self) -> AsyncIterator[Reading]:
@@ -68,7 +68,7 @@ class Polled:
                 if late:
                     for reading in self._hang():
                         yield reading
-                    await asyncio.wait([call])  # meanwhile it is not asked again
+                    await asyncio.wait([call])  # no new poll until it returns
                     yield note(self._source, "answers", f"answers again after {clock() - start_s:.0f} s")
                 for reading in self._result(call, late):
                     yield reading
@@ -100,12 +100,12 @@ class Polled:
 
     def _hang(self) -> Iterator[Reading]:
         path = f"/{self.probe.tree.reading}"
-        what = f"reading {path} has not returned after {self.deadline_s:g} s; all its values are unknown"
-        yield note(self._source, "hang", what, path=path, deadline_s=self.deadline_s)
+        text = f"reading {path} has not returned after {self.deadline_s:g} s; all its values are unknown"
+        yield note(self._source, "hang", text, path=path, deadline_s=self.deadline_s)
         yield from self._gone(set(self._metrics))
 
     def _result(self, call: asyncio.Future[list[Reading]], late: bool) -> Iterator[Reading]:
-        """What a read gave. After a hang its samples are left out: nobody knows how old they are."""
+        """Yield a read's results. After a hang its samples are dropped, because their age is unknown."""
         error = call.exception()
         if error is not None:
             if not isinstance(error, OSError | ValueError | ArithmeticError | LookupError):
@@ -128,17 +128,17 @@ class Polled:
         yield from self.probe.tree.troubles()
 
     def _gone(self, devices: set[str]) -> Iterator[Reading]:
-        """Once null for everything that a device had: a value that nobody can confirm is none."""
+        """Yield one all-null sample per device, so that stale values do not linger."""
         for device in sorted(devices):
             yield Reading("sample", {"device": device, "v": dict(self._metrics.pop(device))})
 
 
 async def _at_once() -> None:
-    """Where nothing is kept nothing is waited for."""
+    """Return at once: without a spool there is nothing to wait for."""
 
 
 class _Thread:
-    """Carries out calls one after the other. Needs a running loop."""
+    """Runs calls one at a time in a thread. Needs a running loop."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()
@@ -149,13 +149,13 @@ class _Thread:
         threading.Thread(target=self._run, name=f"source-{name}", daemon=True).start()
 
     def call(self, function: Callable[[], list[Reading]]) -> asyncio.Future[list[Reading]]:
-        """Starts a call; nobody can stop it."""
+        """Queue a call, which cannot be cancelled."""
         future = self._loop.create_future()
         self._calls.put((function, future))
         return future
 
     def stop(self) -> None:
-        """Ends the thread after what it is doing now."""
+        """End the thread after the calls already queued."""
         self._calls.put(None)
 
     def _run(self) -> None:

@@ -1,7 +1,7 @@
 """Source `rapl`: power of CPU packages and their memory, from energy counters in /sys/class/powercap.
 
-The counters go round within minutes to an hour, so power is known only between two readings that are near
-enough (`counters.watts`).
+The counters wrap within minutes to an hour, so power is known only between two readings that are close enough
+(`counters.watts`).
 """
 
 import re
@@ -14,7 +14,7 @@ from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import Tree, sample
 
 _CLASS = "sys/class/powercap"
-#: The prefix of the zones that are read through registers; `intel-rapl-mmio` shows the same again. AMD's too.
+#: Zones read through registers, on AMD too; `intel-rapl-mmio` duplicates them.
 _ZONE = re.compile(r"intel-rapl:[0-9]+(:[0-9]+)?")
 _PACKAGE = re.compile(r"package-([0-9]+)(?:-die-([0-9]+))?")
 
@@ -24,7 +24,7 @@ class Rapl(Probe):
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, clock)
-        self._last: dict[str, tuple[float, float]] = {}  #: zone -> when, and the counter in microjoules
+        self._last: dict[str, tuple[float, float]] = {}  #: zone -> (time, counter in microjoules)
 
     def read(self) -> list[Reading]:
         devices: dict[str, dict[str, float | None]] = {}

@@ -8,16 +8,16 @@ from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import sample
 
 _MIB = 1 << 20
-#: More file systems of a node's own are somebody's mistake and are not told of.
+#: More local file systems indicate a mistake and are not reported.
 DISKS_MAX = 64
 _MEMINFO = {"mem_total_mib": "MemTotal", "mem_avail_mib": "MemAvailable", "swap_free_mib": "SwapFree"}
 _OCTAL = re.compile(r"\\([0-7]{3})")
-#: Images of packages are full and read-only by nature.
+#: Image file systems are always full and read-only.
 _IMAGES = {"squashfs", "iso9660", "erofs"}
 
 
 class System(Probe):
-    """Device `node`, and `disk:MOUNT` for each file system on a block device; no network's."""
+    """Reports device `node`, and `disk:MOUNT` for each file system on a block device (no network mounts)."""
 
     def read(self) -> list[Reading]:
         disks = self._disks()
@@ -65,7 +65,7 @@ class System(Probe):
 
     def _disks(self) -> list[Reading]:
         found: dict[str, Reading] = {}  #: block device -> its first mount
-        # Below another root /proc/mounts is this process's view, the first process has the node's.
+        # Below another root, /proc/mounts is this process's view; PID 1 has the node's.
         mounts = "proc/mounts" if self.tree.root == self.tree.root.parent else "proc/1/mounts"
         for line in (self.tree.text(mounts) or "").splitlines():
             fields = [_OCTAL.sub(lambda match: chr(int(match[1], 8)), field) for field in line.split(" ")]

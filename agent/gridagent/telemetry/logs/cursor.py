@@ -1,5 +1,4 @@
-"""What the sources of logs have in common: how far they came is kept in the agent's home, so that a restart
-neither tells a line twice nor leaves one out."""
+"""The base of log sources: a cursor in the agent's home, so that a restart repeats and skips no line."""
 
 import os
 import time
@@ -13,14 +12,14 @@ from gridagent.telemetry import Reading
 from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import Tree, note
 
-#: What is longer is cut; the kernel cuts its own lines at about 1 kB.
+#: Longer lines are truncated; the kernel truncates its own at about 1 kB.
 LINE_BYTES_MAX = 8192
 
 P = TypeVar("P", bound=msgspec.Struct)
 
 
 class LogProbe(Probe):
-    """Reads a log on from where the last agent stopped. `cursor` is the file that says where that was."""
+    """Reads a log from where the previous agent stopped. `cursor` is the file that stores that position."""
 
     KEEPS_PLACE = True
     INTERVAL_S = 0.2
@@ -34,7 +33,7 @@ class LogProbe(Probe):
         self._refused = ""
 
     def position(self) -> msgspec.Struct | None:
-        """How far the last read came."""
+        """Return the position after the last read."""
         raise NotImplementedError
 
     def taken(self) -> list[Reading]:
@@ -45,14 +44,14 @@ class LogProbe(Probe):
         self.keep()
 
     def keep(self) -> list[Reading]:
-        """Writes down how far the spool has the log. A disk that refuses is told once, and costs no line."""
+        """Save the position that the spool has reached. A write error is reported once and loses no line."""
         if self._taken is None or self._taken == self._kept:
             return []
         part = self._cursor.with_suffix(".part")
         try:
             self._cursor.parent.mkdir(mode=0o700, exist_ok=True)
             part.write_bytes(msgspec.json.encode(self._taken))
-            os.replace(part, self._cursor)  # not flushed: after a crash of the machine lines may come twice
+            os.replace(part, self._cursor)  # not fsynced: lines may repeat after a machine crash
             self._kept = self._taken
         except OSError as error:
             if str(error) != self._refused:
@@ -62,7 +61,7 @@ class LogProbe(Probe):
         return []
 
     def kept(self, kind: type[P]) -> P | None:
-        """What an earlier agent wrote down, None if there is nothing that can be read."""
+        """Return the position that an earlier agent saved, or None if there is no readable one."""
         try:
             return msgspec.json.decode(self._cursor.read_bytes(), type=kind)
         except (OSError, msgspec.DecodeError):

@@ -1,9 +1,9 @@
-"""Source `kmsg`: the kernel's log, record by record from /dev/kmsg.
+"""Source `kmsg`: the kernel log, read record by record from /dev/kmsg.
 
-Every record has a number. Records that the kernel's ring had no room for (the read fails with EPIPE, or the
-numbers leave a gap) are told as a `note` with state `lost`. The number of the last record that was told is
-kept with the boot's id: a restarted agent goes on behind it, and after a reboot the whole log is new. The
-form of a record stands in the kernel's ABI document `dev-kmsg`.
+Records that were overwritten in the ring buffer (the read fails with EPIPE, or the sequence numbers have a
+gap) are reported as a `note` with state `lost`. The last reported sequence number is saved with the boot ID:
+a restarted agent resumes after it, and after a reboot the whole log is new. The record format is in the
+kernel's ABI document `dev-kmsg`.
 """
 
 import errno
@@ -22,36 +22,36 @@ from gridagent.telemetry.host.sysfs import Tree, note
 from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
 
 DEVICE = "dev/kmsg"
-#: An agent that was never here before tells of this time; what is older is no news. A boot's start is.
+#: Without a cursor, older records are skipped as stale. After a reboot, none are skipped.
 FIRST_S = 600.0
-#: A record older than that says so: `late_s` is its age when it was told.
+#: An older record carries `late_s`, its age when it was reported.
 LATE_S = 5.0
 RETRY_S = 10.0
-_READ_BYTES = 64 << 10  #: a record fits, or the kernel refuses with EINVAL
+_READ_BYTES = 64 << 10  #: must fit a record, or the read fails with EINVAL
 _READS_MAX = 1000
 _RECORD = re.compile(rb"[0-9]{1,4},(?P<seq>[0-9]{1,20}),(?P<usec>[0-9]{1,20}),[^;]{1,64};")
 
 
 class Position(msgspec.Struct, frozen=True):
-    """The last record that was told."""
+    """The last record that was reported."""
 
     boot: str
     seq: int
 
 
 class Kmsg(LogProbe):
-    """Records of kind `log`, source `kmsg`, as the kernel gives them (priority, number and time in front)."""
+    """Yields `log` records of source `kmsg`, unchanged (prefixed with priority, number and time)."""
 
     def __init__(self, tree: Tree, cursor: Path, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, cursor, clock)
         self._boot = boot_id(str(tree.root))
         self._fd = -1
         self._retry_s = float("-inf")
-        self._said: set[int] = set()  #: what went wrong with the device and was told
+        self._said: set[int] = set()  #: the device's errnos that were already reported
         self._rest = b""
-        self._drained_s: float | None = None  #: when there was no more to be read, last
+        self._drained_s: float | None = None  #: when a read last found nothing
         before = self.kept(Position)
-        #: None: nothing is known of what was told; -1: nothing of this boot
+        #: The last reported record. None: unknown; -1: none in this boot.
         self._seq: int | None = None
         if before is not None and before.boot and self._boot:
             self._seq = before.seq if before.boot == self._boot else -1
@@ -90,7 +90,7 @@ class Kmsg(LogProbe):
         return self._fd >= 0
 
     def _drain(self, found: list[Reading]) -> bool:
-        """Reads until there is no more for now. True: it stopped before, because it was much."""
+        """Read until nothing is left. Return True if it stopped early, at `_READS_MAX`."""
         for _ in range(_READS_MAX):
             now_s = self.clock()
             try:
@@ -99,12 +99,12 @@ class Kmsg(LogProbe):
                 self._drained_s = now_s
                 return False
             except BrokenPipeError:
-                continue  # the next record's number tells how many were lost
+                continue  # the next record's number shows how many were lost
             except OSError as error:
                 if error.errno not in self._said:
                     self._said.add(error.errno or 0)
-                    what = f"/{DEVICE} failed ({error.strerror}) and is opened again"
-                    found.append(note(self.tree.source, "failed", what))
+                    text = f"/{DEVICE} failed ({error.strerror}) and is opened again"
+                    found.append(note(self.tree.source, "failed", text))
                 self._close()
                 return False
             if not chunk:
@@ -119,11 +119,11 @@ class Kmsg(LogProbe):
         self._fd, self._rest = -1, b""
 
     def _records(self, chunk: bytes) -> Iterator[Reading]:
-        """The device gives one record a read; a pipe or file in its place whatever is there."""
+        """Split a chunk into records. The device returns one per read; a pipe or file may return any part."""
         *lines, self._rest = (self._rest + chunk).split(b"\n")
         self._rest = self._rest[:LINE_BYTES_MAX]
         for line in lines:
-            if line and not line.startswith(b" "):  # such lines are the record's fields for programs
+            if line and not line.startswith(b" "):  # indented lines hold the record's key=value fields
                 yield from self._line(line[:LINE_BYTES_MAX])
 
     def _line(self, line: bytes) -> Iterator[Reading]:
@@ -134,8 +134,8 @@ class Kmsg(LogProbe):
                 return
             if self._seq is not None and seq > self._seq + 1:
                 lost = seq - self._seq - 1
-                what = f"{lost} kernel messages before number {seq} are lost: the ring had no room for them"
-                yield note(self.tree.source, "lost", what, lost=lost)
+                text = f"{lost} kernel messages before number {seq} are lost: the ring had no room for them"
+                yield note(self.tree.source, "lost", text, lost=lost)
             self._seq = seq
             if self._first and age_s > FIRST_S:
                 return
@@ -144,8 +144,11 @@ class Kmsg(LogProbe):
         yield Reading("log", v)
 
     def _age_s(self, printed_s: float) -> float:
-        """How long ago a record was printed. The kernel's log has a clock of its own, which nothing corrects:
-        within months it may be minutes off. But no record is older than the last look that found none."""
+        """Return how long ago a record was printed.
+
+        The kernel log's clock is never corrected and may drift by minutes within months, so the age is capped
+        at the time since the last read that found nothing.
+        """
         now_s = self.clock()
-        since_look_s = math.inf if self._drained_s is None else now_s - self._drained_s
-        return min(now_s - printed_s, since_look_s)
+        since_drained_s = math.inf if self._drained_s is None else now_s - self._drained_s
+        return min(now_s - printed_s, since_drained_s)

@@ -1,9 +1,9 @@
-"""Source `log:FILE`: a log file, followed by its inode. Rotation and truncation are noticed and told.
+"""Source `log:FILE`: follow a log file by inode, and report rotation and truncation.
 
-A file that was renamed is read to its end, and a while longer: its writer learns late of the new one. A file
-that was cut off (`copytruncate`) is shorter than what was read of it, or has other bytes where the last ones
-were. How far the file was read is kept by inode, so that rotations while no agent ran lose nothing that is
-still there; what was packed meanwhile is told as lost.
+A renamed file is read to its end and for a while longer, because its writer may switch late. A truncated file
+(`copytruncate`) is shorter than the read offset or has other bytes before it. The position is saved by inode,
+so rotations while no agent ran lose nothing that still exists; files that were compressed meanwhile are
+reported as lost.
 """
 
 import errno
@@ -22,61 +22,61 @@ from gridagent.telemetry.host.sysfs import Tree, note
 from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
 
 READ_BYTES = 256 << 10
-#: How long a renamed file is read on.
+#: How long a renamed file is still followed.
 GRACE_S = 5.0
-#: So many renamed files are read on at the same time.
+#: The most renamed files that are followed at once.
 OLD_MAX = 32
 _MARK_BYTES = 32
-#: Neighbours that are looked at for the file of before.
+#: The most directory entries that are searched for a rotated file.
 _NEIGHBOURS_MAX = 4096
-#: What a rotation puts behind a file's name: a number or a date, and more where it is packed.
+#: The suffix that rotation appends: a number or a date, and an extension if compressed.
 _ROTATED = re.compile(r"[._-][0-9][0-9._-]*?(?P<packed>\.(gz|xz|zst|bz2))?")
 
 
 class Position(msgspec.Struct, frozen=True):
-    """How far a file was told. `mark`: the last bytes before, in hex; with others it is another content."""
+    """How far a file was reported. `mark`: the preceding bytes in hex, to detect replaced content."""
 
     device: int
     inode: int
     offset: Annotated[int, msgspec.Meta(ge=0)]
     mark: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2}){0,64}$")]
-    torn: bool = False  #: the line at the offset has begun before and was told, or is none of ours
-    old: "Position | None" = None  #: the file of before a rotation, to which lines may still come
+    torn: bool = False  #: the offset is inside a line that was already reported or skipped
+    old: "Position | None" = None  #: the rotated file, which may still receive lines
 
 
 class _Open:
-    """A file that is open."""
+    """An open file and its read position."""
 
     def __init__(self, descriptor: int, offset: int) -> None:
         self.descriptor, self.offset = descriptor, offset
         self.drained = self.torn = False
-        at = os.fstat(descriptor)
-        self.key = (at.st_dev, at.st_ino)
+        info = os.fstat(descriptor)
+        self.key = (info.st_dev, info.st_ino)
         self.mark = self.ending()
 
     def ending(self) -> bytes:
-        """The last bytes before the offset."""
+        """Return the last bytes before the offset."""
         length = min(self.offset, _MARK_BYTES)
         return os.pread(self.descriptor, length, self.offset - length)
 
     def cut_off(self) -> bool:
-        """Is what was read no longer there?"""
+        """Return whether the file was truncated since the last read."""
         return os.fstat(self.descriptor).st_size < self.offset or self.ending() != self.mark
 
     def rewind(self) -> None:
-        """Back to the begin: it is another content."""
+        """Start over at the beginning, because the content was replaced."""
         self.offset, self.mark, self.torn = 0, b"", False
 
     def skip(self) -> None:
-        """On to the end: what is there is not told, nor what follows of a line that has begun."""
+        """Skip to the end, and also skip the rest of an unfinished last line."""
         self.offset = os.fstat(self.descriptor).st_size
         self.mark = self.ending()
         self.torn = self.mark[-1:] not in (b"", b"\n")
 
     def lines(self, *, last: bool = False) -> list[bytes]:
-        """Whole lines from here on, at most `READ_BYTES` of them. `last`: also one without an end.
+        """Return the next whole lines, up to `READ_BYTES`. With `last`, include an unterminated one.
 
-        Of a longer line the begin is given, and nothing more: the rest must not pass for a line of its own.
+        Only the start of a longer line is returned: its rest must not be mistaken for a new line.
         """
         chunk = os.pread(self.descriptor, READ_BYTES, self.offset)
         self.drained = len(chunk) < READ_BYTES
@@ -100,7 +100,7 @@ class _Open:
 
 
 class LogFile(LogProbe):
-    """Records of kind `log` with the given source name. Without a cursor it begins at the file's end."""
+    """Yields `log` records under the given source name. Without a cursor it starts at the file's end."""
 
     INTERVAL_S = 0.5
 
@@ -110,7 +110,7 @@ class LogFile(LogProbe):
         super().__init__(tree, cursor, clock)
         self._path, self._name = path, name
         self._file: _Open | None = None
-        self._olds: list[_Open] = []  #: files of before rotations, the oldest first
+        self._olds: list[_Open] = []  #: rotated files, oldest first
         self._old_until_s = 0.0
         self._absent = False
         self._before = self.kept(Position)
@@ -129,7 +129,7 @@ class LogFile(LogProbe):
             self._begin(found)
         else:
             self._look(found)
-        self.more = not self._tell_old(found)  # in order: first the old files' lines
+        self.more = not self._tell_old(found)  # keep the order: rotated files first
         if self._file is not None and not self.more:
             self._tell(self._file, found)
             self.more = not self._file.drained
@@ -143,7 +143,7 @@ class LogFile(LogProbe):
         self._olds, self._file = [], None
 
     def _begin(self, found: list[Reading]) -> None:
-        """The first look, and every further one until the file is there."""
+        """Open the file and resume at the cursor. Called on each poll until the file exists."""
         file = self._open(self._path)
         if file is None:
             if not self._absent and not self.tree.has(self._path):
@@ -160,22 +160,22 @@ class LogFile(LogProbe):
         elif (old := self._neighbour(before)) is not None:
             self._rotate(old, found)
         else:
-            what = f"/{self._path} was replaced while no agent ran; the old one's last lines are lost"
-            found.append(note(self.tree.source, "lost", what))
+            text = f"/{self._path} was replaced while no agent ran; the old one's last lines are lost"
+            found.append(note(self.tree.source, "lost", text))
             self._olds = self._between(_changed_ns(self._cursor), found)
         if before is not None and before.old is not None and (old := self._neighbour(before.old)) is not None:
             self._olds.insert(0, old)
             self._old_until_s = self.clock() + GRACE_S
 
     def _look(self, found: list[Reading]) -> None:
-        """Is it still the same file?"""
+        """Check whether the file was rotated or truncated."""
         assert self._file is not None
         self.tree.reading = self._path
         try:
-            at = os.stat(self.tree.root / self._path)
+            info = os.stat(self.tree.root / self._path)
         except OSError:
             return  # in the middle of a rotation; what is open stays readable
-        if (at.st_dev, at.st_ino) != self._file.key:
+        if (info.st_dev, info.st_ino) != self._file.key:
             fresh = self._open(self._path)
             if fresh is not None:
                 old, self._file = self._file, fresh
@@ -190,8 +190,8 @@ class LogFile(LogProbe):
             self._tell(first, found, last=True)
             first.close()
             if not first.drained:
-                what = f"/{self._path} is rotated faster than it can be read; lines are lost"
-                found.append(note(self.tree.source, "lost", what))
+                text = f"/{self._path} is rotated faster than it can be read; lines are lost"
+                found.append(note(self.tree.source, "lost", text))
         self._old_until_s = self.clock() + GRACE_S
         old.drained = False
         found.append(
@@ -201,50 +201,50 @@ class LogFile(LogProbe):
         self._olds += self._between(os.fstat(old.descriptor).st_mtime_ns, found)
 
     def _between(self, since_ns: int, found: list[Reading]) -> list[_Open]:
-        """The files that came and were rotated unseen: beside it, by its name, written to since then."""
+        """Open the files that were created and rotated unseen: same folder and name, modified since then."""
         folder, name = os.path.split(self._path)
         known = {file.key for file in (*self._olds, self._file) if file is not None}
-        came: list[tuple[int, str]] = []
+        missed: list[tuple[int, str]] = []
         for other in self.tree.names(folder, name)[:_NEIGHBOURS_MAX]:
             path = os.path.join(folder, other)
             changed_ns, rotated = _changed_ns(self.tree.root / path), _ROTATED.fullmatch(other, len(name))
             if rotated is None or changed_ns <= since_ns:
                 continue
             if rotated["packed"]:
-                what = f"/{path} was packed before it was read: lines of it may be lost"
-                found.append(note(self.tree.source, "lost", what))
+                text = f"/{path} was packed before it was read: lines of it may be lost"
+                found.append(note(self.tree.source, "lost", text))
             else:
-                came.append((changed_ns, path))
-        if len(came) > OLD_MAX:
-            what = f"/{self._path} was rotated {len(came)} times unseen; lines of the oldest files are lost"
-            found.append(note(self.tree.source, "lost", what))
-        opened = [file for _, path in sorted(came)[-OLD_MAX:] if (file := self._open(path)) is not None]
+                missed.append((changed_ns, path))
+        if len(missed) > OLD_MAX:
+            text = f"/{self._path} was rotated {len(missed)} times unseen; lines of the oldest files are lost"
+            found.append(note(self.tree.source, "lost", text))
+        opened = [file for _, path in sorted(missed)[-OLD_MAX:] if (file := self._open(path)) is not None]
         for file in opened:
             if file.key in known:
                 file.close()
         return [file for file in opened if file.key not in known]
 
     def _tell_old(self, found: list[Reading]) -> bool:
-        """Tells what the files of before have. False: there is more of them."""
+        """Report the lines of the rotated files. Return False if they have more."""
         while self._olds:
             old = self._olds[0]
-            over = old.drained and (len(self._olds) > 1 or self.clock() >= self._old_until_s)
-            self._tell(old, found, last=over)
+            finished = old.drained and (len(self._olds) > 1 or self.clock() >= self._old_until_s)
+            self._tell(old, found, last=finished)
             if not old.drained:
                 return False
-            if over:
+            if finished:
                 self._olds.pop(0).close()
             elif len(self._olds) == 1:
-                return True  # its writer may learn late of the new one
+                return True  # its writer may not have switched yet
         return True
 
     def _told_cut_off(self, found: list[Reading]) -> None:
-        what = f"/{self._path} was cut off and is read from its begin; lines before may be lost"
-        found.append(note(self.tree.source, "truncated", what))
+        text = f"/{self._path} was cut off and is read from its begin; lines before may be lost"
+        found.append(note(self.tree.source, "truncated", text))
 
     def _tell(self, file: _Open, found: list[Reading], *, last: bool = False) -> None:
         for line in file.lines(last=last):
-            # A writer that goes on at its old offset in a file that was cut off leaves zeros before.
+            # A writer that keeps its old offset in a truncated file leaves NUL bytes before its line.
             if line := line.strip(b"\0\r")[:LINE_BYTES_MAX]:
                 found.append(Reading("log", {"source": self._name, "line": line.decode(errors="replace")}))
 
@@ -257,15 +257,15 @@ class LogFile(LogProbe):
         return True
 
     def _neighbour(self, before: Position) -> _Open | None:
-        """The file of before under another name beside it, where it was neither packed nor deleted."""
+        """Find the previous file under a new name in the same folder, unless compressed or deleted."""
         folder = os.path.dirname(self._path)
         for name in self.tree.names(folder)[:_NEIGHBOURS_MAX]:
             path = os.path.join(folder, name)
             try:
-                at = os.stat(self.tree.root / path)
+                info = os.stat(self.tree.root / path)
             except OSError:
                 continue
-            if (at.st_dev, at.st_ino) == (before.device, before.inode):
+            if (info.st_dev, info.st_ino) == (before.device, before.inode):
                 file = self._open(path)
                 if file is not None and self._resume(file, before):
                     return file
@@ -285,9 +285,9 @@ class LogFile(LogProbe):
 
 
 def _changed_ns(path: Path) -> int:
-    """When a file was last written to; 0 where it is none."""
+    """Return a regular file's mtime, or 0 for anything else."""
     try:
-        at = os.stat(path)
+        info = os.stat(path)
     except OSError:
         return 0
-    return at.st_mtime_ns if stat.S_ISREG(at.st_mode) else 0
+    return info.st_mtime_ns if stat.S_ISREG(info.st_mode) else 0
