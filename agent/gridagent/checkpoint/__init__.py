@@ -1,1 +1,1 @@
-"""The vault: a process of the agent that seals, codes, stores and reads checkpoints. It has no torch."""
+"""The checkpoint server: a torch-free child of the agent that encrypts, encodes, stores and reads them."""

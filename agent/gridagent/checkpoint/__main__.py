@@ -1,4 +1,4 @@
-"""The vault's process: HOME DESCRIPTOR, a socket that listens. It ends with its stdin, the agent's pipe."""
+"""Run the checkpoint server. Arguments: HOME and a listening socket's descriptor. Exits when stdin closes."""
 
 import contextlib
 import os
@@ -12,7 +12,7 @@ from gridagent.checkpoint.server import CheckpointServer
 from gridagent.home import Home
 
 if __name__ == "__main__":
-    # Where the kernel shares the cores out among sessions first, nice counts only within one.
+    # With autogroup scheduling, nice counts only within a session, so renice the session's group too.
     with contextlib.suppress(OSError):
         os.setsid()
         Path("/proc/self/autogroup").write_text(str(rpc.NICE))

@@ -1,6 +1,6 @@
-"""Data keys: what they seal, how they are wrapped to an escrow, and the one time that a node gets them back.
+"""Data keys: encrypt with them, wrap them for an escrow, and release them to a node for one use.
 
-Wrapping is ephemeral X25519, HKDF-SHA256 and AES-256-GCM, as HPKE's base mode is built (RFC 9180). Nonces are
+Wrapping is ephemeral X25519, HKDF-SHA256 and AES-256-GCM, modelled on HPKE's base mode (RFC 9180). Nonces are
 random: a data key serves one process for a day, far below the 2^32 uses of NIST SP 800-38D, 8.3.
 """
 
@@ -19,7 +19,7 @@ from gridagent.wire import Release, Shard, Terms
 
 KEY_BYTES = 32
 _NONCE_BYTES = 12
-#: What sealing adds: nonce and tag.
+#: The overhead of encryption: nonce and tag.
 SEAL_BYTES = _NONCE_BYTES + 16
 _OFFERS_MAX = 64
 
@@ -27,16 +27,16 @@ Bytes = bytes | bytearray | memoryview
 
 
 def seal(key: bytes, plain: Bytes, name: str, into: memoryview | None = None) -> memoryview:
-    """What opens under this name alone; at the start of `into`, if there is one."""
+    """Encrypt `plain` with `name` as associated data, into the start of `into` if given."""
     size = len(plain) + SEAL_BYTES
-    sealed = memoryview(bytearray(size)) if into is None else into[:size]
-    sealed[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
-    AESGCM(key).encrypt_into(nonce, plain, name.encode(), sealed[_NONCE_BYTES:])
-    return sealed
+    encrypted = memoryview(bytearray(size)) if into is None else into[:size]
+    encrypted[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
+    AESGCM(key).encrypt_into(nonce, plain, name.encode(), encrypted[_NONCE_BYTES:])
+    return encrypted
 
 
 def unseal(key: bytes, sealed: Bytes, name: str) -> bytes:
-    """Raises `CheckpointError`."""
+    """Decrypt and authenticate the output of `seal`. Raises `CheckpointError`."""
     view = memoryview(sealed)
     try:
         return AESGCM(key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], name.encode())
@@ -45,34 +45,34 @@ def unseal(key: bytes, sealed: Bytes, name: str) -> bytes:
 
 
 def public_of(key: X25519PrivateKey) -> str:
-    """In hexadecimal."""
+    """Return the public key in hexadecimal."""
     return key.public_key().public_bytes_raw().hex()
 
 
 def wrap(public: str, secret: bytes, purpose: str) -> str:
-    """For the holder of that key, and that purpose."""
+    """Encrypt a secret for the holder of a public key, bound to a purpose."""
     own = X25519PrivateKey.generate()
     return public_of(own) + seal(_agreed(own, public), secret, purpose).hex()
 
 
 def unwrap(key: X25519PrivateKey, wrapped: str, purpose: str) -> bytes:
-    """Raises `CheckpointError`."""
-    theirs, sealed = wrapped[: 2 * KEY_BYTES], wrapped[2 * KEY_BYTES :]
+    """Decrypt the output of `wrap`. Raises `CheckpointError` for another key or purpose."""
+    theirs, encrypted = wrapped[: 2 * KEY_BYTES], wrapped[2 * KEY_BYTES :]
     try:
-        return unseal(_agreed(key, theirs), bytes.fromhex(sealed), purpose)
+        return unseal(_agreed(key, theirs), bytes.fromhex(encrypted), purpose)
     except (CheckpointError, ValueError):
         raise CheckpointError("foreign key: it was wrapped for something else") from None
 
 
 def purpose_of(what: Shard | Terms) -> str:
-    """What a wrapped key is bound to."""
+    """Return the purpose that a wrapped key is bound to."""
     if isinstance(what, Shard):
         return f"escrow {what.order.tenant} {what.folder}"
     return f"release {msgspec.json.encode(what).decode()}"
 
 
 def check_unexpired(terms: Terms) -> None:
-    """Raises `CheckpointError`."""
+    """Raise `CheckpointError` if the release has expired."""
     if (late_s := time.time() - terms.expires_unix_s) > 0:
         raise CheckpointError(
             f"expired key: its time ended {late_s:.0f} s ago by {terms.node}'s clock; ask anew"
@@ -80,14 +80,14 @@ def check_unexpired(terms: Terms) -> None:
 
 
 class Offers:
-    """Keys of a node to which a release may be wrapped: in memory only, and gone with their first use."""
+    """A node's single-use key pairs, for which releases are wrapped. Kept in memory only."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._open: dict[str, X25519PrivateKey] = {}
 
     def make(self) -> str:
-        """A new one's public key."""
+        """Create a key pair and return its public key."""
         key = X25519PrivateKey.generate()
         self._open[public_of(key)] = key
         for old in list(self._open)[:-_OFFERS_MAX]:
@@ -95,7 +95,7 @@ class Offers:
         return public_of(key)
 
     def redeem(self, release: Release) -> list[bytes]:
-        """Each rank's data key. Raises `CheckpointError`, which says foreign, stale or expired."""
+        """Return each rank's data key. Raises `CheckpointError` for a foreign, stale or expired release."""
         terms = release.terms
         if terms.node != self._node:
             raise CheckpointError(f"foreign key: it was released to {terms.node}, and this is {self._node}")

@@ -1,4 +1,4 @@
-"""A manifest as a file: JSON, signed with its node's key (ECDSA P-256), and that key's certificates."""
+"""The manifest file: JSON signed with its node's key (ECDSA P-256), plus that key's certificates."""
 
 import hashlib
 from pathlib import Path
@@ -24,7 +24,7 @@ class _File(msgspec.Struct):
 
 
 class Signed(NamedTuple):
-    """A manifest whose signature holds. Its certificate may have expired since: checkpoints outlive those."""
+    """A manifest with a valid signature. Its certificate may have expired: checkpoints outlive them."""
 
     manifest: Manifest
     sha256: str
@@ -32,7 +32,7 @@ class Signed(NamedTuple):
 
 
 def sign(manifest: Manifest, trust: Path) -> bytes:
-    """The file. Raises `OSError`."""
+    """Return the signed file's content. Raises `OSError`."""
     key = load_pem_private_key((trust / "node.key").read_bytes(), password=None)
     assert isinstance(key, ec.EllipticCurvePrivateKey)
     body = msgspec.json.encode(manifest)
@@ -41,7 +41,7 @@ def sign(manifest: Manifest, trust: Path) -> bytes:
 
 
 def read(content: bytes, path: str, trust: Path) -> Signed:
-    """Raises `CheckpointError` unless the node that it names has signed it, to lie at this path."""
+    """Verify and parse a manifest. Raises `CheckpointError` unless its own node signed it for this path."""
     root = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
     try:
         file = msgspec.json.decode(content, type=_File)
@@ -52,7 +52,7 @@ def read(content: bytes, path: str, trust: Path) -> Signed:
         assert isinstance(key, ec.EllipticCurvePublicKey)
         key.verify(file.signature, _CONTEXT + body, ec.ECDSA(SHA256()))
         manifest, signer = msgspec.json.decode(body, type=Manifest), identity.read_peer(leaf)
-    except Exception:  # whatever damaged bytes lead to
+    except Exception:  # damaged bytes can raise almost anything
         raise CheckpointError("it is damaged, or not signed by this fleet") from None
     if (signer.role, signer.name, path) != ("node", manifest.shard.node, manifest.shard.path):
         raise CheckpointError(f"it is {manifest.shard.path}, signed by {signer}")

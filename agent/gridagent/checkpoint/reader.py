@@ -1,4 +1,4 @@
-"""A checkpoint whose keys were released to this node: each chunk from the nearest place that has it sound."""
+"""Read a checkpoint whose keys were released to this node, each chunk from its nearest intact copy."""
 
 import functools
 from collections.abc import Callable, Iterator
@@ -14,26 +14,26 @@ _MISSING = "it is missing"
 
 
 class Reader:
-    """Raises `CheckpointError`, which names every place that was tried."""
+    """Reads one checkpoint. Raises `CheckpointError`, naming every location that was tried."""
 
     def __init__(self, places: Places, release: Release, data_keys: list[bytes]) -> None:
         self.terms = release.terms
-        self.flaws: dict[str, str] = {}  #: by place: the first that was found there, made good or not
+        self.flaws: dict[str, str] = {}  #: location -> its first fault, even if another copy made up for it
         self._trust, self._sought, self._keys = places.trust, release.shards, data_keys
         self._store = functools.cache(places.at)
-        self._silent: dict[str, str] = {}  #: places that are not waited for a second time
+        self._silent: dict[str, str] = {}  #: unresponsive locations, not tried again
         self.manifests = [self._manifest(rank) for rank in range(len(release.shards))]
 
     def launch(self, rank: int) -> bytes:
-        """How it was started, as JSON."""
-        its = self.manifests[rank]
-        return keys.unseal(self._keys[rank], bytes.fromhex(its.launch), its.shard.path)
+        """Return the rank's launch spec as JSON."""
+        content = self.manifests[rank]
+        return keys.unseal(self._keys[rank], bytes.fromhex(content.launch), content.shard.path)
 
     def chunk(self, rank: int, index: int) -> bytes:
-        """As it was sealed. Whoever loads it compares its hash."""
+        """Return a decrypted chunk. The caller checks its hash."""
         keys.check_unexpired(self.terms)
-        whole, tried = self.manifests[rank], list[str]()
-        chunk, schedule = whole.chunks[index], whole.shard.order.schedule
+        content, tried = self.manifests[rank], list[str]()
+        chunk, schedule = content.chunks[index], content.shard.order.schedule
         for tier in CHECKPOINT_TIERS:
             fragments = []
             for piece in self._pieces(rank, chunk, tier, tried):
@@ -49,9 +49,9 @@ class Reader:
         )
 
     def scrub(self) -> None:
-        """Reads every copy of every chunk, not the nearest alone; `flaws` tells."""
-        for rank, whole in enumerate(self.manifests):
-            for chunk in whole.chunks:
+        """Read every copy of every chunk, not only the nearest, and record faults in `flaws`."""
+        for rank, content in enumerate(self.manifests):
+            for chunk in content.chunks:
                 keys.check_unexpired(self.terms)
                 for tier in CHECKPOINT_TIERS:
                     list(self._pieces(rank, chunk, tier, []))
@@ -62,12 +62,12 @@ class Reader:
             yield from self._read(tier, holder, path, functools.partial(keys.unseal, self._keys[rank]), tried)
 
     def _manifest(self, rank: int) -> Manifest:
-        sought, tried = self._sought[rank], list[str]()
+        wanted, tried = self._sought[rank], list[str]()
 
         def opened(content: bytes, path: str) -> Manifest:
             found, sha256, _ = manifest.read(content, path, self._trust)
             if (sha256, found.shard.checkpoint, found.shard.rank) != (
-                sought.sha256,
+                wanted.sha256,
                 self.terms.checkpoint,
                 rank,
             ):
@@ -75,26 +75,26 @@ class Reader:
             return found
 
         for tier in CHECKPOINT_TIERS:
-            for holder in sought.places.get(tier, []):
-                for found in self._read(tier, holder, sought.path, opened, tried):
+            for holder in wanted.places.get(tier, []):
+                for found in self._read(tier, holder, wanted.path, opened, tried):
                     return found
         raise CheckpointError(f"rank {rank}'s manifest is lost: {'; '.join(tried)}")
 
     def _read(
         self, tier: str, holder: Holder, path: str, opened: Callable[[bytes, str], T], tried: list[str]
     ) -> list[T]:
-        """One, or none."""
+        """Return the file, decoded by `opened`, as a one-item list; [] on failure."""
         place = "the object store" if tier == "object" else f"{tier} of {holder.node}"
-        if not (why := self._silent.get(place, "")):
+        if not (reason := self._silent.get(place, "")):
             try:
                 return [opened(self._store(tier, holder).get(path), path)]
             except FileNotFoundError:
-                why = _MISSING
+                reason = _MISSING
             except ConnectionError as error:
-                why = self._silent[place] = str(error)
+                reason = self._silent[place] = str(error)
             except (OSError, CheckpointError) as error:
-                why = str(error)
-        tried.append(f"{place}: {why}")
-        if (tier, why) != ("memory", _MISSING):  # where newer ones push it out
-            self.flaws.setdefault(place, f"{place}: {path}: {why}")
+                reason = str(error)
+        tried.append(f"{place}: {reason}")
+        if (tier, reason) != ("memory", _MISSING):  # newer checkpoints evict it from memory
+            self.flaws.setdefault(place, f"{place}: {path}: {reason}")
         return []

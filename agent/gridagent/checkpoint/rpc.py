@@ -1,4 +1,4 @@
-"""Calls to a node's vault over its Unix socket: a verb, arguments, perhaps a descriptor; then one answer."""
+"""Call a node's checkpoint server over its Unix socket: verb, arguments, optional descriptor, one reply."""
 
 import contextlib
 import os
@@ -17,11 +17,11 @@ class CheckpointError(Exception):
 
 
 class Line:
-    """One caller's connection. Raises `CheckpointError`; once a call has had no answer it is `broken`."""
+    """One client connection. Raises `CheckpointError`; it is `broken` after a call gets no reply."""
 
     def __init__(self, path: str) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
-        self.socket.setblocking(False)  # a vault that is stopped takes nobody from its backlog
+        self.socket.setblocking(False)  # connect would block on a stopped server's full backlog
         try:
             self.socket.connect(path)
         except OSError as error:
@@ -51,9 +51,9 @@ class Line:
 
 
 def give_way() -> None:
-    """For both ends: this thread, and those that it starts, leave a core that a training wants to it.
+    """Lower the CPU priority of this thread and those it starts, in favour of training. Used by both ends.
 
-    Not SCHED_IDLE: where all cores are busy, a checkpoint must still come to its end.
+    Not SCHED_IDLE: a checkpoint must finish even if all cores are busy.
     """
     with contextlib.suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, max(NICE, os.getpriority(os.PRIO_PROCESS, 0)))
@@ -61,14 +61,14 @@ def give_way() -> None:
 
 
 def send(connection: socket.socket, word: str, value: Any, files: Sequence[int] = ()) -> None:
-    """`word`: a call's verb; of an answer what went wrong, or nothing. Raises `OSError`."""
+    """Send a message. `word` is a call's verb, or a reply's error ("" if none). Raises `OSError`."""
     body = msgspec.msgpack.encode((word, value))
     socket.send_fds(connection, [len(body).to_bytes(4)], list(files))
     connection.sendall(body)
 
 
 def receive(connection: socket.socket) -> tuple[str, msgspec.Raw, list[int]]:
-    """What `send` was given. Raises `OSError`, `EOFError`."""
+    """Receive what `send` sent. Raises `OSError` or `EOFError`."""
     head, files, _, _ = socket.recv_fds(connection, 4, 1)
     body = bytearray(int.from_bytes(head))
     rest = memoryview(body)

@@ -1,4 +1,4 @@
-"""The vault's socket, and what may be asked there: by the agent, by ranks, by a sandbox."""
+"""The checkpoint server's socket, and the calls that the agent, ranks and sandboxes make on it."""
 
 import contextlib
 import mmap
@@ -24,14 +24,14 @@ _VERBS: dict[str, tuple[Callable[..., Any], Any]] = {}
 
 
 def _verb(method: Callable[..., Any]) -> Callable[..., Any]:
-    """A call's arguments are a list, of the types that the method names."""
+    """Register a method as a verb. Its arguments arrive as a list and are decoded by its type hints."""
     kinds = [kind for name, kind in get_type_hints(method).items() if name != "return"]
     _VERBS[method.__name__] = (method, tuple.__class_getitem__(tuple(kinds)))
     return method
 
 
 class CheckpointServer:
-    """What all connections have in common."""
+    """The state that all connections share."""
 
     def __init__(self, home: Home) -> None:
         self.places, self.launches = Places(home, home.config()), Launches(home.launch)
@@ -39,13 +39,13 @@ class CheckpointServer:
         self.readers: dict[str, Reader] = {}  #: by offer
 
     def serve(self, listener: socket.socket) -> None:
-        """A thread for each connection, for ever."""
+        """Accept connections forever, with one thread each."""
         while True:
             threading.Thread(target=_Caller(self, listener.accept()[0]).serve, daemon=True).start()
 
 
 class _Caller:
-    """One connection. Keys end with it: the data key that it writes under, those that it has redeemed."""
+    """One connection. Its data key and the keys that it redeemed are dropped when it closes."""
 
     def __init__(self, vault: CheckpointServer, connection: socket.socket) -> None:
         self._vault, self._places, self._connection = vault, vault.places, connection
@@ -149,7 +149,7 @@ class _Caller:
         for tier in tiers:
             try:
                 stock = Stock(self._places, tier, job)
-                if any(copy.flaw for copy in stock.copies()):  # a listing is no snapshot
+                if any(copy.flaw for copy in stock.copies()):  # a listing is not atomic: retry once
                     stock = Stock(self._places, tier, job)
             except OSError as error:
                 found.unread.append(f"{tier}: {error}")

@@ -1,7 +1,7 @@
-"""Where files of checkpoints lie: a folder, another node's folder, a bucket. All raise `OSError`.
+"""Stores for checkpoint files: a local folder, another node's folder, a bucket. All raise `OSError`.
 
-Paths are `JOB/SERIES/NODE/KEY/FILE` in each. A file appears whole or not at all, and is durable once a
-manifest has been put beside it.
+Paths are `JOB/SERIES/NODE/KEY/FILE` in each. A file appears atomically, and is durable once a manifest has
+been put in the same folder.
 """
 
 import contextlib
@@ -31,32 +31,32 @@ FILE = re.compile(
     rf"{FOLDER.pattern}/(?P<number>[0-9]{{1,18}})(\.manifest|-[0-9a-f]{{64}}(\.[0-9]{{1,3}})?)(?P<draft>\.\w+\.part)?"
 )
 FILE_BYTES_MAX = 256 << 20
-#: The agent's journal may lie on the same disk, and without that no rank can move.
+#: Space to leave free: the agent's journal may be on the same disk, and no rank can move without it.
 _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.05, 1 << 30
 _CONNECT_S = 3.0
 
 
 class Listed(NamedTuple):
-    """A file by its listing."""
+    """A file's entry in a listing."""
 
     bytes: int
     t_unix_s: float
 
 
 class Store(Protocol):
-    """Files by their paths. `str` of it says where they are."""
+    """Stores files by path. Its `str` describes the location."""
 
     def put(self, path: str, content: Bytes) -> None: ...
 
     def get(self, path: str) -> bytes: ...
 
     def listed(self, folder: str) -> dict[str, Listed]:
-        """All below it, however deep."""
+        """List all files below a folder, recursively."""
         ...
 
 
 class Folder:
-    """On this node."""
+    """A store in a folder of this node."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -83,7 +83,7 @@ class Folder:
             sync_folder(target.parent)
 
     def prepare(self, folder: str) -> None:
-        """Makes it, durably. The root's parent is not made: that would hide a disk that is not mounted."""
+        """Create a folder durably, but not the root's parent: that would hide an unmounted disk."""
         path = self.root.parent
         for name in (self.root.name, *Path(folder).parts):
             path /= name
@@ -95,24 +95,26 @@ class Folder:
 
     def get(self, path: str) -> bytes:
         with open(
-            self.root / path, "rb", opener=lambda name, how: os.open(name, how | os.O_NONBLOCK)
+            self.root / path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)
         ) as file:
             content = file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # next time, too, the disk answers
+            os.posix_fadvise(
+                file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED
+            )  # so the next read also hits the disk
             return content
 
     def listed(self, folder: str) -> dict[str, Listed]:
         found = {}
-        for where, _, names in os.walk(self.root / folder, onerror=_unless_gone):
-            below = os.path.relpath(where, self.root)
+        for directory, _, names in os.walk(self.root / folder, onerror=_unless_gone):
+            below = os.path.relpath(directory, self.root)
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
-                    its = os.lstat(f"{where}/{name}")
-                    found[f"{below}/{name}"] = Listed(its.st_size, its.st_mtime)
+                    info = os.lstat(f"{directory}/{name}")
+                    found[f"{below}/{name}"] = Listed(info.st_size, info.st_mtime)
         return found
 
     def remove(self, paths: Sequence[str]) -> None:
-        """One that is not there is no error."""
+        """Delete files; missing ones are ignored."""
         for path in paths:
             (self.root / path).unlink(missing_ok=True)
 
@@ -123,7 +125,7 @@ def _unless_gone(error: OSError) -> None:
 
 
 def _write(path: Path, content: memoryview) -> None:
-    """Past the page cache, where memory and file system allow: filling that costs more CPU than sealing."""
+    """Write and fsync, with O_DIRECT if possible: filling the page cache costs more CPU than encrypting."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         if isinstance(content.obj, mmap.mmap) and (pages := len(content) // mmap.PAGESIZE):
@@ -142,7 +144,7 @@ def _write(path: Path, content: memoryview) -> None:
 
 
 class Neighbour:
-    """A tier of another node, through its agent."""
+    """A tier of another node, accessed through its agent."""
 
     def __init__(self, holder: Holder, tier: str, trust: Path, timeout_s: float) -> None:
         self._holder, self._tier, self._trust, self._timeout_s = holder, tier, trust, timeout_s
@@ -168,20 +170,20 @@ class Neighbour:
             identity.peer_of(connection.sock, self._trust, node=self._holder.node)
             connection.sock.settimeout(self._timeout_s)
             connection.request(method, f"/v1/checkpoint/{self._tier}/{path}", body)
-            answer = connection.getresponse()
-            content = answer.read(FILE_BYTES_MAX)
-            if answer.status == 200:
+            response = connection.getresponse()
+            content = response.read(FILE_BYTES_MAX)
+            if response.status == 200:
                 return content
             text = msgspec.json.decode(content, type=Refusal).text
         except (OSError, http.client.HTTPException, identity.IdentityError, msgspec.MsgspecError) as error:
             raise ConnectionError(f"no answer: {error}") from None
         finally:
             connection.close()
-        raise (FileNotFoundError if answer.status == 404 else OSError)(text)
+        raise (FileNotFoundError if response.status == 404 else OSError)(text)
 
 
 class Bucket:
-    """Object storage by its URL. Credentials and endpoint are those of the agent's environment."""
+    """Object storage at a URL. Credentials and endpoint come from the agent's environment."""
 
     def __init__(self, url: str, timeout_s: float) -> None:
         self._url = url
@@ -191,13 +193,16 @@ class Bucket:
             from obstore.store import from_url
         except ImportError:
             raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from None
-        patience = timedelta(seconds=timeout_s)
-        plain = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")  # options replace what it says
+        timeout = timedelta(seconds=timeout_s)
+        allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in (
+            "1",
+            "true",
+        )  # client_options override it
         with _speaking():
             self._store = from_url(
                 url,
-                client_options={"timeout": patience, "allow_http": plain},
-                retry_config={"max_retries": 3, "retry_timeout": patience},
+                client_options={"timeout": timeout, "allow_http": allow_http},
+                retry_config={"max_retries": 3, "retry_timeout": timeout},
             )
 
     def __str__(self) -> str:
@@ -206,7 +211,7 @@ class Bucket:
     def put(self, path: str, content: Bytes) -> None:
         from obstore.exceptions import AlreadyExistsError
 
-        # A manifest is never replaced. One that is there is that of a try whose answer was lost.
+        # A manifest is never replaced. An existing one is from an attempt whose response was lost.
         once = path.endswith(".manifest")
         with _speaking(), contextlib.suppress(AlreadyExistsError):
             self._store.put(path, bytes(content), mode="create" if once else "overwrite", use_multipart=False)
@@ -219,10 +224,10 @@ class Bucket:
     def listed(self, folder: str) -> dict[str, Listed]:
         with _speaking():
             found = self._store.list(folder or None).collect()
-        return {its["path"]: Listed(its["size"], its["last_modified"].timestamp()) for its in found}
+        return {entry["path"]: Listed(entry["size"], entry["last_modified"].timestamp()) for entry in found}
 
     def remove(self, paths: Sequence[str]) -> None:
-        """One that is not there is no error."""
+        """Delete objects; missing ones are ignored."""
         with _speaking():
             self._store.delete(list(paths))
 
@@ -233,5 +238,5 @@ def _speaking() -> Iterator[None]:
         yield
     except FileNotFoundError:
         raise FileNotFoundError("it is not there") from None
-    except Exception as error:  # obstore has many kinds, each with pages of text
+    except Exception as error:  # obstore has many error types, each with a very long message
         raise ConnectionError(str(error).partition("\n")[0][:400]) from None

@@ -1,4 +1,4 @@
-"""A tier: stores over which chunks are spread, as they are or as k+m fragments, each sealed by itself."""
+"""Tiers: stores that hold chunks whole or as k+m erasure-coded fragments, each encrypted separately."""
 
 import functools
 import hashlib
@@ -21,35 +21,35 @@ class Places:
 
     def __init__(self, home: Home, config: AgentConfig) -> None:
         self.node, self.trust, self._config = config.node, home.trust, config
-        own = hashlib.sha256(os.fsencode(home.root.absolute())).hexdigest()[:12]
+        home_id = hashlib.sha256(os.fsencode(home.root.absolute())).hexdigest()[:12]
         disk = Path(config.snapshot_disk or home.root)
         self.own = {
             "disk": Folder(disk / "checkpoints"),
-            "memory": Folder(Path(config.snapshot_memory) / f"gridagent-{own}-checkpoints"),
+            "memory": Folder(Path(config.snapshot_memory) / f"gridagent-{home_id}-checkpoints"),
             "erasure": Folder(disk / "fragments"),
         }
 
     def here(self, tier: str) -> Folder | Bucket:
-        """Without another agent's help. Raises `OSError`."""
+        """Return the tier's store that needs no other agent. Raises `OSError`."""
         if tier == "object":
             return Bucket(self._config.checkpoint_object, self._config.checkpoint_timeout_s)
         return self.own[tier]
 
     def at(self, tier: str, holder: Holder) -> Store:
-        """Raises `OSError`."""
+        """Return a holder's store for a tier. Raises `OSError`."""
         if tier == "object" or holder.node == self.node:
             return self.here(tier)
         return Neighbour(holder, tier, self.trust, self._config.checkpoint_timeout_s)
 
 
 def path_of(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:
-    """Of what this holder has of a chunk: its seal is bound to that."""
-    stripe = [its.node for its in shard.order.stripe] if tier == "erasure" else []
+    """Return the path of this holder's copy or fragment of a chunk. Its encryption is bound to this path."""
+    stripe = [member.node for member in shard.order.stripe] if tier == "erasure" else []
     return f"{shard.folder}/{chunk.name}" + (f".{stripe.index(holder)}" if holder in stripe else "")
 
 
 def flaw_of(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[str, Listed]) -> str:
-    """What a listing shows to be wrong with it; "": nothing."""
+    """Return what a listing shows to be wrong with a chunk, or ""."""
     found = files.get(path_of(shard, chunk, tier, holder))
     if found is None:
         return "is missing"
@@ -59,7 +59,7 @@ def flaw_of(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[s
 
 
 def coder(schedule: Schedule) -> Any:
-    """Reed-Solomon over a Cauchy matrix: any k fragments will do. Raises `OSError`."""
+    """Return a Cauchy Reed-Solomon coder: any k fragments restore a chunk. Raises `OSError`."""
     with _making:
         return _coder(schedule.data, schedule.parity)
 
@@ -74,5 +74,5 @@ def _coder(data: int, parity: int) -> Any:
 
 
 def pieces_of(plain: bytes, tier: str, schedule: Schedule) -> list[Bytes]:
-    """What the holders of a tier get, in their order."""
+    """Return the piece for each holder of a tier, in their order."""
     return list(coder(schedule).encode(plain)) if tier == "erasure" else [plain]

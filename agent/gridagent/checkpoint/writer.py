@@ -1,4 +1,4 @@
-"""One rank's checkpoints on their way: out of its shared memory onto the disk, then to other tiers."""
+"""Write one rank's checkpoints from its shared memory to disk, then copy them to the other tiers."""
 
 import contextlib
 import mmap
@@ -17,27 +17,27 @@ from gridagent.checkpoint.stores import Store
 from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
-#: So many chunks are in memory at a time, for each tier. More are sealed in a burst that a short step feels.
+#: Chunks in memory at a time, per tier. More would be encrypted in a burst that slows a short step.
 THREADS = 4
-#: But the disk idles while all of them wait for their fsync, and the steps of a large state are long.
+#: More for a large state, whose steps are long: the disk idles while all threads wait in fsync.
 LARGE_THREADS, LARGE_BYTES = 8, 1 << 30
-#: Under a new key all is written anew: in no tier a chunk lies unread for ever.
+#: A data key's lifetime. A new key rewrites all chunks, so none stays unchecked in a tier forever.
 KEY_S = 86_400.0
-#: How long a rank is held up for a tier that has not taken the one before.
+#: How long a rank waits for a tier that is still copying the previous checkpoint.
 PATIENCE_S = 5.0
-#: Manifests on this node's disk that are being copied: they are not removed meanwhile.
+#: Manifests on this node's disk that are being copied, and so must not be removed.
 COPYING: list[str] = []
 
 
 class Writer:
-    """`begin`, `put` as chunks are hashed, `commit`; and again. Raises `CheckpointError`, `OSError`."""
+    """Per checkpoint: `begin`, `put` as chunks are hashed, `commit`. Raises `CheckpointError`, `OSError`."""
 
     def __init__(self, places: Places) -> None:
         self._places, self._disk = places, places.own["disk"]
         self._pool = ThreadPoolExecutor(LARGE_THREADS)
         self._shard: Shard | None = None
         self._key, self._key_until_s = b"", 0.0
-        self._born: dict[str, int] = {}  #: of the chunks of the last one that was committed
+        self._born: dict[str, int] = {}  #: digest -> `born`, for the last committed checkpoint
         self._chunks: list[Chunk] = []
         self._puts: dict[str, tuple[Chunk, Future[bool]]] = {}
         self._copies: dict[str, threading.Thread] = {}
@@ -45,7 +45,7 @@ class Writer:
         self._scratch = threading.local()
 
     def begin(self, shard: Shard, memory: memoryview) -> None:
-        """`memory` does not change until `commit` has returned."""
+        """Start a checkpoint. `memory` must not change until `commit` has returned."""
         self.abandon()
         shard, last = replace(shard, node=self._places.node), self._shard
         if last and last.order == shard.order and time.monotonic() < self._key_until_s:
@@ -58,46 +58,48 @@ class Writer:
         self._room = threading.Semaphore(LARGE_THREADS if len(memory) > LARGE_BYTES else THREADS)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
-        """Returns once there is room for the next: a rank hashes at the disk's pace, not in one burst."""
-        shard, room = self._shard, self._room
+        """Queue chunks, blocking while all slots are busy, so that a rank hashes at the disk's pace."""
+        shard, slots = self._shard, self._room
         assert shard is not None
-        for told in chunks:
-            chunk = replace(told, born=self._born.get(told.digest, shard.number))
+        for hashed in chunks:
+            chunk = replace(hashed, born=self._born.get(hashed.digest, shard.number))
             self._chunks.append(chunk)
             path = path_of(shard, chunk, "disk", shard.node)
             if path not in self._puts:
-                room.acquire()
+                slots.acquire()
                 self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
-                put.add_done_callback(lambda _: room.release())
+                put.add_done_callback(lambda _: slots.release())
 
     def commit(self, items: list[Item], launch: bytes, tiers: Sequence[str]) -> list[str]:
-        """Returns once it is on the disk: what went wrong when other tiers had their turn last."""
+        """Finish writing to disk and start the copies. Return the errors of the tiers' previous copies."""
         assert self._shard is not None
         try:
             new = _by_part(chunk for chunk, put in self._puts.values() if put.result())
             shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
-            whole = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
-            signed = manifest.sign(whole, self._places.trust)
+            content = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
+            signed = manifest.sign(content, self._places.trust)
             self._disk.put(shard.path, signed)
         except OSError:
             self.abandon()
             raise
-        self._born, self._puts, self._chunks = {c.digest: c.born for c in whole.chunks}, {}, []
-        late = [tier for tier in tiers if not self._pass_on(tier, whole, signed)]
+        self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
+        late = [tier for tier in tiers if not self._pass_on(tier, content, signed)]
         return [
             *(f"step {shard.step} is not in {tier}: the one before is still on its way" for tier in late),
             *filter(None, list(self._troubles.values())),
         ]
 
     def abandon(self) -> None:
-        """Takes back what was put and not committed: a disk that has run full gets its room again."""
+        """Delete the uncommitted chunks, which frees space on a disk that has filled up."""
         wait([put for _, put in self._puts.values() if not put.cancel()])
         with contextlib.suppress(OSError):
-            self._disk.remove([path for path, (its, _) in self._puts.items() if its.digest not in self._born])
+            self._disk.remove(
+                [path for path, (chunk, _) in self._puts.items() if chunk.digest not in self._born]
+            )
         self._puts, self._chunks = {}, []
 
     def close(self) -> None:
-        """Returns once all tiers have what they will get."""
+        """Abandon any open checkpoint and wait for the copies to other tiers."""
         self.abandon()
         self._pool.shutdown()
         self._memory = memoryview(b"")
@@ -105,7 +107,10 @@ class Writer:
             copy.join()
 
     def _put(self, path: str, chunk: Chunk) -> bool:
-        """False: it was there. It is read: one bad bit in a frozen layer would spoil all checkpoints."""
+        """Write a chunk; return False if it is already on disk.
+
+        An existing chunk is read back: one bad bit in a frozen layer would corrupt all checkpoints.
+        """
         with contextlib.suppress(OSError, CheckpointError):
             if chunk.digest in self._born and keys.unseal(self._key, self._disk.get(path), path):
                 return False
@@ -127,24 +132,24 @@ class Writer:
 
     def _copy(self, tier: str, whole: Manifest, signed: bytes, key: bytes) -> None:
         try:
-            why = _Spread(self._places, tier, whole, key).run(signed)
+            reason = _Spread(self._places, tier, whole, key).run(signed)
         except CheckpointError as error:
-            why, self._key_until_s = f"a chunk on this node's disk is damaged: {error}", 0.0
-        except Exception as error:  # also of a library: nobody else would tell
-            why = str(error)
+            reason, self._key_until_s = f"a chunk on this node's disk is damaged: {error}", 0.0
+        except Exception as error:  # a library's too: nothing else would report it
+            reason = str(error)
         finally:
             COPYING.remove(whole.shard.path)
-        self._troubles[tier] = why and f"step {whole.shard.step} is not whole in {tier}: {why}"
+        self._troubles[tier] = reason and f"step {whole.shard.step} is not whole in {tier}: {reason}"
 
 
 class _Spread:
-    """One shard goes to the holders of one tier. One that fails is left out; the others get theirs."""
+    """Copies one shard to the holders of one tier. A holder that fails is skipped; the others go on."""
 
     def __init__(self, places: Places, tier: str, whole: Manifest, key: bytes) -> None:
         self._disk, self._tier, self._whole, self._key = places.own["disk"], tier, whole, key
         order = whole.shard.order
         holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
-        self._stores: dict[str, Store] = {its.node: places.at(tier, its) for its in holders}
+        self._stores: dict[str, Store] = {holder.node: places.at(tier, holder) for holder in holders}
         self._lacks: dict[str, set[str]] = {}
         self._failed: dict[str, str] = {}
 
@@ -152,9 +157,9 @@ class _Spread:
         shard, chunks = self._whole.shard, {chunk.name: chunk for chunk in self._whole.chunks}
         for node, store in self._stores.items():
             try:
-                there = store.listed(shard.folder)
+                listing = store.listed(shard.folder)
                 self._lacks[node] = {
-                    n for n, c in chunks.items() if flaw_of(shard, c, self._tier, node, there)
+                    n for n, c in chunks.items() if flaw_of(shard, c, self._tier, node, listing)
                 }
             except OSError as error:
                 self._failed[node] = f"{store}: {error}"
