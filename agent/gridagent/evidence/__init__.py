@@ -1,7 +1,7 @@
-"""Evidence of a node before anything destroys it: what is gathered, packed and handed out.
+"""Collect a node's diagnostics into an archive before anything destroys them.
 
-A collection runs in a child process of its own (`python -m gridagent.evidence`): what hangs in a driver, or
-needs much memory, harms no agent. The child is told an `Order` on stdin and prints an `Outcome`.
+A collection runs in a child process (`python -m gridagent.evidence`), so that a driver hang or high memory
+use cannot harm the agent. The child reads an `Order` from stdin and prints an `Outcome`.
 """
 
 from typing import Any
@@ -10,13 +10,13 @@ import msgspec
 
 from gridagent.wire import EvidenceItem
 
-#: Uncompressed bytes of a whole archive, and how long its spool goes back.
+#: The limit on an archive's uncompressed size, and how far back its spool excerpt goes.
 BYTES_MAX = 256 << 20
 SPOOL_S = 3600.0
 
 
 class RankProcess(msgspec.Struct, frozen=True, kw_only=True):
-    """A rank of this node. `env` is what a launch keeps: no secrets."""
+    """A rank of this node. `env` comes from its launch spec and has no secrets."""
 
     job: str
     rank: int
@@ -27,23 +27,23 @@ class RankProcess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """What a child is to do."""
+    """The input of a collector process."""
 
     id: str
     folder: str  #: the archives' folder
     sysroot: str
     spool: str
-    about: dict[str, Any]  #: for the manifest: node, boot, incident, who asked
+    about: dict[str, Any]  #: for the manifest: node, boot, incident, requester
     status: dict[str, Any]  #: the agent's NodeStatus
     ranks: list[RankProcess]
     logs: list[str]  #: log files that the agent follows, absolute below `sysroot`
     t_unix_s: float
-    deadline_s: float  #: for everything
+    deadline_s: float  #: for the whole collection
     bytes_max: int = BYTES_MAX
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it; `error` says why there is no archive."""
+    """The result of a collection; `error` says why there is no archive."""
 
     bytes: int = 0
     sha256: str = ""

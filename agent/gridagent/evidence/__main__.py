@@ -1,4 +1,4 @@
-"""The child of a collection: an `Order` on stdin, an `Outcome` on stdout."""
+"""The collector process: read an `Order` from stdin and write an `Outcome` to stdout."""
 
 import contextlib
 import os
@@ -25,4 +25,4 @@ if __name__ == "__main__":
     tools.end_all()
     sys.stdout.buffer.write(msgspec.json.encode(outcome))
     sys.stdout.buffer.flush()
-    os._exit(0)  # a thread that hangs in a read holds nothing up
+    os._exit(0)  # do not wait for a thread that hangs in a read

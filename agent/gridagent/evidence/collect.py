@@ -1,4 +1,4 @@
-"""Gathers and packs: item by item, each bounded in seconds and bytes; what perishes first comes first."""
+"""Gather and archive the items, most volatile first, each with a time and size limit."""
 
 import contextlib
 import fcntl
@@ -22,7 +22,7 @@ from gridagent.evidence import Order, Outcome, RankProcess, files, stacks, tools
 from gridagent.redact import redacted, redacted_argv, redacted_text
 from gridagent.wire import EvidenceItem
 
-#: Archives that stay; older ones go.
+#: How many archives are kept; older ones are deleted.
 KEPT = 8
 SMALL_BYTES = 4 << 20
 LOG_BYTES = 16 << 20
@@ -35,7 +35,7 @@ Found = tuple[bytes, str]
 
 
 class Item(msgspec.Struct, frozen=True):
-    """One file of the archive. `gather` gets the bytes and seconds that it may take."""
+    """One file of the archive. `gather` is called with its limits in bytes and seconds."""
 
     name: str
     bytes_max: int
@@ -44,7 +44,7 @@ class Item(msgspec.Struct, frozen=True):
 
 
 def collect(order: Order) -> Outcome:
-    """Writes the archive. Never raises for what the node says or lacks."""
+    """Write the archive. Bad or missing data on the node never raises."""
     folder = Path(order.folder)
     part = folder / f"{order.id}.part"
     try:
@@ -75,8 +75,8 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
         os.fchmod(raw.fileno(), 0o600)
         with tarfile.open(fileobj=raw, mode="w:gz", compresslevel=6) as archive:
             for item in _items(order, work):
-                room, seconds = min(item.bytes_max, left), min(item.seconds, end_s - time.monotonic())
-                data, note = _bounded(item, room, seconds)
+                bytes_max, seconds = min(item.bytes_max, left), min(item.seconds, end_s - time.monotonic())
+                data, note = _bounded(item, bytes_max, seconds)
                 found.append(_described(item.name, data, note))
                 if data:
                     _add(archive, item.name, data, order.t_unix_s)
@@ -93,7 +93,7 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
 
 
 def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
-    """Gathers in a thread that is left behind if it is late: a read may hang in the kernel for ever."""
+    """Gather an item in a thread that is abandoned on timeout: a read may hang in the kernel forever."""
     if seconds <= 0 or bytes_max <= 0:
         return b"", f"left out: the whole had no {'time' if seconds <= 0 else 'room'} left"
     result: list[Found] = []
@@ -105,7 +105,7 @@ def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
         except OSError as error:
             where = f"{error.filename}: " if error.filename else ""
             result.append((b"", f"{where}{error.strerror or error}"))
-        except Exception as error:  # what a node says breaks no collection
+        except Exception as error:  # malformed data must not break the collection
             result.append((b"", f"not understood: {error!r}"))
 
     thread = threading.Thread(target=work, daemon=True)
@@ -119,7 +119,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
     yield _json("ranks.json", [_rank(rank) for rank in order.ranks])
     for rank in order.ranks:
         if rank.state == "finished":
-            continue  # its number may be another process's by now
+            continue  # its pid may have been reused
         name = f"stacks/{_plain(rank.job)}-{rank.rank}-{rank.pid}.txt"
         yield Item(name, SMALL_BYTES, 2 * stacks.PY_SPY_S, partial(stacks.of_process, rank.pid, work))
     root = Path(order.sysroot)
@@ -139,7 +139,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
 
 
 def _plain(text: str) -> str:
-    """A name out of a job's or a file's: it may not lead anywhere when the archive is unpacked."""
+    """Sanitize a job or file name, so that it cannot escape the folder when the archive is unpacked."""
     return re.sub(r"[^A-Za-z0-9._-]", "_", text)[:100]
 
 
@@ -152,33 +152,35 @@ def _rank(rank: RankProcess) -> dict[str, object]:
 
 
 def _program(work: str, name: str, arguments: Iterable[str], bytes_max: int, seconds: float) -> Found:
-    """What a program of the node prints, without secrets; a node without it says so."""
+    """Return a program's redacted output, or a note that it is not installed."""
     program = tools.find(name)
     if program is None:
         return b"", f"{name} is not installed on this node"
-    data, wrong = tools.run([program, *arguments], work, bytes_max, seconds)
-    return redacted_text(data.decode(errors="replace")).encode(), wrong
+    data, problem = tools.run([program, *arguments], work, bytes_max, seconds)
+    return redacted_text(data.decode(errors="replace")).encode(), problem
 
 
 def _bug_report(work: str, bytes_max: int, seconds: float) -> Found:
-    """NVIDIA's own report, unpacked to take secrets out."""
+    """Run nvidia-bug-report.sh and decompress its report to redact it."""
     with tempfile.TemporaryDirectory(dir=work, ignore_cleanup_errors=True) as folder:
         target = Path(folder) / "nvidia-bug-report.log"
-        options = ("--safe-mode", "--output-file", str(target))  # else it may hang beside a GPU that does
-        said, wrong = _program(folder, "nvidia-bug-report.sh", options, bytes_max, seconds)
+        options = ("--safe-mode", "--output-file", str(target))  # else a hung GPU may hang it
+        output, problem = _program(folder, "nvidia-bug-report.sh", options, bytes_max, seconds)
         for path in (target.with_name(f"{target.name}.gz"), target):
             if path.is_file():
                 with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
                     text, torn = _all_of(file, bytes_max)
-                return redacted_text(text.decode(errors="replace")).encode(), wrong or torn
-        return b"", wrong or f"nvidia-bug-report.sh left no report: {said[:400].decode(errors='replace')}"
+                return redacted_text(text.decode(errors="replace")).encode(), problem or torn
+        return b"", problem or f"nvidia-bug-report.sh left no report: {output[:400].decode(errors='replace')}"
 
 
 def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
-    """What can be read of a file that may be torn."""
+    """Read as much as possible of a file that may be truncated."""
     text = io.BytesIO()
     try:
-        while chunk := file.read1(min(1 << 16, bytes_max - text.tell())):  # what is there, also before a tear
+        while chunk := file.read1(
+            min(1 << 16, bytes_max - text.tell())
+        ):  # read1 keeps the data before a tear
             text.write(chunk)
     except (EOFError, gzip.BadGzipFile):
         return text.getvalue(), "torn"
@@ -197,16 +199,16 @@ def _add(archive: tarfile.TarFile, name: str, data: bytes, t_unix_s: float) -> N
 
 
 def _tidy(folder: Path) -> None:
-    """Takes away what a killed collection left."""
-    for left in (*folder.glob("*.part"), *folder.glob("work-*")):
-        if left.is_dir():
-            shutil.rmtree(left, ignore_errors=True)
+    """Remove what a killed collection left."""
+    for leftover in (*folder.glob("*.part"), *folder.glob("work-*")):
+        if leftover.is_dir():
+            shutil.rmtree(leftover, ignore_errors=True)
         else:
-            left.unlink(missing_ok=True)
+            leftover.unlink(missing_ok=True)
 
 
 def _forget(folder: Path, but: Path) -> None:
-    """Takes the oldest archives away, now that there is a newer one, whatever the clock says of that."""
+    """Delete the oldest archives beyond `KEPT`, but never the new one, whatever its mtime."""
     others = sorted((p for p in folder.glob("*.tar.gz") if p != but), key=lambda path: path.stat().st_mtime)
     for old in others[: max(0, len(others) - KEPT + 1)]:
         with contextlib.suppress(OSError):

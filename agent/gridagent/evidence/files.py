@@ -1,4 +1,4 @@
-"""Evidence that lies in files: kernel log, logs, the spool's last hour, the collectives' flight recorder."""
+"""Evidence from files: the kernel log, other logs, the spool's last hour, flight recorder dumps."""
 
 import contextlib
 import errno
@@ -19,10 +19,10 @@ from gridagent.wire import StreamRecord
 
 KMSG_BYTES = 8192
 KERNEL_FILES = ("var/log/kern.log", "var/log/messages", "var/log/syslog")
-#: Where torch writes what its flight recorder knows: the value, followed by the rank, names the file.
+#: Variables that locate torch's flight recorder dump: the file name is the value followed by the rank.
 FLIGHT_PREFIXES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
 
-Found = tuple[bytes, str]  #: what was gathered, and what is wrong with it
+Found = tuple[bytes, str]  #: the data, and what is wrong with it
 
 _SECRET = re.compile(
     rb"KEY|TOKEN|SECRET|PASS|CRED|AUTH|SIGNATURE|BASIC|BEARER|://|PRIVATE"
@@ -32,24 +32,24 @@ _SECRET = re.compile(
 
 
 def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Found:
-    """The kernel's ring buffer; where it may not be read, the end of a file that a log daemon wrote."""
-    why = ""
+    """Return the kernel's ring buffer or, if it is unreadable, the end of a log daemon's file."""
+    reason = ""
     try:
-        ring, cut = _ring(sysroot / "dev/kmsg", bytes_max)
+        ring, note = _ring(sysroot / "dev/kmsg", bytes_max)
         if ring:
-            return _text(ring), cut
-        why = "/dev/kmsg is empty"
+            return _text(ring), note
+        reason = "/dev/kmsg is empty"
     except OSError as error:
-        why = f"/dev/kmsg: {error.strerror}"
+        reason = f"/dev/kmsg: {error.strerror}"
     for name in KERNEL_FILES:
         with contextlib.suppress(OSError):
-            data, cut = tail(sysroot / name, bytes_max, seconds)
-            return data, f"of /{name}, because {why}" + (f"; {cut}" if cut else "")
-    raise FileNotFoundError(errno.ENOENT, f"{why}; nor is there a /{', /'.join(KERNEL_FILES)} to read")
+            data, note = tail(sysroot / name, bytes_max, seconds)
+            return data, f"of /{name}, because {reason}" + (f"; {note}" if note else "")
+    raise FileNotFoundError(errno.ENOENT, f"{reason}; nor is there a /{', /'.join(KERNEL_FILES)} to read")
 
 
 def tail(path: Path, bytes_max: int, seconds: float) -> Found:
-    """The end of a text file, from the beginning of a line."""
+    """Return the end of a text file, starting at a line boundary."""
     descriptor = _open(path)
     with os.fdopen(descriptor, "rb") as file:
         size = os.fstat(descriptor).st_size
@@ -61,14 +61,14 @@ def tail(path: Path, bytes_max: int, seconds: float) -> Found:
 
 
 def flight_recorder(rank: RankProcess) -> Iterator[tuple[str, Path]]:
-    """(variable, file) of every dump that the rank's environment names."""
+    """Yield the (variable, file) of every dump that the rank's environment names."""
     for variable in FLIGHT_PREFIXES:
         if prefix := rank.env.get(variable):
             yield variable, Path(f"{prefix}{rank.rank}")
 
 
 def dump(path: Path, bytes_max: int, seconds: float) -> Found:
-    """A dump as it is: it is pickled, and never opened here."""
+    """Return a dump unchanged: it is a pickle, and is never loaded here."""
     with os.fdopen(_open(path), "rb") as file:
         data = file.read(bytes_max + 1)
     note = f"{path} as torch wrote it: pickled, not redacted"
@@ -76,55 +76,55 @@ def dump(path: Path, bytes_max: int, seconds: float) -> Found:
 
 
 class Spool:
-    """The agent's spool: its last hour, and what every device said last in it."""
+    """Reads the last hour of the agent's spool, and each device's latest values in it."""
 
     def __init__(self, order: Order) -> None:
         self._folder = Path(order.spool)
         self._since_unix_s = order.t_unix_s - SPOOL_S
         self._newest: dict[str, dict[str, Any]] = {}
-        self._split: dict[str, SplitSecrets] = {}  #: by source of a log
+        self._split: dict[str, SplitSecrets] = {}  #: by log source
 
     def last_hour(self, bytes_max: int, seconds: float) -> Found:
-        """The records of the last hour, the newest where that is too much."""
+        """Return the records of the last hour, dropping the oldest beyond `bytes_max`."""
         decode = msgspec.json.Decoder(StreamRecord).decode
         kept: deque[bytes] = deque()
-        size, cut = 0, 0
+        size, dropped = 0, 0
         for path in self._segments():
             with path.open("rb") as lines:
                 for line in lines:
                     try:
                         record = decode(line)
                     except msgspec.MsgspecError:
-                        continue  # being written just now
-                    told = self._told(line, record)
+                        continue  # still being written
+                    clean = self._told(line, record)
                     if record.t_unix_s < self._since_unix_s:
                         continue
                     self._see(record)
-                    kept.append(told)
+                    kept.append(clean)
                     size += len(kept[-1])
                     while size > bytes_max:
                         size -= len(kept.popleft())
-                        cut += 1
-        return b"".join(kept), f"cut: without the {cut} oldest records of the hour" if cut else ""
+                        dropped += 1
+        return b"".join(kept), f"cut: without the {dropped} oldest records of the hour" if dropped else ""
 
     def newest_samples(self, bytes_max: int, seconds: float) -> Found:
-        """What GPUs, ports and sensors say now, after `last_hour`."""
+        """Return the latest values of GPUs, ports and sensors. Call `last_hour` first."""
         return msgspec.json.format(msgspec.json.encode(redacted(self._newest))), ""
 
     def _told(self, line: bytes, record: StreamRecord) -> bytes:
-        """A record without secrets."""
+        """Return the record's line with secrets redacted."""
         text = record.v.get("line") if record.kind == "log" else None
         if isinstance(text, str):
             split = self._split.setdefault(str(record.v.get("source")), SplitSecrets())
-            if (left := split.redacted(text, unwrap(text).message)) != text:
-                record = msgspec.structs.replace(record, v={**record.v, "line": left})
+            if (clean := split.redacted(text, unwrap(text).message)) != text:
+                record = msgspec.structs.replace(record, v={**record.v, "line": clean})
                 line = msgspec.json.encode(record) + b"\n"
         return (
             msgspec.json.encode(redacted(msgspec.json.decode(line))) + b"\n" if _SECRET.search(line) else line
         )
 
     def _see(self, record: StreamRecord) -> None:
-        """Later members over earlier ones: some are told only now and then."""
+        """Merge a sample into its device's latest values: some fields are reported only occasionally."""
         v = record.v
         if record.kind != "sample" or not isinstance(values := v.get("v"), dict):
             return
@@ -132,7 +132,7 @@ class Spool:
         known.update({**v, "v": {**known["v"], **values}, "t_unix_s": record.t_unix_s})
 
     def _segments(self) -> list[Path]:
-        """The segments that may hold records of the last hour, the oldest first."""
+        """Return the segments that may hold records of the last hour, oldest first."""
         found: list[Path] = []
         for path in sorted(self._folder.glob("*.jsonl"), reverse=True):
             found.append(path)
@@ -143,16 +143,16 @@ class Spool:
 
 
 def _ring(path: Path, bytes_max: int) -> Found:
-    """All records that a kernel log device has now, the newest where that is too much."""
+    """Return the current records of a kernel log device, dropping the oldest beyond `bytes_max`."""
     kept: deque[bytes] = deque()
-    size, cut = 0, 0
+    size, dropped = 0, 0
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         while True:
             try:
                 record = os.read(descriptor, KMSG_BYTES)
             except BrokenPipeError:
-                continue  # the ring has overtaken this reader
+                continue  # records were overwritten before they were read
             except BlockingIOError:
                 break
             if not record:
@@ -161,14 +161,14 @@ def _ring(path: Path, bytes_max: int) -> Found:
             size += len(record)
             while size > bytes_max:
                 size -= len(kept.popleft())
-                cut += 1
+                dropped += 1
     finally:
         os.close(descriptor)
-    return b"".join(kept), f"cut: without the {cut} oldest messages" if cut else ""
+    return b"".join(kept), f"cut: without the {dropped} oldest messages" if dropped else ""
 
 
 def _open(path: Path) -> int:
-    """Opens what is a plain file, by no link: a path may come from a job's environment."""
+    """Open a regular file without following a symlink: the path may come from a job's environment."""
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)

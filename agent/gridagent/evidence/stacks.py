@@ -1,4 +1,4 @@
-"""Where the ranks' processes are now: Python frames by py-spy, and what the kernel says of each thread."""
+"""Dump the ranks' stacks: Python frames from py-spy, and each thread's kernel state from /proc."""
 
 import contextlib
 import os
@@ -10,15 +10,15 @@ from gridagent.redact import redacted_argv, redacted_text
 THREADS_MAX = 512
 FILE_BYTES_MAX = 16 << 10
 PY_SPY_S = 15.0
-#: Of each thread; `stack` only for who may see the kernel's own frames.
+#: Read for each thread; `stack` needs the privilege to see kernel frames.
 FILES = ("comm", "wchan", "syscall", "stack")
 
 
 def of_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[bytes, str]:
-    """The stacks of a process and what is missing of them. Raises `OSError` if it has ended."""
+    """Return a process's stacks and a note on what is missing. Raises `OSError` if it has exited."""
     process = Path("/proc") / str(pid)
-    words = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
-    parts = [f"process {pid}: {' '.join(redacted_argv(words))}\n", _read(process / "status")]
+    argv = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
+    parts = [f"process {pid}: {' '.join(redacted_argv(argv))}\n", _read(process / "status")]
     python, missing = _python(pid, folder, bytes_max // 2, min(PY_SPY_S, seconds))
     parts += ["\n== Python\n", python or f"none: {missing}\n", "\n== threads, as the kernel has them\n"]
     threads = sorted(os.listdir(process / "task"), key=int)
@@ -33,14 +33,14 @@ def of_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[b
 
 
 def _python(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[str, str]:
-    """The Python frames. The process is not stopped for it: a py-spy that is killed would leave it so."""
+    """Return the Python frames without pausing the process: a killed py-spy would leave it stopped."""
     program = find("py-spy")
     if program is None:
         return "", "py-spy is not installed on this node: pip install py-spy"
     command = [program, "dump", "--nonblocking", "--pid", str(pid)]
-    data, wrong = run(command, folder, bytes_max, seconds)
+    data, problem = run(command, folder, bytes_max, seconds)
     text = redacted_text(data.decode(errors="replace"))
-    return ("", f"{wrong}: {text.strip()[:400]}") if wrong else (text, "")
+    return ("", f"{problem}: {text.strip()[:400]}") if problem else (text, "")
 
 
 def _read(path: Path) -> str:

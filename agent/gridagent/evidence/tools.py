@@ -1,4 +1,4 @@
-"""Programs of the node as sources of evidence: bounded in time and bytes, ended with all they started."""
+"""Run the node's diagnostic programs with time and size limits, and kill everything they start."""
 
 import contextlib
 import ctypes
@@ -14,20 +14,20 @@ from pathlib import Path
 
 PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.05
-#: How long a killed program is waited for: one that hangs in the kernel is left behind.
+#: How long to wait for a killed program; one that hangs in the kernel is abandoned.
 KILLED_S = 1.0
 
 
 def find(name: str) -> str | None:
-    """Where a program is: on the path, or beside this Python."""
+    """Return a program's path, from PATH or next to this Python."""
     beside = Path(sys.executable).with_name(name)
     return shutil.which(name) or (str(beside) if os.access(beside, os.X_OK) else None)
 
 
 def run(command: Sequence[str], folder: str, bytes_max: int, seconds: float) -> tuple[bytes, str]:
-    """What a program prints, and what is wrong with it, else "". Raises `OSError` if it cannot be started.
+    """Run a program and return its output and what went wrong, or "". Raises `OSError` if it cannot start.
 
-    `folder` is where it runs; what it leaves there counts as its output, too.
+    It runs in `folder`, and the files it writes there count toward `bytes_max`.
     """
     end_s = time.monotonic() + seconds
     before = _size(folder)
@@ -42,30 +42,30 @@ def run(command: Sequence[str], folder: str, bytes_max: int, seconds: float) -> 
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-        wrong = ""
+        problem = ""
         try:
-            while child.poll() is None and not wrong:
+            while child.poll() is None and not problem:
                 if time.monotonic() >= end_s:
-                    wrong = f"{command[0]} did not end within {seconds:.0f} s and was killed"
+                    problem = f"{command[0]} did not end within {seconds:.0f} s and was killed"
                 elif os.fstat(output.fileno()).st_size + _size(folder) - before > bytes_max:
-                    wrong = f"{command[0]} told more than {bytes_max} bytes and was killed"
+                    problem = f"{command[0]} told more than {bytes_max} bytes and was killed"
                 else:
                     time.sleep(POLL_S)
         finally:
             _kill(child)
-        if not wrong and child.returncode:
-            wrong = f"{command[0]} ended with status {child.returncode}"
+        if not problem and child.returncode:
+            problem = f"{command[0]} ended with status {child.returncode}"
         output.seek(0)
-        return output.read(bytes_max), wrong
+        return output.read(bytes_max), problem
 
 
 def adopt() -> None:
-    """Makes this process the parent of whatever its programs leave behind, in whichever session that is."""
+    """Become a subreaper, so that orphaned descendants in any session become this process's children."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
 def end_all() -> None:
-    """Kills every child of this process, and theirs, which come to whoever has called `adopt`."""
+    """Kill every child of this process and, after `adopt`, all their descendants."""
     end_s = time.monotonic() + KILLED_S
     while (left := _children()) and time.monotonic() < end_s:
         for pid in left:
@@ -77,23 +77,23 @@ def end_all() -> None:
 
 
 def _children() -> list[int]:
-    """Processes of which this one is the parent now; those that have ended and were not waited for count."""
+    """Return the pids of this process's current children, including zombies."""
     own, found = str(os.getpid()), []
     for name in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError, IndexError):
             status = Path("/proc", name, "stat").read_text(errors="replace")
-            if status.rpartition(")")[2].split()[1] == own:  # a name may hold anything, also a ")"
+            if status.rpartition(")")[2].split()[1] == own:  # the command name may contain ")"
                 found.append(int(name))
     return found
 
 
 def _size(folder: str) -> int:
-    """Of everything that lies below it."""
+    """Return the total size of the files below a folder."""
     total = 0
-    for where, _, names in os.walk(folder):
+    for directory, _, names in os.walk(folder):
         for name in names:
             with contextlib.suppress(OSError):
-                total += os.lstat(os.path.join(where, name)).st_size
+                total += os.lstat(os.path.join(directory, name)).st_size
     return total
 
 
