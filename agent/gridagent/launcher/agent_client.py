@@ -1,4 +1,4 @@
-"""How a command on a node asks that node's own agent."""
+"""Query the local agent from a command on the same node."""
 
 import http.client
 import json
@@ -12,7 +12,7 @@ STATUS_S = 10.0
 
 
 def ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
-    """The answer's JSON. Raises `AgentError`."""
+    """Send a request and return the JSON response. Raises `AgentError`."""
     try:
         host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
         connection = http.client.HTTPSConnection(

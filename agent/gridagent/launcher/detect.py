@@ -10,17 +10,17 @@ from typing import NamedTuple
 
 from gridagent.wire import Launcher
 
-#: The launcher from which a supervisor hides this process. A spare gets it from its rank.
+#: Names the launcher that a supervisor shields this process from. A spare inherits it from its rank.
 SUPERVISED = "GRIDAGENT_LAUNCHER"
 _LISTEN, _ESTABLISHED = "0A", "01"
 
 
 class Store(NamedTuple):
-    """The store in which the torchrun launchers of a job meet."""
+    """The rendezvous store of a job's torchrun launchers."""
 
     host: str
     port: int
-    c10d: bool  #: then each launcher reads it all the time, and ends its workers when it is gone
+    c10d: bool  #: if so, each launcher polls it and kills its workers when it is gone
     served_here: bool
 
 
@@ -36,7 +36,7 @@ def launcher_name(environ: Mapping[str, str]) -> str:
 
 
 def describe_launcher(environ: Mapping[str, str]) -> Launcher | None:
-    """Return what a plan must know of this process's launcher."""
+    """Return what planning needs to know about this process's launcher."""
     if not (name := launcher_name(environ)):
         return None
     store = find_store(environ)
@@ -51,10 +51,10 @@ def describe_launcher(environ: Mapping[str, str]) -> Launcher | None:
 
 
 def find_store(environ: Mapping[str, str]) -> Store | None:
-    """Read it from torchrun's sockets; None where torchrun cannot be seen.
+    """Locate the store from torchrun's open sockets; None if torchrun cannot be inspected.
 
-    Options may come from a file or from PET_* variables, and several launchers may match an endpoint's host,
-    so a command line would not tell. A static store is on MASTER_PORT, a c10d store never.
+    The command line is not enough: options may come from a file or from PET_* variables, and several
+    launchers may match an endpoint's host. A static store is on MASTER_PORT, a c10d store never.
     """
     if "TORCHELASTIC_RUN_ID" not in environ:
         return None
@@ -70,7 +70,7 @@ def find_store(environ: Mapping[str, str]) -> Store | None:
 
 
 def _torchrun_pid() -> int:
-    """Return the nearest ancestor that is no worker itself, as a wrapper script or a supervisor is."""
+    """Return the nearest ancestor that is not a worker (wrapper scripts and supervisors are workers)."""
     pid = os.getppid()
     while b"\0TORCHELASTIC_RUN_ID=" in b"\0" + Path(f"/proc/{pid}/environ").read_bytes():
         pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])

@@ -20,31 +20,31 @@ class Contact(msgspec.Struct, frozen=True):
 
 
 class Holding(msgspec.Struct, frozen=True, tag="holding"):
-    """From the process that has the supervisor's rank, on whichever node."""
+    """Sent by the process that holds the supervisor's rank, on any node."""
 
     epoch: int
-    moved: bool  #: the supervisor has not started the sender
+    moved: bool  #: the sender is not the supervisor's own child
     recoverable: bool  #: if it dies, the other ranks wait for a replacement
-    status: int | None = None  #: it ends with this now
+    status: int | None = None  #: set if the sender is exiting with this status
     adopted: bool = False  #: the job has shrunk, and the sender is another rank that does this one's work
-    peers: list[Contact] = []  #: all supervisors by rank; sent until it has arrived once
+    peers: list[Contact] = []  #: all supervisors by rank; sent until delivered once
 
 
 class Ended(msgspec.Struct, frozen=True, tag="ended"):
-    """From another supervisor: its rank has ended for good."""
+    """Sent by another supervisor whose rank has ended permanently."""
 
     status: int
 
 
 class Probe(msgspec.Struct, frozen=True, tag="probe"):
-    """From another supervisor, which only wants the answer."""
+    """Sent by another supervisor to learn whether this rank is alive."""
 
 
 Notice = Holding | Ended | Probe
 
 
 def send(contact: Contact, notice: Notice) -> bool | None:
-    """Return whether the supervisor's rank has a live process; None if it does not answer."""
+    """Send a notice and return whether that supervisor's rank is alive; None if it does not answer."""
     try:
         with socket.create_connection((contact.host, contact.port), TIMEOUT_S) as connection:
             connection.sendall(b"%s\n%s\n" % (contact.token.encode(), msgspec.json.encode(notice)))

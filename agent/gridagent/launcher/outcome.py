@@ -1,45 +1,45 @@
-"""Decide when a supervisor ends, and with which status. Pure: the caller gives the time."""
+"""Decide when a supervisor exits, and with which status. Pure: the caller passes the time."""
 
 from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE
 from gridagent.launcher.notices import Ended, Holding, Notice
 
 #: A process that has just taken the rank reports well within this time.
 GRACE_S = 2.0
-#: A rank on another node counts as dead after so long without a notice; sooner once another has failed.
+#: A rank on another node counts as dead after this long without a notice; sooner if another has failed.
 SILENT_S, SILENT_AFTER_FAILURE_S = 120.0, 10.0
 
 
 class Outcome:
-    """What is known of one rank. `hold_s`: how long the other ranks wait for a replacement."""
+    """Tracks one rank's state. `hold_s`: how long the other ranks wait for a replacement."""
 
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s
         self.holder: Holding | None = None
         self._heard_s = 0.0
-        self._child: tuple[int, float] | None = None  #: status and time of the local process's end
+        self._child: tuple[int, float] | None = None  #: exit status and time of the local process
         self._peer_status: int | None = None
         self._peers_alive_s = 0.0
         self._all_dead = False
 
     def hear(self, notice: Notice, now_s: float) -> None:
-        """Take a notice into account. A process of an earlier epoch has lost the rank."""
+        """Apply a notice. A process of an earlier generation no longer holds the rank and is ignored."""
         if isinstance(notice, Ended):
             self._peer_status = self._peer_status or notice.status
         elif isinstance(notice, Holding) and (self.holder is None or notice.epoch >= self.holder.epoch):
             self.holder, self._heard_s, self._all_dead = notice, now_s, False
 
     def child_ended(self, status: int, now_s: float) -> None:
-        """Note the end of the process that the supervisor started; negative: by that signal."""
+        """Record the exit of the supervisor's child; a negative status is a signal number."""
         self._child = self._child or (status, now_s)
 
     def probed(self, answers: list[bool | None], now_s: float) -> None:
-        """Note the other supervisors' answers. One that is gone proves nothing: its rank may have moved."""
+        """Record the other supervisors' answers. Silence proves nothing: that rank may have moved."""
         self._all_dead = all(answer is False for answer in answers)
         if any(answers):
             self._peers_alive_s = now_s
 
     def last_exit(self, now_s: float) -> tuple[int, float] | None:
-        """Return status and time of the end of the rank's last process; None while it has one."""
+        """Return the exit status and time of the rank's last process; None while the rank has one."""
         if self.holder is None or not self.holder.moved:
             return self._child
         if self.holder.status is not None:
@@ -55,7 +55,7 @@ class Outcome:
         if (last := self.last_exit(now_s)) is None:
             return None
         status, since_s = last
-        if holder is None:  # the rank has ended before it trained, and no other process knows this one
+        if holder is None:  # the rank exited before training, so no other process knows this supervisor
             return 0 if status == EXIT_LEFT else status
         silent = holder.moved and holder.status is None  # its node may be dead, which can be recovered
         if status in (0, EXIT_REQUEUE) and not silent:

@@ -1,4 +1,4 @@
-"""The supervisors of a node. Each holds a lock on a file of its own, which ends with its process."""
+"""List a node's supervisors. Each holds a lock on its own file, released when its process ends."""
 
 import contextlib
 import fcntl
@@ -12,7 +12,7 @@ from gridagent.wire import Seat, SupervisorStatus
 
 
 def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
-    """List this process for as long as the returned file is open. Raises `OSError`."""
+    """Register this process for as long as the returned file is open. Raises `OSError`."""
     file = (folder / f"{os.getpid()}.supervisor").open("wb", buffering=0)
     fcntl.flock(file, fcntl.LOCK_EX)
     file.write(msgspec.json.encode(SupervisorStatus(job=job, pid=os.getpid(), seat=seat)))
@@ -20,7 +20,7 @@ def announce(folder: Path, job: str, seat: Seat) -> BinaryIO:
 
 
 def supervisors_in(folder: Path) -> list[SupervisorStatus]:
-    """Return those that run, and remove the files of those that were killed."""
+    """Return the running supervisors, and remove the files of killed ones."""
     found = []
     for path in sorted(folder.glob("*.supervisor")):
         with contextlib.suppress(OSError, msgspec.MsgspecError), path.open("rb") as file:

@@ -1,10 +1,12 @@
-"""`gridagent exec --spares N`: a task of a job that is now a rank, now a spare, and ends with the training.
+"""`gridagent exec --spares N`: a task that alternates between rank and spare until training ends.
 
-A scheduler ends a job when its tasks have ended, and a rank that moves away ends. So the task is this small
-process: it starts the rank, parks a spare once that has left and the node is open, and so on.
+A scheduler ends a job when its tasks have ended, and a rank's process exits when the rank moves away. So the
+task is this small process: it starts the rank, parks a spare once the rank has left and the node is not
+cordoned, and so on.
 
-Whether anybody still trains is told by a file in the working directory, which the job's nodes share: tasks
-that have a rank keep changing it. No clock is compared, and a task never ends a process that may be a rank.
+A heartbeat file in the working directory, which the job's nodes share, shows whether training continues:
+tasks that have a rank keep changing it. No clocks are compared, and a task never kills a process that may be
+a rank.
 """
 
 import contextlib
@@ -25,30 +27,30 @@ from gridagent.launcher.agent_client import ask
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
 
 LOOK_S, BEAT_S = 1.0, 10.0
-#: After so long without a change nobody trains any more. A file server may well be away for a minute.
+#: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
 SILENT_S = 120.0
-#: So many spares in a row may fail by themselves.
+#: No more spares are parked after this many consecutive failures.
 FAILURES_MAX = 3
 
 
 class Pulse:
-    """The job's file. What an earlier run has left in it says nothing."""
+    """The job's heartbeat file. Content left by an earlier run is ignored."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._seen, self._changed_s = self._read(), time.monotonic()
-        self.status: int | None = None  #: with which a task has told the job's end
+        self.status: int | None = None  #: the job's exit status, once a task has reported it
 
     def over(self) -> bool:
-        """Has the training ended, well or not?"""
-        if (told := self._read()) not in ("", self._seen):
-            self._seen, self._changed_s = told, time.monotonic()
-            if self.status is None and (ended := re.match(r"ended ([0-9]{1,3}) ", told)):
+        """Return whether training has ended, successfully or not."""
+        if (text := self._read()) not in ("", self._seen):
+            self._seen, self._changed_s = text, time.monotonic()
+            if self.status is None and (ended := re.match(r"ended ([0-9]{1,3}) ", text)):
                 self.status = int(ended[1])
         return self.status is not None or time.monotonic() - self._changed_s > SILENT_S
 
     def beat(self) -> None:
-        """Unless another task just has, or has told the end."""
+        """Write a heartbeat, unless another task just did or has reported the end."""
         self.over()
         if self.status is None and time.monotonic() - self._changed_s > BEAT_S:
             self._tell("trains")
@@ -69,7 +71,7 @@ class Pulse:
 
 
 class Slot:
-    """`rank_words`: the arguments of `gridagent` that start the rank. Raises `LaunchError`."""
+    """One task. `rank_words` are the `gridagent` arguments that start the rank. Raises `LaunchError`."""
 
     def __init__(self, home: Home, job: str, spares: int, rank_words: list[str]) -> None:
         rank, tasks, _ = place_in_job()
@@ -80,7 +82,7 @@ class Slot:
         self._rank_words = rank_words if rank < tasks - spares else []
         self._child: subprocess.Popen[bytes] | None = None
         self._signal = 0
-        self._failed = 1  #: the status with which this task's last rank has died
+        self._failed = 1  #: the exit status of this task's last failed rank
         os.environ.update(WORLD_SIZE=str(tasks - spares), GRIDAGENT_SLOT=job)
         if os.environ.get("SLURM_NTASKS") == str(tasks):  # Lightning takes the world size from Slurm
             os.environ["SLURM_NTASKS"] = str(tasks - spares)
@@ -88,7 +90,7 @@ class Slot:
             os.environ["SLURM_NNODES"] = str(nodes - spares * nodes // tasks)
 
     def run(self) -> int:
-        """Returns the exit status of the training."""
+        """Run the task and return the training's exit status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._pass_on)
         for number in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm sends them to the child itself
@@ -109,15 +111,15 @@ class Slot:
         return _exit_status(status)
 
     def _attend(self, words: list[str], *, trains: bool) -> int:
-        """Runs one process to its end. `trains`: it begins as a rank."""
+        """Run one process until it exits. `trains`: whether it starts as a rank."""
         self._child = child = subprocess.Popen([sys.executable, "-m", "gridagent", *words])
-        known = unheard = False
+        known = agent_silent = False
         while child.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(LOOK_S)
             node = {} if known else self._status()
             known = known or bool(_state(node, "ranks", child.pid))
-            unheard = unheard or not (known or node)
+            agent_silent = agent_silent or not (known or node)
             trains = trains or known
             if trains:
                 self._pulse.beat()
@@ -127,7 +129,7 @@ class Slot:
             self._pulse.end(0)
         elif trains and child.returncode != EXIT_LEFT:
             self._failed = _exit_status(child.returncode)
-            if not (known or unheard):  # it has died before it had a session: no spare can go on
+            if not (known or agent_silent):  # it died before it had a session, so no spare can take over
                 self._pulse.end(self._failed)
         return 0 if child.returncode == EXIT_LEFT else child.returncode
 
@@ -144,7 +146,9 @@ class Slot:
 
 
 def _state(node: dict[str, Any], kind: str, pid: int) -> str:
-    return next((its.get("state", "training") for its in node.get(kind, []) if its["pid"] == pid), "")
+    return next(
+        (process.get("state", "training") for process in node.get(kind, []) if process["pid"] == pid), ""
+    )
 
 
 def _exit_status(returncode: int) -> int:

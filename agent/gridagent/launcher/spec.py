@@ -1,4 +1,4 @@
-"""How a rank was started: registered by `gridagent exec`, so that a spare can become it."""
+"""Launch specs: `gridagent exec` records how a rank was started, so that a spare can take it over."""
 
 import os
 import re
@@ -25,14 +25,14 @@ class LaunchError(AgentError):
 
 
 def check_job(job: str) -> str:
-    """The name of a job, if it is one. Raises `LaunchError`."""
-    if why := job_flaw(job):
-        raise LaunchError(why)
+    """Return `job` if it is a valid job name. Raises `LaunchError`."""
+    if flaw := job_flaw(job):
+        raise LaunchError(flaw)
     return job
 
 
 def session_environment(home: Home, config: AgentConfig, job: str) -> dict[str, str]:
-    """What a training process or a parked spare needs to find its agent."""
+    """Return the variables with which a training process or a parked spare finds its agent."""
     return {
         "GRIDAGENT_SOCKET": str(home.socket.absolute()),
         "GRIDAGENT_JOB": job,
@@ -48,27 +48,27 @@ class Launches:
         self._folder = folder
 
     def get(self, job: str, rank: int) -> LaunchSpec | None:
-        """The spec of a rank, None if it is not known here."""
+        """Return a rank's spec, or None if it is not known here."""
         return _read(self._rank_file(job, rank))
 
     def put(self, spec: LaunchSpec) -> None:
-        """Registers a rank. Raises `LaunchError` for a job name that is no file name, `OSError`."""
+        """Register a rank. Raises `LaunchError` for an invalid job name, or `OSError`."""
         write_file(self._rank_file(spec.job, spec.rank), msgspec.json.encode(spec), 0o600)
 
     def drop(self, job: str, rank: int) -> None:
-        """The rank has left this node."""
+        """Delete the spec of a rank that has left this node."""
         self._rank_file(job, rank).unlink(missing_ok=True)
 
     def promise(self, session: str, spec: LaunchSpec) -> None:
-        """A spare (`session`) was given this spec; it counts once the spare holds the rank."""
+        """Store the spec assigned to a spare (`session`); it applies once the spare holds the rank."""
         write_file(self._promise_file(session), msgspec.json.encode(spec), 0o600)
 
     def promised(self, session: str) -> bool:
-        """Whether this session was given a rank and has not taken it yet."""
+        """Return whether this session was assigned a rank that it has not taken yet."""
         return self._promise_file(session).exists()
 
     def take(self, session: str, gpus: list[int]) -> LaunchSpec | None:
-        """The spare holds the rank now: its promise becomes the rank's spec, on the spare's own devices."""
+        """Make a spare's assigned spec the rank's spec, with the spare's own GPUs, and return it."""
         path = self._promise_file(session)
         spec = _read(path)
         if spec:
@@ -78,7 +78,7 @@ class Launches:
         return spec
 
     def forget(self, session: str) -> None:
-        """The spare will not take the rank."""
+        """Discard the spec assigned to a spare that will not take the rank."""
         self._promise_file(session).unlink(missing_ok=True)
 
     def _rank_file(self, job: str, rank: int) -> Path:
@@ -89,9 +89,9 @@ class Launches:
 
 
 def place_in_job() -> tuple[int, int, int]:
-    """Rank, world size, local rank; srun's are put into the usual variables. Raises `LaunchError`."""
+    """Return (rank, world size, local rank), copying srun's into torch's variables. Raises `LaunchError`."""
     if "RANK" not in os.environ and all(name in os.environ for name in _OF_SRUN.values()):
-        os.environ.update({ours: os.environ[its] for ours, its in _OF_SRUN.items()})
+        os.environ.update({name: os.environ[slurm_name] for name, slurm_name in _OF_SRUN.items()})
     try:
         rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
@@ -118,10 +118,10 @@ def command_to_run(argv: list[str]) -> list[str]:
 
 
 def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict[str, str]:
-    """Writes the launch spec of this very process and returns the environment it is to run with.
+    """Write this process's launch spec and return the environment to run it with.
 
-    Raises `LaunchError` for what is no name of a job, if RANK or WORLD_SIZE is missing, or if the file cannot
-    be written.
+    Raises `LaunchError` if the job name is invalid, RANK or WORLD_SIZE is missing, or the file cannot be
+    written.
     """
     check_job(job)
     if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):

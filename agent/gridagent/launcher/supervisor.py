@@ -1,6 +1,6 @@
-"""Stay between a launcher and a rank, so that the launcher sees the job's end and not the process's.
+"""Run between a launcher and a rank, so that the launcher sees the job's end and not the process's.
 
-A launcher takes a worker's exit for the rank's: torchrun ends the siblings, restarts the job or starts its
+A launcher treats a worker's exit as the rank's: torchrun kills the siblings, restarts the job or starts its
 exit barrier; srun counts down --wait and keeps the highest status. So the worker is this small process. The
 rank reports to it from wherever it runs (`train/supervisors.py`).
 """
@@ -30,7 +30,7 @@ from gridagent.launcher.registry import announce
 from gridagent.launcher.spec import LaunchError
 
 _LOOK_S, _PROBE_S = 0.05, 1.0
-#: So many of the following ranks hear of this one's end; each passes its own end on.
+#: How many of the following ranks are notified of this one's end; each then passes its own end on.
 _NOTIFIED_MAX = 32
 _NOTICE_BYTES_MAX = 16 << 20
 _PR_SET_PDEATHSIG = 1
@@ -38,7 +38,7 @@ _ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Supervisor:
-    """What a launcher sees of one rank; the agent finds it in `folder`. Raises `LaunchError`."""
+    """A launcher's worker for one rank, registered for the agent in `folder`. Raises `LaunchError`."""
 
     def __init__(self, environment: dict[str, str], folder: Path) -> None:
         self._rank, self._launcher = int(environment["RANK"]), environment[SUPERVISED]
@@ -98,7 +98,7 @@ class Supervisor:
                     self._outcome.child_ended(child.returncode, now_s)
                 status, last = self._outcome.status(now_s), self._outcome.last_exit(now_s)
             if self._signal and child.returncode is not None:
-                # Perhaps only this node shuts down: the job may go on, so the others are not told.
+                # Perhaps only this node is shutting down and the job continues, so do not notify the others.
                 return 0 if last is None or last[0] == EXIT_LEFT else last[0]
             if status is not None:
                 with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
@@ -115,8 +115,8 @@ class Supervisor:
         answers: list[bool | None] = []
         with ThreadPoolExecutor(_NOTIFIED_MAX) as pool:
             while len(answers) < len(self._peers) and not any(answers):
-                some = self._peers[len(answers) :][:_NOTIFIED_MAX]
-                answers += pool.map(send, some, [Probe()] * len(some))
+                batch = self._peers[len(answers) :][:_NOTIFIED_MAX]
+                answers += pool.map(send, batch, [Probe()] * len(batch))
         with self._lock:
             self._outcome.probed(answers, time.monotonic())
 
