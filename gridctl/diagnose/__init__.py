@@ -1,7 +1,7 @@
-"""What a log, a tool's output or telemetry means: one layer a module, the most severe diagnosis first.
+"""Diagnose logs, tool output and telemetry: one layer per module, the most severe diagnosis first.
 
-A layer is a function of all materials: it takes up what it understands and leaves the rest. No layer ever
-raises for what a material says. What no layer understands is a diagnosis of its own, `missing_data`.
+A layer is a function of all inputs (`Material`): it uses what it understands and ignores the rest. No layer
+raises because of an input's content. If no layer understands anything, the diagnosis is `missing_data`.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,12 +27,12 @@ from gridctl.model.diagnosis import Diagnosis, Material, Why
 from gridctl.model.findings import SEVERITIES
 from gridctl.rules.tables import DetectPolicy
 
-#: Diagnoses by one rule that are kept, the first ones.
+#: Only this many diagnoses per rule are kept, the first ones.
 _SAME_RULE_MAX = 16_384
 
 Layer = Callable[[Sequence[Material]], Iterable[Diagnosis]]
 
-#: What comes after the devices.
+#: The layers that run after `devices`.
 LAYERS: tuple[Layer, ...] = (
     fleet,
     progress,
@@ -52,14 +52,14 @@ LAYERS: tuple[Layer, ...] = (
     replicas,
     refusals,
 )
-#: Those that can say something of a single line that a program has printed.
+#: The layers that can diagnose a single line of program output.
 OF_PROGRAMS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, slurmstepd)
 
 
 def diagnose(materials: Sequence[Material], policy: DetectPolicy | None = None) -> list[Diagnosis]:
-    """All diagnoses, the most severe first; equally severe ones in the order of the layers.
+    """Return all diagnoses, the most severe first; equally severe ones in the order of the layers.
 
-    `policy` has the site's own word on Xids; default: as delivered.
+    `policy` includes the site's Xid overrides; the default is the built-in policy.
     """
     sifted: list[Material] = []
     found = list(devices(materials, policy, sifted))
@@ -70,7 +70,7 @@ def diagnose(materials: Sequence[Material], policy: DetectPolicy | None = None) 
 
 
 def _first_of_each_rule(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
-    """Some layers have one for each document, and there may be millions of these."""
+    """Limit the diagnoses per rule: some layers yield one per document, and there may be millions."""
     counts: dict[str, int] = {}
     for diagnosis in diagnoses:
         count = counts[diagnosis.why.rule] = counts.get(diagnosis.why.rule, 0) + 1

@@ -1,8 +1,8 @@
-"""Errors of many nodes: what they have in common is looked at before any of them is acted on.
+"""Find the common cause of errors on many nodes, before any single node is acted on.
 
-Same second and one NVLink domain or rack: its switch. Same minute, many kinds of errors, several racks:
-the site. Same second and one job over many domains: the job. The same fault address under one driver
-version: the driver. Errors that a node has because another one failed come second and count for nothing.
+Same second and one NVLink domain or rack: its switch. Same minute, many kinds of errors, several racks: the
+site. Same second and one job across many domains: the job. Same fault address under one driver version: the
+driver. Errors that a node has because another one failed are secondary and do not count.
 """
 
 import re
@@ -17,7 +17,7 @@ from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.rules.rulings import limits, rule_says
 from gridctl.rules.tables import builtin, xid_row
 
-#: Kind of an error, by what its text says; the first that fits.
+#: The kind of an error by its text; the first match wins.
 _KINDS: tuple[tuple[str, re.Pattern[str]], ...] = tuple(
     (kind, re.compile(pattern, re.IGNORECASE))
     for kind, pattern in (
@@ -40,8 +40,8 @@ _KINDS: tuple[tuple[str, re.Pattern[str]], ...] = tuple(
         ("gpu", r"."),
     )
 )
-#: Xids of an application, by which no hardware is judged.
 _XID = re.compile(r"\W{0,3}xid\W{1,3}([0-9]{1,4})\b", re.IGNORECASE)
+#: Xids that applications cause, which are no evidence against the hardware.
 _APP_XIDS = {13, 31, 43, 45, 68, 69}
 _ROOTS = "error fault failure exception cause symptom status xid line message event reason code what detail"
 _EVENTS_MAX = 65_536
@@ -82,7 +82,7 @@ class Error(msgspec.Struct, frozen=True):
 
 
 def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: error telemetry of several nodes."""
+    """Diagnose the error telemetry of several nodes."""
     errors, lines = read(materials)
     hosts = {error.host for error in errors}
     if len(hosts) < 2:
@@ -103,7 +103,7 @@ def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def read(materials: Sequence[Material]) -> tuple[list[Error], int]:
-    """The first error of each burst by host and text, in the order of time; and how many rows there were."""
+    """Return the first error of each burst (by host and text) in time order, and the count of error rows."""
     found: list[Error] = []
     bursts = Bursts(gap_s=limits().fleet["burst_gap_s"])
     lines = 0
@@ -132,8 +132,8 @@ def _error(row: Row) -> Error | None:
         text, xid = line, events[0].xid if events else None
     if not text and xid is None:
         return None
-    if xid is None and (told := _XID.match(text)):
-        xid = float(told[1])
+    if xid is None and (match := _XID.match(text)):
+        xid = float(match[1])
     number = int(xid) if xid is not None and 0 < xid < 100_000 else None
     kind = "gpu" if number else next(kind for kind, pattern in _KINDS if pattern.search(text or "-"))
     return Error(
@@ -155,7 +155,7 @@ def _place(error: Error) -> str:
 
 
 def _windows(errors: list[Error], window_s: float) -> Iterator[list[Error]]:
-    """Errors within a window; windows overlap, so that one of them holds nearly all of a burst."""
+    """Yield the errors of each window. Windows overlap, so that one of them holds nearly all of a burst."""
     end, next_s = 0, float("-inf")
     for begin, error in enumerate(errors):
         if error.t_s < next_s:
@@ -174,7 +174,7 @@ def _by(errors: list[Error], key: Callable[[Error], str]) -> dict[str, set[str]]
 
 
 def _site(errors: list[Error], lines: int) -> Diagnosis | None:
-    """Many kinds of errors in several racks within a minute; or power, or heat, of several racks."""
+    """Detect a site problem: many kinds of errors, or power or heat, in several racks within a minute."""
     limit = limits().fleet
     own = [error for error in errors if error.kind not in ("consequence", "app")]
     best: list[Error] = []
@@ -196,7 +196,7 @@ def _site(errors: list[Error], lines: int) -> Diagnosis | None:
 
 
 def _driver(errors: list[Error], lines: int) -> Diagnosis | None:
-    """The same Xid at the same address under the same driver on several nodes of several places."""
+    """Detect a driver bug: the same Xid at the same address under the same driver on several nodes."""
     same: dict[tuple[str, str, int], list[Error]] = {}
     for error in errors:
         if error.driver and error.address and error.xid is not None:
@@ -214,12 +214,11 @@ def _driver(errors: list[Error], lines: int) -> Diagnosis | None:
 
 
 def _fabric(errors: list[Error], lines: int) -> Diagnosis | None:
-    """The nodes of one domain fail in the same second, and nobody else does."""
+    """Detect a fabric fault: the nodes of one domain fail in the same second, and hardly any others."""
     limit = limits().fleet
     own = [error for error in errors if error.kind not in ("consequence", "app")]
-    own = own or [
-        error for error in errors if error.kind != "app"
-    ]  # nothing but consequences: the first of them
+    # If there are only consequences, use the first of them.
+    own = own or [error for error in errors if error.kind != "app"]
     best: tuple[int, str, list[Error]] = (0, "", [])
     for group in _windows(own, limit["domain_window_s"]):
         places = {name: hosts for name, hosts in _by(group, _place).items() if name}
@@ -249,7 +248,7 @@ def _domain(place: str, group: list[Error], primary: set[str], later: list[Error
 
 
 def _app(errors: list[Error], lines: int) -> Diagnosis | None:
-    """Nothing but Xids of applications and consequences: a job has ended."""
+    """Detect a job teardown: only application Xids and their consequences."""
     xids = sorted({error.xid for error in errors if error.kind == "app" and error.xid is not None})
     if not xids or any(error.kind not in ("app", "consequence") for error in errors):
         return None
@@ -261,7 +260,7 @@ def _app(errors: list[Error], lines: int) -> Diagnosis | None:
 
 
 def _job(errors: list[Error], lines: int) -> Diagnosis | None:
-    """One job's nodes fail in the same second over several places: the job, not the nodes."""
+    """Detect a job fault: the nodes that fail in the same second all belong to one job."""
     limit = limits().fleet
     for group in _windows(errors, limit["domain_window_s"]):
         jobs = _by(group, lambda error: error.job)

@@ -1,8 +1,8 @@
-"""The layer for hardware: kernel logs, tools, samples, fabric and probes of GPU nodes, judged together.
+"""Diagnose the hardware of GPU nodes from kernel logs, tools, samples, fabric state and probes together.
 
-Sources disagree and complete each other: a gauge repeats what the log says, a recovery action advises on an
-Xid, a fatal switch error explains a GPU without a handle. So all materials are read first, line by line and
-each once, and judged then. "Healthy" from one source takes back nothing that another one says.
+Sources contradict and complement each other: a gauge repeats the log, a recovery action refines an Xid, a
+fatal switch error explains a GPU without a handle. So all inputs are first read, once and line by line, and
+then evaluated. "Healthy" from one source never cancels a fault from another.
 """
 
 import json
@@ -36,7 +36,7 @@ from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, builtin
 
 _PROMPT = re.compile(r"(?:\[?[\w.-]{1,64}@[\w.-]{1,64}[^$#]{0,80})?[$#] (?P<command>[a-z./].{0,4000})")
-#: The first node that a material names, in the wrapper of a kernel line or in an exporter's label.
+#: The first node that an input names, in the prefix of a kernel line or in an exporter's label.
 _HOST = re.compile(
     r"^(?:<[0-9]{1,3}>)?(?:[A-Z][a-z]{2} [ 0-9][0-9] [0-9]{2}:[0-9]{2}:[0-9]{2}(?:\.[0-9]{1,9})?"
     r"|[0-9]{4}-[0-9]{2}-[0-9]{2}[T ]\S{8,24}) "
@@ -49,7 +49,7 @@ _PASTS_MAX = 65_536
 _FEW = 8
 _DEPTH_MAX = 4
 _HEAD_LINES = 50
-#: What the forms have of all lines that may matter while nothing is open; the first two: records and prompts.
+#: Prefilter tests for the lines that may matter outside a table or section, incl. records and prompts.
 _TELLING: tuple[Test, ...] = (
     *map(holding, ("\n{", *WORDS)),
     like(r"\n(?:\[?[\w.-]*@[^$#\n]*)?[$#] "),
@@ -57,9 +57,9 @@ _TELLING: tuple[Test, ...] = (
     *fabric.TELLING,
     *smi.TELLING,
 )
-#: Sources whose records hold lines of the kernel.
+#: Sources whose records hold kernel lines.
 _KERNEL_SOURCES = ("kmsg", "kernel", "dmesg", "journal", "syslog", "")
-#: How records call a loss of records.
+#: Record kinds that report lost records.
 _GAPS = ("gap", "cursorlost", "recordslost", "overrun")
 _LINE_KEYS = ("line", "MESSAGE", "message", "msg", "log")
 
@@ -67,9 +67,9 @@ _LINE_KEYS = ("line", "MESSAGE", "message", "msg", "log")
 def devices(
     materials: Sequence[Material], policy: DetectPolicy | None = None, sifted: list[Material] | None = None
 ) -> Iterator[Diagnosis]:
-    """All findings on hardware, and what is between it and the jobs. `policy`: default as delivered.
+    """Return all diagnoses of the hardware and its drivers. `policy` defaults to the built-in one.
 
-    `sifted` gets the materials as those may have them who read after, and look for what is declared only.
+    `sifted` receives the prefiltered inputs, for later layers that search only for declared terms.
     """
     reader = Reader(policy or builtin(), node_of(materials))
     read = [reader.read(material) for material in materials]
@@ -79,7 +79,7 @@ def devices(
 
 
 def node_of(materials: Iterable[Material]) -> str:
-    """The node that is named, if it is one only: what names none is of this one, too."""
+    """Return the node that the inputs name, if only one; lines without a host name belong to it too."""
     found = (_first_host(material) for material in materials)
     hosts = {host for host in found if host is not None}
     return hosts.pop() if len(hosts) == 1 else ""
@@ -93,9 +93,9 @@ def _first_host(material: Material) -> str | None:
 
 
 class Reader:
-    """Reads materials one after the other; remembers what they say, not what they are.
+    """Read inputs one after the other, keeping what they report but not their text.
 
-    `node` is the one that lines and samples are of that name none.
+    Lines and samples without a host name are attributed to `node`.
     """
 
     def __init__(self, policy: DetectPolicy, node: str = "") -> None:
@@ -115,27 +115,27 @@ class Reader:
         self._table, self._columns, self._sections = Table(), Columns(), Sections()
 
     def read(self, material: Material) -> Material:
-        """One material, whole; gives it back sifted, for those who read after."""
+        """Read one whole input, and return it prefiltered for later layers."""
         self._restart()
         if _begins_as_json(material) and (text := material.whole()) is not None and self._document(text):
             return material
         self._kernel.lines += any(_of_kernel(line) for line in islice(all_lines(material), _HEAD_LINES))
         sieve, sifting = Sieve(_TELLING, SOUGHT.values()), Sifting()
         for piece in pieces_of(material):
-            telling, sought = sieve.numbers(piece)
+            relevant, sought = sieve.numbers(piece)
             sifting.take(piece, sought)
-            if telling or self._open:
-                self._piece(piece.split("\n"), telling)
+            if relevant or self._open:
+                self._piece(piece.split("\n"), relevant)
         self._sample(self._sections.end())
         return material if looks_like_json(material) else sifting.sifted(material)
 
     @property
     def _open(self) -> bool:
-        """May the next line matter, whatever it looks like?"""
+        """Whether a table or section is open, so that any next line may matter."""
         return self._table.open or self._sections.open
 
     def _piece(self, lines: Sequence[str], telling: Sequence[int]) -> None:
-        """Reads the lines of these numbers, and others while something is open."""
+        """Read the lines numbered in `telling`, and others while a table or section is open."""
         text = "\n".join(lines[number] for number in telling)
         words = [word for word in WORDS if word in text]
         self._fabric.look(text)
@@ -184,7 +184,7 @@ class Reader:
             self._gpus.feed(sample if sample.host else msgspec.structs.replace(sample, host=self._node))
 
     def _document(self, text: str) -> bool:
-        """The whole material as one JSON document; False if it is none."""
+        """Read the whole input as one JSON document; return False if it is not one."""
         document = _decoded(text)
         if document is None:
             return False
@@ -200,7 +200,7 @@ class Reader:
                 self._past[name] = past
 
     def _record(self, record: object, depth: int = 0) -> None:
-        """A JSON object: a line of a log, a sample, a probe, about the fabric or the past of a GPU."""
+        """Dispatch a JSON object: a log line, a sample, a probe, fabric state or a GPU's history."""
         if not isinstance(record, dict):
             return
         if (line := _logged(record)) is not None:
@@ -226,7 +226,7 @@ class Reader:
             self._inner(record, depth)
 
     def _inner(self, record: Mapping[str, object], depth: int) -> None:
-        """Records and lines in the lists of a record."""
+        """Read the records and lines in the lists of a record."""
         around = {name: value for name, value in record.items() if name in ("host", "node", "hostname")}
         lists = [value for value in record.values() if isinstance(value, list)]
         for item in (item for value in lists for item in value if depth < _DEPTH_MAX):
@@ -236,7 +236,7 @@ class Reader:
                 self._kernel.feed(item, self._node)
 
     def findings(self) -> Iterator[Diagnosis]:
-        """What it all means, taken together. Ask once, at the end."""
+        """Return the diagnoses of everything that was read. Call once, at the end."""
         self._name_unnamed()
         self._gauges()
         advised = self._advise()
@@ -252,7 +252,7 @@ class Reader:
         return iter(found or self._quiet())
 
     def _around(self, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
-        """Findings on what is around the GPUs, less those that a finding on a GPU explains."""
+        """Yield the host, probe and tool diagnoses, except those that a GPU's diagnosis explains."""
         machine = self._kernel.machine
         hosts = machine.hosts()
         hung = {host: machine.hung(host) for host in hosts}
@@ -275,7 +275,7 @@ class Reader:
         yield from self._tools.findings(fatal_switch, known)
 
     def _quiet(self) -> Iterator[Diagnosis]:
-        """Nothing is wrong in what was understood; nothing at all if nothing was."""
+        """Yield an all-clear for each kind of input that was understood, if any."""
         if len(self._gpus):
             yield from nvml.quiet(list(self._gpus))
         if self._fabric.seen and not len(self._gpus):
@@ -286,7 +286,7 @@ class Reader:
             yield rule("probe.healthy", ["no probe missed its deadline"], count=0)
 
     def _name_unnamed(self) -> None:
-        """A record of DCGM with a value and no field is one of the Xid gauge, if the kernel tells of Xids."""
+        """Treat DCGM records with a value but no field name as the Xid gauge, if the kernel logged Xids."""
         if not self._kernel.incidents.said:
             return
         for t_s, record in self._unnamed:
@@ -295,7 +295,7 @@ class Reader:
                 self._sample(msgspec.structs.replace(sample, t_s=t_s))
 
     def _gauges(self) -> None:
-        """Takes the changes of Xid gauges as events, unless the kernel has told of them."""
+        """Turn the changes of Xid gauges into events, unless the kernel log already has them."""
         incidents = self._kernel.incidents
         window_s = hardware().limit("incident", "gauge_window_s")
         for gpu in self._gpus:
@@ -304,17 +304,17 @@ class Reader:
                 if incidents.was_said(gpu.pci, xid, when, window_s):
                     continue
                 event = Xid(pci=gpu.pci or gpu.name, xid=xid, text="")
-                told = mean(self._policy, event)
-                if told is not None and told.preempt and gpu.recovery == 0:
-                    # The gauge keeps what is over: the driver itself asks for nothing now.
-                    told = msgspec.structs.replace(
-                        told, severity="warning", action="observe", preempt=False, when="none"
+                meaning = mean(self._policy, event)
+                if meaning is not None and meaning.preempt and gpu.recovery == 0:
+                    # The gauge keeps old Xids, and the driver requests no action now.
+                    meaning = msgspec.structs.replace(
+                        meaning, severity="warning", action="observe", preempt=False, when="none"
                     )
                 message = f"the gauge of the last Xid went to {xid} on {gpu.label}"
-                incidents.feed(gpu.host, when, event, message, cause=told)
+                incidents.feed(gpu.host, when, event, message, cause=meaning)
 
     def _advise(self) -> list[str]:
-        """Takes the recovery that the driver asks for as advice on what befell the GPU; names those GPUs."""
+        """Merge the driver's recovery actions into the GPUs' incidents; return the names of those GPUs."""
         incidents = self._kernel.incidents
         advised = []
         for gpu in self._gpus:
@@ -329,7 +329,7 @@ class Reader:
 
 
 def _begins_as_json(material: Material) -> bool:
-    """May the whole be one JSON document? "[ 12.5] x" of the kernel begins like one and ends too early."""
+    """Return whether the input may be one JSON document. A kernel line "[ 12.5] x" only begins like one."""
     begins = (text for piece in material.pieces() if (text := piece.lstrip()))
     text = next(begins, "")
     if text[:1] not in ("{", "["):
@@ -343,7 +343,7 @@ def _begins_as_json(material: Material) -> bool:
 
 
 def _of_kernel(line: str) -> bool:
-    """Does the line look like one of a kernel log, whatever it says?"""
+    """Return whether the line has the format of a kernel log line."""
     record = unwrap(line)
     return record.uptime_s is not None or record.program == "kernel"
 
@@ -356,8 +356,8 @@ def _decoded(text: str) -> object:
 
 
 def _logged(record: Mapping[str, object]) -> str | None:
-    """The line of the kernel's log that a record holds, or None."""
-    # Whoever writes to a log may call itself the kernel; the way its words came is the journal's own word.
+    """Return the kernel log line in a record, or None."""
+    # Any process can log under the name "kernel", but only journald sets `_TRANSPORT`.
     if record.get("_TRANSPORT", "kernel") != "kernel":
         return None
     source = record.get("source", record.get("SYSLOG_IDENTIFIER", ""))
@@ -367,7 +367,7 @@ def _logged(record: Mapping[str, object]) -> str | None:
 
 
 def _text(value: object) -> str | None:
-    """Text, also as the bytes of which journalctl makes it where it is not printable."""
+    """Return a value as text, also the byte array that journalctl makes of an unprintable message."""
     if isinstance(value, list) and 0 < len(value) <= LINE_CHARS_MAX:
         if all(type(byte) is int and 0 <= byte < 256 for byte in value):
             return bytes(value).decode("utf-8", "replace")
@@ -386,7 +386,7 @@ def _time_s(record: Mapping[str, object]) -> float | None:
 
 
 def _unhealthy(record: Mapping[str, object]) -> Iterable[str]:
-    """What a health check of DCGM finds wrong; its "Healthy" says nothing."""
+    """Yield the failures of a DCGM health check; its "Healthy" is no evidence."""
     body = record.get("body")
     overall = body.get("Overall Health") if isinstance(body, dict) else None
     value = overall.get("value") if isinstance(overall, dict) else None

@@ -1,4 +1,4 @@
-"""Probes of a node: a local one that does not come back is evidence on the node, a remote one is not."""
+"""Diagnose probe results: a local probe that times out is evidence against the node, a remote one is not."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -22,13 +22,13 @@ class _Probe:
 
 
 class Probes:
-    """All probes that records tell of."""
+    """Collect the probe results in the input records."""
 
     def __init__(self) -> None:
         self._probes: dict[tuple[str, str, bool], _Probe] = {}
 
     def feed(self, record: Mapping[str, object]) -> bool:
-        """One record; False if it is none of a probe."""
+        """Process one record; return False if it is not about a probe."""
         name = record.get("probe")
         state = key_of(str(record.get("state", record.get("status", record.get("result", "")))))
         if not isinstance(name, str) or not state:
@@ -44,21 +44,21 @@ class Probes:
             probe.most_in_a_row = max(probe.most_in_a_row, probe.in_a_row)
             probe.stuck |= _stuck(record)
             if len(probe.evidence) < _FEW:
-                told = ", ".join(
+                fields = ", ".join(
                     f"{k} {v}" for k, v in list(record.items())[:10] if isinstance(v, str | int | float)
                 )
-                probe.evidence.append(f"probe {name}: {told}")
+                probe.evidence.append(f"probe {name}: {fields}")
         elif state not in ("start", "started", "running"):
             probe.in_a_row = 0
         return True
 
     @property
     def seen(self) -> bool:
-        """Was any probe told of?"""
+        """Whether any probe was reported."""
         return bool(self._probes)
 
     def findings(self, hung: Mapping[str, Sequence[str]]) -> Iterator[Diagnosis]:
-        """`hung`: node -> what its kernel says of queries that hang."""
+        """Yield the diagnoses. `hung`: node -> its kernel's lines about hung driver queries."""
         local = {key: probe for key, probe in self._probes.items() if probe.late and not key[2]}
         for host in dict.fromkeys(key[0] for key in local):
             probes = [probe for key, probe in local.items() if key[0] == host]
@@ -81,6 +81,6 @@ def _remote(record: Mapping[str, object]) -> bool:
 
 
 def _stuck(record: Mapping[str, object]) -> bool:
-    """In uninterruptible sleep, or alive after the signal that nothing survives."""
+    """Return whether the probe is in uninterruptible sleep, or still alive after SIGKILL."""
     state = str(record.get("proc_state", record.get("process_state", ""))).strip().upper()
     return state.startswith("D") or (record.get("sigkill_sent") is True and record.get("still_alive") is True)

@@ -1,7 +1,7 @@
-"""A job's progress over time: hangs that nothing reports, and losses that are no numbers.
+"""Diagnose a job's progress over time: silent hangs and non-finite losses.
 
-Utilisation is no progress: a deadlocked collective spins at 100 %. The step stands still and the power
-falls. Where no hardware reports anything and all stop at once, changing nodes would not help.
+Utilisation is not progress: a deadlocked collective spins at 100 %, while the step stops advancing and the
+power drops. If no hardware reports an error and all ranks stop at once, replacing nodes would not help.
 """
 
 import math
@@ -55,7 +55,7 @@ _LOG_LOSS = re.compile(
 )
 _LOG_STEP = re.compile(r"(?:step|iter(?:ation)?)[\"']?[ :=]{1,3}([0-9]{1,12})", re.IGNORECASE)
 _LOG_RANK = re.compile(r"\[?rank[ :=]?([0-9]{1,7})", re.IGNORECASE)
-#: One of these is in each line that fits `_LOG_LOSS`, and what its form has then.
+#: Every line that matches `_LOG_LOSS` contains one of these, and its form matches `_LOSS_FORM`.
 _LOSS_WORDS = ("nan", "NaN", "NAN", "inf", "Inf", "INF")
 _LOSS_FORM = sought_form(r"[LlNn][Oo][SsRr][SsMm][\"']?(?: ?[:=] ?| )[\"']?[+-]?(?:[Nn]A?[Nn]|[Ii][Nn])")
 _JOBS_MAX = 65_536
@@ -68,13 +68,13 @@ class Mean(msgspec.Struct):
     count: int = 0
 
     def add(self, value: float | None) -> None:
-        """One more value; None is none."""
+        """Add a value; ignore None."""
         if value is not None:
             self.total += value
             self.count += 1
 
     def value(self) -> float | None:
-        """The mean, None before the first value."""
+        """Return the mean, or None before the first value."""
         return self.total / self.count if self.count else None
 
 
@@ -83,24 +83,24 @@ class Job(msgspec.Struct):
 
     job: str
     step: float = -1.0
-    lower: float | None = None  #: the last step, where it was below: two that rise are a restart
+    lower: float | None = None  #: the last step, if below `step`: two such steps that rise mean a restart
     moved_s: float | None = None  #: when the step last rose
     first_s: float | None = None
     last_s: float | None = None
     readings: int = 0
     longest_s: float = 0.0  #: the longest time from one step to the next while it ran
     power_w: Mean = msgspec.field(default_factory=Mean)  #: while the step rose
-    still_power_w: Mean = msgspec.field(default_factory=Mean)  #: since it stands still
+    still_power_w: Mean = msgspec.field(default_factory=Mean)  #: since the step last rose
     still_util_pct: Mean = msgspec.field(default_factory=Mean)
-    counted: dict[str, float] = {}  #: counter of errors -> its last value
+    counted: dict[str, float] = {}  #: error counter -> its last value
     errors: float = 0.0
     versions: str = ""
-    bad: dict[str, str] = {}  #: rank -> what was no number there
+    bad: dict[str, str] = {}  #: rank -> its non-finite value
     bad_at: str = ""
-    nulls: dict[str, int] = {}  #: (rank, name) -> records in a row without the value that came before
+    nulls: dict[str, int] = {}  #: (rank, name) -> consecutive nulls after a value
 
     def feed(self, row: Row) -> None:
-        """One reading."""
+        """Process one reading."""
         t_s, step = row.time_s(), row.number("step")
         self._numbers(row)
         for name in _ERRORS:
@@ -109,7 +109,7 @@ class Job(msgspec.Struct):
                 self.counted[name] = count
         self.errors += row.number("xid") is not None
         if t_s is None or step is None or (self.last_s is not None and t_s < self.last_s):
-            return  # a record that comes late tells nothing of how long something stood still
+            return  # an out-of-order record cannot show how long the job was stalled
         self.readings += 1
         self.first_s = t_s if self.first_s is None else self.first_s
         self.last_s = t_s
@@ -138,7 +138,7 @@ class Job(msgspec.Struct):
                 self.no_number(rank or "-", f"{name} is {value}", row.text("step"))
 
     def _gone(self, key: str, value: object) -> bool:
-        """Strict JSON has no NaN: null again and again, where a number was before, stands for it."""
+        """Return whether repeated nulls follow a number. Strict JSON has no NaN, so they stand for it."""
         if value is not None:
             if len(self.nulls) < 65_536:
                 self.nulls[key] = 0
@@ -147,18 +147,18 @@ class Job(msgspec.Struct):
         return self.nulls.get(key, 0) >= limits().hang["nulls"]
 
     def no_number(self, rank: str, what: str, step: str) -> None:
-        """A loss or a norm was no number."""
+        """Record a non-finite loss or gradient norm."""
         if len(self.bad) < 4096:
             self.bad.setdefault(rank, what)
         self.bad_at = self.bad_at or step
 
     def still_s(self) -> float:
-        """How long the step has stood still at the end."""
+        """Return how long the step had not advanced at the last reading."""
         return 0.0 if self.last_s is None or self.moved_s is None else self.last_s - self.moved_s
 
 
 def progress(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: telemetry of training jobs."""
+    """Diagnose the telemetry of training jobs."""
     jobs: dict[str, Job] = {}
     for row in rows_in_order(materials, "step iter"):
         has_loss = any(name.replace("_", "") in row.values for name in _LOSSES)
@@ -169,19 +169,19 @@ def progress(materials: Sequence[Material]) -> Iterator[Diagnosis]:
             jobs.setdefault(name, Job(name)).feed(row)
     for material in materials:
         _log(jobs, material)
-    well = []
+    healthy = []
     for job in jobs.values():
         found = [diagnosis for diagnosis in (_no_number(job), _hang(job)) if diagnosis is not None]
         yield from found
         if not found and job.readings > 2 and job.longest_s > 0:
-            well.append(job)
-    if well and len(well) == len(jobs):
-        what = f"job {well[0].job or '-'} went on to step {well[0].step:g}"
+            healthy.append(job)
+    if healthy and len(healthy) == len(jobs):
+        what = f"job {healthy[0].job or '-'} went on to step {healthy[0].step:g}"
         yield rule_says("progress.well", [what], event_count=0)
 
 
 def _log(jobs: dict[str, Job], material: Material) -> None:
-    """A training program's own lines: "iteration 1200 | lm loss: NAN | grad norm: 0.2"."""
+    """Find non-finite values in a training log: "iteration 1200 | lm loss: NAN | grad norm: 0.2"."""
     for line in log_lines(material, *_LOSS_WORDS, form=_LOSS_FORM):
         begin = line[:2000].lower()
         if ("loss" in begin or "norm" in begin) and (match := _LOG_LOSS.search(line[:2000])):

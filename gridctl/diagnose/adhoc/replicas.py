@@ -1,4 +1,4 @@
-"""Replicas against each other: what data-parallel ranks must have alike, at the same step."""
+"""Compare the values that data-parallel replicas must agree on at the same step."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -8,15 +8,15 @@ from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.rules.rulings import rule_says
 
-#: What all replicas have alike. Random state and shards of an optimizer are each rank's own.
+#: What is equal on all replicas. RNG state and optimizer shards differ by rank.
 _REPLICATED = set("param params parameter parameters weight weights model master buffer buffers".split())
 _CHECKS = DIGESTS - {"state", "offset", "counter"}
-#: What each rank has for itself.
+#: What differs by rank.
 _OWN = set(
     "rng random seed philox generator optim optimizer adam data loader sampler shard offset counter".split()
 )
 _RANK_NAME = re.compile(r"(?:(?:dp|rank|replica|gpu)[_ -]?)?([0-9]{1,7})", re.IGNORECASE)
-#: Other coordinates of a rank, or parts of a model: compared is only what has them in common.
+#: Other coordinates of a rank, or parts of a model: values are compared only if these are equal.
 _PLACES = ("tp_rank", "pp_rank", "ep_rank", "cp_rank", "shard", "stage", "layer", "bucket", "tensor", "name")
 _ROOTS = " ".join(_CHECKS)
 _KEYS_MAX = 1_000_000
@@ -25,7 +25,7 @@ _Values = dict[tuple[str, ...], dict[str, list[str]]]
 
 
 def replicas(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: digests of parameters by rank."""
+    """Compare parameter digests across ranks."""
     values: _Values = {}
     for material in materials:
         for row in rows_of(material, _ROOTS):
@@ -43,14 +43,16 @@ def _row(values: _Values, row: Row) -> None:
         words = {word for name in path for word in words_of(name)}
         if not words & _CHECKS or words & (SAVED | LOADED | _OWN) or value is None:
             continue
-        sure = "replica" if replica and words & _REPLICATED else "rank" if words & _REPLICATED else "guess"
+        confidence = (
+            "replica" if replica and words & _REPLICATED else "rank" if words & _REPLICATED else "guess"
+        )
         if isinstance(value, list):  # by rank
             for number, member in enumerate(value):
-                _add(values, (*place, ".".join(path), sure), member, str(number))
+                _add(values, (*place, ".".join(path), confidence), member, str(number))
         elif rank:
-            _add(values, (*place, ".".join(path), sure), value, rank)
+            _add(values, (*place, ".".join(path), confidence), value, rank)
         elif len(path) > 1 and (named := _RANK_NAME.fullmatch(path[-1])):
-            _add(values, (*place, ".".join(path[:-1]), sure), value, named[1])
+            _add(values, (*place, ".".join(path[:-1]), confidence), value, named[1])
 
 
 def _add(values: _Values, key: tuple[str, ...], value: object, rank: str) -> None:
@@ -59,18 +61,18 @@ def _add(values: _Values, key: tuple[str, ...], value: object, rank: str) -> Non
 
 
 def _judged(values: _Values) -> Iterator[Diagnosis]:
-    compared = alike = 0
+    compared = equal = 0
     for key, by_value in values.items():
         ranks = sum(len(members) for members in by_value.values())
         if ranks < 2:
             continue
         compared += 1
-        alike += len(by_value) == 1
+        equal += len(by_value) == 1
         most = max(by_value.values(), key=len)
         clear = 2 * len(most) > ranks
         shards = (key[-1] == "rank" and len(most) == 1 and ranks > 2) or (key[-1] == "guess" and not clear)
         if len(by_value) == 1 or shards:
-            continue  # alike, or each rank has another: shards and no replicas
+            continue  # all equal, or all different: shards, not replicas
         others = (rank for members in by_value.values() if members is not most for rank in members)
         minority = sorted(others, key=lambda rank: (len(rank), rank)) if clear else []
         named = ", ".join(minority[:16]) or "none: no value has a majority"
@@ -79,7 +81,7 @@ def _judged(values: _Values) -> Iterator[Diagnosis]:
         yield rule_says("resume.replicas-differ", [what, f"minority: {named}"], events=[event])
         return
     if compared:
-        rule = "resume.replicas-same" if alike else "resume.replicas-unclear"
+        rule = "resume.replicas-same" if equal else "resume.replicas-unclear"
         yield rule_says(rule, [f"{compared} values compared over replicas"], event_count=0)
 
 

@@ -1,8 +1,8 @@
-"""Did a run come back as it was? What was saved against what was loaded, rank by rank.
+"""Check that a run resumed exactly: compare what was saved with what was loaded, rank by rank.
 
-Bit-identity needs more than loss: random state, optimizer and data position can be wrong while the loss
-looks well for long. Two runs at the same step must print the same; a loss before and after a resume may
-move a little. A value that is missing on one side is not equal.
+Bit identity needs more than the loss: RNG state, optimizer and data position can be wrong while the loss
+looks fine for a long time. Two runs must print the same values at the same step; the loss before and after a
+resume may differ a little. A value that is missing on one side does not count as equal.
 """
 
 import math
@@ -24,7 +24,7 @@ LOADED = set(
     "loaded load resumed restored after target dst actual new received resume restart restarted".split()
 )
 DIGESTS = set("digest sha sha256 hash crc checksum fingerprint md5 xxhash offset state counter".split())
-#: What words of a name say is wrong.
+#: Suspect -> the words in a field's name that point to it.
 _SUSPECTS: tuple[tuple[str, set[str]], ...] = tuple(
     (name, set(words.split()))
     for name, words in (
@@ -36,14 +36,14 @@ _SUSPECTS: tuple[tuple[str, set[str]], ...] = tuple(
         ("parameters", "param params parameter parameters weight weights model"),
     )
 )
-#: What is measured and not carried over: it may differ.
+#: Measured, not restored, so it may differ.
 _MEASURED = set(
     "time ms s seconds duration mem memory throughput tokens host node path file rank size world step "
     "latency power util name mean std nan inf shape load id".split()
 )
 #: What a program prints at each step.
 _CURVES = ("loss", "grad norm", "gradnorm", "gradient norm")
-#: Words of two moments, and not of two runs.
+#: Words that denote two points in time, not two runs.
 _AROUND = {"before", "after", "old", "new"}
 #: Environment variables that change results; others differ between hosts for good reasons.
 _ENVIRONMENT = set(
@@ -54,7 +54,7 @@ _ROOTS = " ".join(LOADED)
 _PHASES = ("phase", "when", "side", "moment", "stage", "source", "run", "at")
 _RANKS_MAX = 1_000_000
 _KEEP = 64
-#: (rank, step, what) -> side and value, of values whose other side has not come yet.
+#: (rank, step, name) -> side and value, for values whose other side has not been read yet.
 _Open = dict[tuple[str, str, str], tuple[str, object]]
 
 
@@ -63,10 +63,10 @@ class _Pairs(msgspec.Struct):
 
     compared: int = 0
     bad_ranks: set[str] = set()
-    bad: dict[str, tuple[str, str]] = {}  #: what -> (saved, loaded) of the first that differs
-    unknown: dict[str, str] = {}  #: what -> the side that is missing
-    alone: dict[str, str] = {}  #: what came without its other side -> the side that is missing
-    both: set[str] = set()  #: what was compared at least once
+    bad: dict[str, tuple[str, str]] = {}  #: name -> (saved, loaded) of the first mismatch
+    unknown: dict[str, str] = {}  #: name -> the missing side
+    alone: dict[str, str] = {}  #: name that was seen on one side only -> the missing side
+    both: set[str] = set()  #: names that were compared at least once
     unset: list[str] = []  #: variables that a run should pin and does not
     loss: tuple[float, float] | None = None  #: before and after a resume
     curve_same: int = 0  #: values of two runs that agree at the same step
@@ -74,7 +74,7 @@ class _Pairs(msgspec.Struct):
 
 
 def resume(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: verification of a resumed or handed-over run."""
+    """Verify a run after a resume or a handover."""
     pairs, waiting = _Pairs(), _Open()
     for material in materials:
         for row in rows_of(material, _ROOTS):
@@ -86,13 +86,13 @@ def resume(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def side_of(words: Sequence[str]) -> str:
-    """Which side the words name: "saved", "loaded", or "" where it is none or both."""
+    """Return the side that the words name: "saved", "loaded", or "" for neither or both."""
     saved, loaded = bool(SAVED.intersection(words)), bool(LOADED.intersection(words))
     return "" if saved == loaded else "saved" if saved else "loaded"
 
 
 def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
-    """Finds the two sides of each value, in one record or in one record for each side."""
+    """Pair the two sides of each value, whether they are in one record or in two."""
     phases = (words_of(row.text(name)) for name in _PHASES)
     phase_words: tuple[str, ...] = next((words for words in phases if side_of(words)), ())
     phase = side_of(phase_words)
@@ -129,7 +129,7 @@ def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
 
 
 def _each(values: Mapping[str, object]) -> list[tuple[object, object]]:
-    """The two sides; of two lists, which are by rank, each pair of members."""
+    """Return the (saved, loaded) pairs: one, or one per rank if both sides are lists."""
     saved, loaded = values["saved"], values["loaded"]
     if isinstance(saved, list) and isinstance(loaded, list) and len(saved) == len(loaded):
         return list(zip(saved, loaded, strict=True))
@@ -137,7 +137,7 @@ def _each(values: Mapping[str, object]) -> list[tuple[object, object]]:
 
 
 def _other_side(waiting: _Open, key: tuple[str, str, str], values: dict[str, object]) -> dict[str, object]:
-    """Both sides, where the other one has come before; {} while it has not."""
+    """Return both sides if the other one was read earlier; otherwise store this one and return {}."""
     side, value = next(iter(values.items()))
     other = waiting.pop(key, None)
     if other is not None and other[0] != side:
@@ -148,15 +148,15 @@ def _other_side(waiting: _Open, key: tuple[str, str, str], values: dict[str, obj
 
 
 def _curve(pairs: _Pairs, step: str, stem: str, values: Mapping[str, object]) -> None:
-    one, other = number(values["saved"]), number(values["loaded"])
-    if one is None or other is None:
+    saved, loaded = number(values["saved"]), number(values["loaded"])
+    if saved is None or loaded is None:
         return
     if not step:
-        pairs.loss = (one, other) if "loss" in stem else pairs.loss
-    elif math.isclose(one, other, rel_tol=limits().resume["curve_tolerance"], abs_tol=1e-12):
+        pairs.loss = (saved, loaded) if "loss" in stem else pairs.loss
+    elif math.isclose(saved, loaded, rel_tol=limits().resume["curve_tolerance"], abs_tol=1e-12):
         pairs.curve_same += 1
     elif pairs.curve is None:
-        pairs.curve = (step, stem, one, other)
+        pairs.curve = (step, stem, saved, loaded)
 
 
 def _pair(pairs: _Pairs, rank: str, stem: str, saved: object, loaded: object) -> None:
@@ -181,13 +181,13 @@ def _pair(pairs: _Pairs, rank: str, stem: str, saved: object, loaded: object) ->
 
 def _same(saved: object, loaded: object) -> bool:
     if isinstance(saved, str) and isinstance(loaded, str):
-        one, other = (text.strip().lower().removeprefix("0x") for text in (saved, loaded))
-        return one == other
+        first, second = (text.strip().lower().removeprefix("0x") for text in (saved, loaded))
+        return first == second
     return saved == loaded
 
 
 def suspect_of(stem: str) -> str:
-    """What the words of a name are about: rng_state, optimizer, ... or "unknown"."""
+    """Return what a field's name refers to: rng_state, optimizer, ... or "unknown"."""
     words = set(stem.split())
     return next((name for name, known in _SUSPECTS if words & known), "unknown")
 
@@ -200,8 +200,8 @@ def _compared(pairs: _Pairs) -> Iterator[Diagnosis]:
     if jump and pairs.loss is not None:
         what.append(f"loss went from {pairs.loss[0]:g} to {pairs.loss[1]:g}")
     if pairs.curve is not None:
-        step, stem, one, other = pairs.curve
-        what.append(f"{stem} at step {step}: {one:g} and {other:g}, after {pairs.curve_same} equal values")
+        step, stem, first, second = pairs.curve
+        what.append(f"{stem} at step {step}: {first:g} and {second:g}, after {pairs.curve_same} equal values")
     if pairs.bad:
         if pairs.unset:
             what.insert(1, f"{', '.join(pairs.unset)} is not set")

@@ -1,4 +1,4 @@
-"""Is the machine that comes as a replacement one that was sent away? Names change, serial numbers do not."""
+"""Check whether a replacement machine was quarantined before: names change, serial numbers do not."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,7 +18,7 @@ _CANDIDATE = set(
 )
 _ROOTS = " ".join(_QUARANTINE | _CANDIDATE) + " serial uuid sn tag guid"
 _IDENTITY = re.compile(r"serial|uuid|assettag|servicetag|boardid|chassisid|guid$|^sn$|machineid")
-#: What firmware gives where nobody has written a number.
+#: Placeholders that firmware reports if no serial number was set.
 _EMPTY = re.compile(
     r"(?:0+|f+|x+|n/?a|\[n/a\]|none|null|unknown|-+|default ?string|not ?(?:specified|available|applicable)"
     r"|to be filled.*|system serial number|0123456789|123456789|.{0,3})",
@@ -30,24 +30,24 @@ _DEPTH_MAX = 12
 
 
 def spares(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: descriptions of quarantined machines and of candidates."""
-    sent_away: dict[str, str] = {}
+    """Compare candidate machines with the quarantine list."""
+    quarantined: dict[str, str] = {}
     offered: dict[str, str] = {}
-    asked = listed = told = False
+    has_candidate = has_list = has_entries = False
     for material, document in objects_of(materials, _ROOTS):
         file = set(words_of(material.name[-200:].rpartition("/")[2]))
         role = _role(document)
         for name, part in _parts(document, role, file):
             for entry in part if isinstance(part, list) else (part,):
-                known = sent_away if name == "quarantine" else offered
+                known = quarantined if name == "quarantine" else offered
                 _merge(known, dict(_identities([entry], 0)), _named(entry))
             if name == "quarantine":
-                listed, told = True, told or bool(part)
+                has_list, has_entries = True, has_entries or bool(part)
             else:
-                asked = True
-    if asked and listed and (offered and (sent_away or not told)):
-        yield _verdict(sent_away, offered)
-    elif asked and listed:
+                has_candidate = True
+    if has_candidate and has_list and (offered and (quarantined or not has_entries)):
+        yield _verdict(quarantined, offered)
+    elif has_candidate and has_list:
         side = "quarantine list" if offered else "candidate"
         yield rule_says(
             "spare.no-identity", [f"the {side} gives no serial number, UUID or tag"], event_count=0
@@ -69,7 +69,7 @@ def _role(document: Mapping[str, object]) -> str:
 
 
 def _parts(document: Mapping[str, object], role: str, file: set[str]) -> Iterator[tuple[str, object]]:
-    """The parts of a document that describe machines sent away, and machines offered."""
+    """Yield the parts of a document that describe quarantined machines and candidates."""
     found = False
     for key, value in document.items():
         words = set(words_of(str(key)))
@@ -81,7 +81,7 @@ def _parts(document: Mapping[str, object], role: str, file: set[str]) -> Iterato
 
 
 def _identities(part: object, depth: int) -> Iterator[tuple[str, str]]:
-    """Serial numbers and the like, in one spelling, with the field that held them."""
+    """Yield the normalized serial numbers and similar ids, each with the name of its field."""
     if depth > _DEPTH_MAX:
         return
     if isinstance(part, list):
@@ -92,10 +92,10 @@ def _identities(part: object, depth: int) -> Iterator[tuple[str, str]]:
             named = _IDENTITY.search(key_of(str(key)))
             if _NUMBER.fullmatch(str(key)):
                 yield _spelled(str(key)), ""
-            for one in value if isinstance(value, list) else (value,):
-                if isinstance(one, dict | list):
-                    yield from _identities(one, depth + 1)
-                elif named and (identity := _spelled(one)):
+            for member in value if isinstance(value, list) else (value,):
+                if isinstance(member, dict | list):
+                    yield from _identities(member, depth + 1)
+                elif named and (identity := _spelled(member)):
                     yield identity, str(key)
     elif identity := _spelled(part):  # a bare list of numbers
         yield identity, ""
@@ -109,7 +109,7 @@ def _spelled(value: object) -> str:
 
 
 def _named(entry: object) -> str:
-    """What an entry says of its machine: the host's name, and why it was sent away."""
+    """Return an entry's host name and the reason for its quarantine, as text."""
     if not isinstance(entry, dict):
         return ""
     host = field(entry, "host", "hostname", "host_at_time", "node", "name")
@@ -121,10 +121,11 @@ def _verdict(sent_away: Mapping[str, str], offered: Mapping[str, str]) -> Diagno
     same = sorted(set(sent_away) & set(offered))
     if same:
         events: list[dict[str, Any]] = [
-            {"serial": one, "node": offered[one], "was": sent_away[one]} for one in same
+            {"serial": serial, "node": offered[serial], "was": sent_away[serial]} for serial in same
         ]
         what = [
-            f"{one} of {offered[one] or 'the candidate'} was {sent_away[one] or 'sent away'}" for one in same
+            f"{serial} of {offered[serial] or 'the candidate'} was {sent_away[serial] or 'sent away'}"
+            for serial in same
         ]
         return rule_says("spare.quarantined", what, events=events)
     return rule_says("spare.not-listed", [f"none of {len(offered)} identities is listed"], event_count=0)

@@ -1,4 +1,4 @@
-"""What the AMD kernel driver says of GPUs: the worst of it decides, a reset that succeeds heals nothing."""
+"""Diagnose AMD GPUs from the kernel log. The worst event decides; a successful reset clears nothing."""
 
 from collections.abc import Iterator
 
@@ -21,7 +21,7 @@ class _Device:
 
 
 class Amd:
-    """All AMD GPUs of all nodes."""
+    """Collect the events of all AMD GPUs of all nodes."""
 
     def __init__(self) -> None:
         self._devices: dict[str, dict[str, _Device]] = {}  #: node -> address -> GPU
@@ -29,7 +29,7 @@ class Amd:
         self._last: dict[str, str] = {}  #: node -> the GPU that was named last
 
     def take(self, host: str, event: AmdEvent, message: str) -> None:
-        """One line. Lines that name no GPU go with the one that was named last."""
+        """Process one line. A line that names no GPU belongs to the one that was named last."""
         pci = event.pci or self._last.get(host, "")
         if event.pci and len(self._last) < _DEVICES_MAX:
             self._last[host] = event.pci
@@ -38,7 +38,7 @@ class Amd:
         devices = self._devices.setdefault(host, {})
         if pci not in devices and (len(devices) >= _DEVICES_MAX or self._known >= _KNOWN_MAX):
             return
-        if event.pci and "" in devices:  # a hung ring is told before the GPU that it is of
+        if event.pci and "" in devices:  # a ring timeout is logged before its GPU is named
             self._known -= pci in devices
             devices[pci] = devices.pop("")
         if pci not in devices:
@@ -51,15 +51,17 @@ class Amd:
             device.evidence.append(clean(message))
 
     def reboot(self, host: str) -> None:
-        """What was before the boot is history."""
+        """Forget a node's events from before a reboot."""
         self._known -= len(self._devices.pop(host, {}))
 
     def findings(self) -> Iterator[Diagnosis]:
-        """One finding a node and rule, the GPUs among its events."""
+        """Yield one diagnosis per node and rule, with the GPUs as its events."""
         found: dict[tuple[str, str], list[tuple[str, _Device]]] = {}
         for host, known in self._devices.items():
             for pci, device in known.items():
-                name = next((name for says, name in AMD_RULES.items() if device.counts.get(says)), None)
+                name = next(
+                    (name for event_type, name in AMD_RULES.items() if device.counts.get(event_type)), None
+                )
                 if name is not None:
                     found.setdefault((host, name), []).append((pci, device))
         for (host, name), devices in found.items():

@@ -1,7 +1,7 @@
-"""One incident of a GPU, incidents of one kind as a group, and what is remembered of a GPU over boots.
+"""A GPU's incident, a group of incidents of one kind, and a GPU's history across boots.
 
-Bounded: an incident keeps its cause, counts and a few lines; incidents of one device and kind are folded into
-one group, so a storm costs no memory.
+Memory is bounded: an incident keeps its cause, counts and a few lines, and the incidents of one device and
+kind are merged into one group, so an error storm does not grow it.
 """
 
 import msgspec
@@ -16,7 +16,7 @@ from gridctl.rules.hardware import hardware
 from gridctl.rules.rulings import clean
 
 MEMORY_XIDS = frozenset((48, 63, 64, 94, 95, 140, 171, 172))
-#: Numbers whose text names the part that is hurt: each distinct text is an event of its own.
+#: Xids whose text names the affected part: each distinct text is a separate event.
 _BY_TEXT = frozenset((48, 74, 94, 95, 140, *NVLINK5))
 _FEW = 3
 _SOME = 64
@@ -24,11 +24,11 @@ _MANY = 4096
 
 
 class Incident:
-    """Events of one GPU (of one process, where a program is at fault) that belong together."""
+    """Related events of one GPU, or of one process if an application is at fault."""
 
     def __init__(self, cause: Meaning, when: When, pid: int | None) -> None:
         self.cause = cause
-        self.advice = cause.advice or 0  #: the driver's last word, of NVML field 230
+        self.advice = cause.advice or 0  #: the driver's latest recovery action (NVML field 230)
         self.begin = self.last = when
         self.pid = pid
         self.chain: list[int] = []
@@ -42,7 +42,7 @@ class Incident:
 
     @property
     def count(self) -> int:
-        """Distinct events: of numbers whose text names the hurt part every text, else the incident is one."""
+        """The number of distinct texts for Xids that name the affected part, else 1."""
         cause = self.cause.xid
         if cause in NVLINK5 or cause == 74:
             counted = sum(len(texts) for xid, texts in self.texts.items() if xid in NVLINK5 or xid == 74)
@@ -51,7 +51,7 @@ class Incident:
         return max(1, counted)
 
     def add(self, event: Event, when: When, lines: int, message: str) -> None:
-        """Counts one more line of it."""
+        """Add an event to the incident."""
         self.last = self.last.joined(when)
         self.lines += lines
         if len(self.evidence) < _FEW:
@@ -73,7 +73,7 @@ class Incident:
 
 
 class Group:
-    """Incidents of one device and kind in the present boot."""
+    """Incidents of one device and kind in the current boot."""
 
     def __init__(self, host: str, pci: str, first: Incident) -> None:
         self.host = host
@@ -85,7 +85,7 @@ class Group:
         self.events: list[dict[str, object]] = []
 
     def fold(self, incident: Incident, *, lasting: bool) -> None:
-        """Takes in a closed incident. `lasting`: said again it is the same event."""
+        """Merge a closed incident. `lasting`: the fault persists, so a repeat is the same event."""
         if outweighs(incident.cause, self.head.cause):
             self.head = incident
         self.lines += incident.lines
@@ -115,7 +115,7 @@ class Group:
 
 
 class History:
-    """What is remembered of one GPU over boots."""
+    """The fault history of one GPU across boots."""
 
     def __init__(self) -> None:
         self.losses = 0
@@ -127,7 +127,7 @@ class History:
         self.uuid = ""
 
     def note(self, incident: Incident, boot: int) -> None:
-        """Takes notice of a closed incident."""
+        """Record a closed incident."""
         cause = incident.cause
         if cause.kind == "gpu_lost":
             self.losses += 1
@@ -151,7 +151,7 @@ class History:
 
 
 def raise_cause(incident: Incident, told: Meaning) -> None:
-    """One more event of the incident: a worse one becomes its cause, another may make it decisive."""
+    """Update an incident's cause with a new event: a worse one replaces it, another may make it decisive."""
     cause = incident.cause
     if outweighs(told, cause):
         incident.cause = told
@@ -167,9 +167,9 @@ def _decisive(cause: Meaning, told: Meaning) -> Meaning:
 
 
 def outweighs(told: Meaning, cause: Meaning) -> bool:
-    """Is it so much worse that the cause cannot be its cause? Equals follow the first."""
+    """Return whether an event is too severe to be a consequence of `cause`. On a tie the first wins."""
     if cause.advice is not None and told.advice is None:
-        return True  # advice alone is nobody's cause
+        return True  # recovery advice alone is never a cause
     severities = SEVERITIES.index(told.severity), SEVERITIES.index(cause.severity)
     if severities[0] == severities[1] and cause.severity == "info":
         return cause.action == "none" and told.action != "none"
@@ -177,10 +177,10 @@ def outweighs(told: Meaning, cause: Meaning) -> bool:
 
 
 def _detail(event: Xid) -> dict[str, object] | None:
-    """What the text of an NVLink error tells, as an event of its own."""
+    """Return the details in the text of an NVLink error, as a separate event."""
     detail: dict[str, object] = {"xid": event.xid, "pci": address(event.pci)}
-    if event.xid == 74 and (told := nvlink.registers(event.text)):
-        return detail | {"link": told.link, "registers": [f"{value:#x}" for value in told.registers]}
+    if event.xid == 74 and (parsed := nvlink.registers(event.text)):
+        return detail | {"link": parsed.link, "registers": [f"{value:#x}" for value in parsed.registers]}
     if event.xid in NVLINK5 and (fault := nvlink.link_fault(event.text)):
         return detail | {"unit": fault.unit, "fatal": fault.fatal, "link": fault.link}
     return None

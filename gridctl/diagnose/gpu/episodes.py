@@ -1,7 +1,7 @@
-"""Collects what the kernel driver says of GPUs into incidents: first cause wins, last word advises.
+"""Group the kernel driver's GPU events into incidents: the first cause wins, the last advice applies.
 
-What is from before the last boot of a node, or what the driver itself has called resolved, is history: it
-makes no finding, but repeats are judged by it.
+Events from before a node's last boot, or that the driver has reported as resolved, are history: they produce
+no finding, but count when repeats are evaluated.
 """
 
 from collections.abc import Callable, Iterator
@@ -16,7 +16,7 @@ from gridctl.rules.tables import DetectPolicy
 _NODES_MAX = 4096
 _OPEN_MAX = 2048
 _GROUPS_MAX = 2048
-#: Incidents, groups and histories of all nodes.
+#: Limit on the incidents, groups and histories of all nodes together.
 _ALL_MAX = 131_072
 _FEW = 3
 _SOME = 64
@@ -33,18 +33,18 @@ class _Node:
         self.histories: dict[str, History] = {}
 
     def history(self, pci: str, room: bool) -> History:
-        """What is remembered of a GPU; without room for another one nothing is."""
+        """Return a GPU's history; a throwaway one if there is no room to store another."""
         if pci not in self.histories and (len(self.histories) >= _GROUPS_MAX or not room):
             return History()
         return self.histories.setdefault(pci, History())
 
     def size(self) -> int:
-        """How much is remembered."""
+        """Return the number of stored incidents, groups and histories."""
         return len(self.open) + len(self.groups) + len(self.histories)
 
 
 class Incidents:
-    """All incidents of all nodes of the materials."""
+    """Collect the incidents of all nodes in the input."""
 
     def __init__(self, policy: DetectPolicy) -> None:
         self._policy = policy
@@ -60,7 +60,7 @@ class Incidents:
     def feed(
         self, host: str, when: When, event: Event, message: str, lines: int = 1, cause: Meaning | None = None
     ) -> None:
-        """Takes an event. `cause` replaces what it means by itself."""
+        """Process an event. `cause` overrides its own classification."""
         node = self._node(host)
         if node is None:
             return
@@ -81,20 +81,20 @@ class Incidents:
         if isinstance(event, Identity):
             node.history(event.pci, self._room).uuid = event.uuid
             return
-        told = cause or mean(self._policy, event)
-        if told is None:
+        meaning = cause or mean(self._policy, event)
+        if meaning is None:
             return
         if isinstance(event, Xid):
             self._say(event, when)
-        if told.advice is not None:
-            self._advise(node, host, event, told, when, message, lines)
+        if meaning.advice is not None:
+            self._advise(node, host, event, meaning, when, message, lines)
             return
-        pid = event.pid if isinstance(event, Xid) and told.fault == "app" else None
-        incident = self._incident(node, host, event.pci, told, when, pid)
+        pid = event.pid if isinstance(event, Xid) and meaning.fault == "app" else None
+        incident = self._incident(node, host, event.pci, meaning, when, pid)
         incident.add(event, when, lines, message)
 
     def reboot(self, host: str) -> None:
-        """The node has booted: what was said before is history."""
+        """Record a reboot, which turns the node's earlier incidents into history."""
         node = self._node(host)
         if node is not None:
             before = node.size()
@@ -105,21 +105,21 @@ class Incidents:
             self._size += node.size() - before
 
     def close(self) -> None:
-        """The end: nothing more will come."""
+        """Close all open incidents at the end of the input."""
         for host, node in self._nodes.items():
             self._close(node, host, lambda pci: True)
 
     def groups(self) -> Iterator[Group]:
-        """What holds in the present boots, of all nodes."""
+        """Yield the groups of every node's current boot."""
         for node in self._nodes.values():
             yield from node.groups.values()
 
     def histories(self, host: str) -> dict[str, History]:
-        """What is remembered of a node's GPUs."""
+        """Return the histories of a node's GPUs."""
         return self._nodes[host].histories if host in self._nodes else {}
 
     def lost_lately(self, host: str, pci: str, when: When) -> bool:
-        """Has this GPU (any of the node, if `pci` is "") left the bus just before?"""
+        """Return whether this GPU (any on the node, if `pci` is "") has just fallen off the bus."""
         node = self._nodes.get(host)
         return node is not None and any(
             incident.cause.kind == "gpu_lost" and when.within(self._window_s, incident.last)
@@ -128,7 +128,7 @@ class Incidents:
         )
 
     def was_said(self, pci: str, xid: int, when: When, window_s: float) -> bool:
-        """Has the log told of this Xid near `when`, on this GPU or on one without a known address?"""
+        """Return whether the log has this Xid near `when`, on this GPU or one without a known address."""
         return any(
             (not pci or not device or pci == device)
             and (when.after_s(t) is None or (when.within(window_s, t) and t.within(window_s, when)))
@@ -136,7 +136,7 @@ class Incidents:
         )
 
     def befallen(self, host: str, pci: str) -> bool:
-        """Is anything known of this GPU that is no program's fault?"""
+        """Return whether this GPU has an incident that is not an application's fault."""
         node = self._nodes.get(host) or _Node()
         cases = [incident.cause for key, incident in node.open.items() if key[0] == pci]
         cases += [group.head.cause for key, group in node.groups.items() if key[0] == pci]
@@ -159,13 +159,13 @@ class Incidents:
     def _incident(
         self, node: _Node, host: str, pci: str, told: Meaning, when: When, pid: int | None
     ) -> Incident:
-        """The incident that goes on with this, else a new one."""
+        """Return the open incident that this event continues, or a new one."""
         key = (pci, pid if told.fault == "app" else None)
         for candidate in dict.fromkeys(((pci, None), key)):
-            open_one = node.open.get(candidate)
-            if open_one is not None and self._goes_on(open_one, told, when):
-                raise_cause(open_one, told)
-                return open_one
+            incident = node.open.get(candidate)
+            if incident is not None and self._goes_on(incident, told, when):
+                raise_cause(incident, told)
+                return incident
         if key in node.open:
             self._fold(node, host, key)
         if len(node.open) >= _OPEN_MAX or (node.open and not self._room):
@@ -176,14 +176,14 @@ class Incidents:
     def _goes_on(self, incident: Incident, told: Meaning, when: When) -> bool:
         if when.within(self._window_s, incident.last):
             return True
-        if told.kind == "gpu_lost":  # what leaves the bus again has been back in between
+        if told.kind == "gpu_lost":  # a GPU that falls off the bus again was back in between
             return told.kind == incident.cause.kind and when.within(self._again_s, incident.last)
         return told.kind == incident.cause.kind and told.kind in self._lasting
 
     def _advise(
         self, node: _Node, host: str, event: Event, told: Meaning, when: When, message: str, lines: int
     ) -> None:
-        """The driver's own word. That nothing is needed any more resolves what was before."""
+        """Apply the driver's recovery advice. "No action needed" resolves the earlier incidents."""
         if told.advice == 0:
             self._close(node, host, lambda pci: pci == event.pci)
             for key in [key for key in node.groups if key[0] == event.pci]:
@@ -199,7 +199,7 @@ class Incidents:
         incident.add(event, when, lines, message)
 
     def _advised(self, node: _Node, pci: str, when: When) -> Incident | None:
-        """The incident that an advice belongs to: of the hardware, else of the program that failed last."""
+        """Return the incident that advice belongs to: a hardware one, else that of the failed program."""
         near = [
             incident
             for key, incident in node.open.items()
@@ -214,7 +214,7 @@ class Incidents:
             self._fold(node, host, key)
 
     def _fold(self, node: _Node, host: str, key: tuple[str, int | None]) -> None:
-        """Closes an incident."""
+        """Close an incident."""
         incident = node.open.pop(key)
         node.history(key[0], self._room).note(incident, node.boot)
         if incident.cause.advice is None:
@@ -236,5 +236,5 @@ class Incidents:
 
 
 def is_lost(event: Event) -> bool:
-    """Does the event say that a GPU has left the bus?"""
+    """Return whether the event reports that a GPU has fallen off the bus."""
     return isinstance(event, GpuLost) or (isinstance(event, Xid) and event.xid == 79)

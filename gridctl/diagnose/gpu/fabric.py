@@ -1,6 +1,6 @@
-"""The NVLink fabric: registration of GPUs, the fabric manager, IMEX, links that are up and carry nothing.
+"""Diagnose the NVLink fabric: GPU registration, the fabric manager, IMEX, links that are up but unused.
 
-What is normal depends on the board: without an NVSwitch there is nothing to manage and every field is N/A.
+What is normal depends on the board: without an NVSwitch there is nothing to manage, and every field is N/A.
 """
 
 import re
@@ -49,7 +49,7 @@ _NOTHING = "NV_WARN_NOTHING_TO_DO"
 _RACKS = ("GB200", "GB300", "NVL72", "NVL36", "VR200")
 _MULTI_NODE = re.compile(rf"\b(?:{'|'.join(_RACKS)})\b")
 _WORDS = ("fabricmanager", "fabric manager", "state=", "state =", "IMEX", "Active: ", _NOTHING)
-#: What the forms have of the lines that are told of here.
+#: Prefilter tests for the lines that this module reads.
 TELLING: tuple[Test, ...] = (
     *map(holding, (*_WORDS, *_RACKS, "Link 0: ")),
     like(rf"\n[^\S\n]*+(?:{'|'.join(map(form_of, _STATES))})[^\S\n]*+\n"),
@@ -57,34 +57,34 @@ TELLING: tuple[Test, ...] = (
 
 
 class Fabric:
-    """All that materials say of the fabric. One node: where several speak, the worst counts."""
+    """Collect the fabric state of one node. If the input covers several, the worst counts."""
 
     def __init__(self) -> None:
-        self.manager = ""  #: up, down or nothing (to do): the last word
+        self.manager = ""  #: the latest state: up, down or nothing (to do)
         self.evidence: list[str] = []
-        self.states: dict[int, tuple[str, str]] = {}  #: index -> state and status, where no sample tells them
+        self.states: dict[int, tuple[str, str]] = {}  #: index -> state and status, if not from a sample
         self.imex: list[str] = []
         self.multi_node = False
-        self.links: dict[str, dict[int, bool]] = {}  #: GPU -> link -> is it up
+        self.links: dict[str, dict[int, bool]] = {}  #: GPU -> link -> whether it is up
         self.link_errors: dict[tuple[str, int], int] = {}  #: GPU and link -> recoveries
         self.topology: list[dict[str, object]] = []
         self._service = False  #: the lines that follow are about the fabric manager's service
         self._gpu = ""
-        self._words: Sequence[str] = _WORDS  #: those that may be in the lines that follow
+        self._words: Sequence[str] = _WORDS  #: the keywords that may occur in the lines that follow
 
     def command(self, command: str) -> None:
-        """The command whose output follows."""
+        """Set the command whose output follows."""
         self._service = "fabricmanager" in command and "systemctl" in command
         self._gpu = ""
 
     def look(self, text: str) -> None:
-        """What follows, as a whole: is there anything for `feed` in it, and does it name a rack of nodes?"""
+        """Scan the upcoming text for the keywords that `feed` needs, and for a multi-node rack's name."""
         self._words = [word for word in _WORDS if word in text]
         if not self.multi_node and any(word in text for word in _RACKS):
             self.multi_node = _MULTI_NODE.search(text) is not None
 
     def feed(self, line: str) -> bool:
-        """One line; False if it says nothing of the fabric."""
+        """Process one line; return False if it is not about the fabric."""
         if self._service and line.strip() in _STATES:
             self._say("up" if line.strip() == "active" else "down", f"nvidia-fabricmanager is {line.strip()}")
             return True
@@ -119,7 +119,7 @@ class Fabric:
         return True
 
     def _system(self, record: KernelLine, line: str) -> bool:
-        """What the service manager says of the fabric manager; other programs may say what they like."""
+        """Process a systemd line about the fabric manager; lines of other programs are not trusted."""
         if record.program not in ("", "systemd"):
             return False
         started = _START.match(record.message)
@@ -135,11 +135,11 @@ class Fabric:
         return True
 
     def document(self, document: Mapping[str, object]) -> bool:
-        """A JSON document about fabric and links; False if it is none."""
+        """Process a JSON document; return False if it is not about the fabric or its links."""
         keys = {key_of(str(name)): value for name, value in document.items()}
         about = [key for key in keys if "nvlink" in key or "fabric" in key or "p2p" in key]
         if not any(isinstance(keys[key], list | bool | int) or "manager" in key for key in about):
-            return False  # the name of a domain says nothing of its health
+            return False  # a domain's name alone does not show its health
         if len(self.topology) < _LINKS_MAX:
             self.topology.append(dict(document))
         manager = next((v for k, v in keys.items() if "fabricmanager" in k and isinstance(v, str)), None)
@@ -155,9 +155,9 @@ class Fabric:
         return True
 
     def findings(self, gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
-        """All findings; `gpus` tell of their registration, too."""
+        """Yield the diagnoses, also using the registration state in the samples of `gpus`."""
         states = [_State(gpu.index, gpu.pci, *_told(gpu)) for gpu in gpus if "fabric_state" in gpu.last]
-        states += [_State(index, "", *told) for index, told in self.states.items()]
+        states += [_State(index, "", *pair) for index, pair in self.states.items()]
         known = [state for state in states if state.means != "unknown"]
         multi_node = self.multi_node or any(_clustered(gpu) for gpu in gpus)
         if self.manager in ("down", "nothing"):
@@ -172,7 +172,7 @@ class Fabric:
 
     @property
     def seen(self) -> bool:
-        """Was anything said of the fabric?"""
+        """Whether the input had anything about the fabric."""
         return bool(
             self.manager or self.states or self.topology or self.links or self.link_errors or self.imex
         )
@@ -231,7 +231,7 @@ class Fabric:
 
 
 class _State:
-    """The registration of one GPU. State alone says nothing: Status must be Success."""
+    """The fabric registration of one GPU. State alone is not enough: Status must be Success."""
 
     def __init__(self, index: int | None, pci: str, state: str, status: str) -> None:
         words = key_of(state), key_of(status)
@@ -254,7 +254,7 @@ def _told(gpu: Gpu) -> tuple[str, str]:
 
 
 def _clustered(gpu: Gpu) -> bool:
-    """Does the GPU belong to a cluster of nodes? It has an identity then, which is not all zeros."""
+    """Return whether the GPU belongs to a multi-node cluster: its cluster id is not all zeros."""
     cluster = key_of(str(gpu.last.get("fabric_cluster", ""))[:60])
     return len(cluster) >= 32 and bool(cluster.strip("0"))
 
@@ -284,7 +284,7 @@ def _holds_false(values: list[object]) -> bool:
 
 
 def _slow(document: Mapping[str, object]) -> Iterator[str]:
-    """Measured values far below what the document itself expects."""
+    """Yield the measured bandwidths that are far below what the document itself expects."""
     part = hardware().limit("fabric", "bandwidth_part")
     keys = {key_of(str(name)): number(value) for name, value in document.items()}
     for key, expected in keys.items():

@@ -1,4 +1,4 @@
-"""What samples of GPUs mean: levels, rates and values that are none. One state a GPU, of constant size."""
+"""Track levels, rates and unreadable values in GPU samples, in constant memory per GPU."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ from gridctl.rules.tables import DetectPolicy
 _ONSETS_MAX = 64
 _GPUS_MAX = 4096
 _NAMES_MAX = 4 * _GPUS_MAX
-#: NVML clock-event reasons: the hardware's power brake; heat, seen by software or hardware.
+#: NVML clock-event reasons: hardware power brake; software or hardware thermal slowdown.
 POWER_BRAKE, HEAT = 0x80, 0x60
 #: How tools print values that they could not read.
 _UNREADABLE = (
@@ -27,12 +27,15 @@ _UNREADABLE = (
     ("n/a", "not_supported"),
     ("not found", "not_supported"),
 )
-#: A status of the fabric may be worded as an unreadable value.
+#: Text fields, whose valid values may look like an unreadable one.
 _WORDED = ("fabric_state", "fabric_status", "fabric_cluster", "product")
 
 
 def unreadable(value: object) -> str | None:
-    """Why a value is none (lost, requires_reset, unknown_error, denied, not_supported, blank), else None."""
+    """Return why a value is unreadable, or None.
+
+    The reason is lost, requires_reset, unknown_error, denied, not_supported or blank.
+    """
     if isinstance(value, str):
         text = value.strip().lower()[:80]
         for words, why in _UNREADABLE:
@@ -51,7 +54,7 @@ def _plain(value: object) -> float | None:
 
 
 class Gpu:
-    """What is known of one GPU."""
+    """The state of one GPU, from its samples."""
 
     def __init__(self, policy: DetectPolicy, host: str, name: str) -> None:
         self.host = host
@@ -59,18 +62,18 @@ class Gpu:
         self.index: int | None = None
         self.pci = ""
         self.last: dict[str, object] = {}
-        self.unreadable: dict[str, str] = {}  #: metric -> why its last value is none
-        self.onsets: list[tuple[float | None, int]] = []  #: when the gauge of the last Xid changed, to what
+        self.unreadable: dict[str, str] = {}  #: metric -> why its last value is unreadable
+        self.onsets: list[tuple[float | None, int]] = []  #: changes of the last-Xid gauge: time, new value
         self.level = ""  #: of corrected errors: "", watch or critical
         self.rate_per_s = 0.0
-        self.polls = {POWER_BRAKE: 0, HEAT: 0}  #: in a row that show it, at present
+        self.polls = {POWER_BRAKE: 0, HEAT: 0}  #: current run of consecutive polls with that reason
         self.most_polls = {POWER_BRAKE: 0, HEAT: 0}
         self.narrow: tuple[float | None, float | None] | None = None  #: generation and width under load
         self.samples = 0
         self._rate = CorrectedRate(policy)
 
     def feed(self, sample: Sample) -> None:
-        """Takes one sample."""
+        """Process one sample."""
         self.samples += 1
         self.index = sample.index if sample.index is not None else self.index
         self.pci = sample.pci or self.pci
@@ -91,14 +94,14 @@ class Gpu:
         self._clocks(sample)
 
     def number(self, metric: str) -> float | None:
-        """The last value as a number; "98 %" is one, "[N/A]" is none."""
+        """Return the last value as a number: "98 %" is one, "[N/A]" gives None."""
         value = self.last.get(metric)
         if isinstance(value, str):
             value = value.strip().removesuffix("%").removesuffix("x").strip()
         return number(value)
 
     def flag(self, metric: str) -> bool | None:
-        """The last value as yes or no; None if it is not known."""
+        """Return the last value as a boolean; None if it is unknown."""
         value = self.last.get(metric)
         if isinstance(value, bool):
             return value
@@ -111,12 +114,12 @@ class Gpu:
 
     @property
     def label(self) -> str:
-        """Its name for people."""
+        """The GPU's display name."""
         return f"GPU {self.name if self.index is None else self.index}"
 
     @property
     def recovery(self) -> int | None:
-        """What the driver asks for, as NVML field 230; a GPU that requires a reset says so in any value."""
+        """The driver's recovery action (NVML field 230); "requires reset" in any value counts too."""
         value = recovery_value(self.last["recovery_action"]) if "recovery_action" in self.last else None
         if value is None and "requires_reset" in self.unreadable.values():
             return 1
@@ -124,7 +127,7 @@ class Gpu:
 
     @property
     def loaded(self) -> bool:
-        """Is the GPU at work? By its load where that is known, else by its performance state."""
+        """Whether the GPU is busy: by its utilisation if known, else by its performance state."""
         util_pct = self.number("util_pct")
         if util_pct is not None:
             return util_pct >= hardware().limit("load", "util_pct")
@@ -135,28 +138,28 @@ class Gpu:
             self._gauge(t_s, value)
 
     def _gauge(self, t_s: float | None, value: object) -> None:
-        """The gauge keeps the last Xid: only its change is an event, the first value one of unknown time."""
+        """Record a change of the gauge that holds the last Xid. Its first value has an unknown time."""
         now, before = number(value), number(self.last.get("xid"))
         if now and now != before and now == int(now) and len(self.onsets) < _ONSETS_MAX:
             self.onsets.append((t_s, int(now)))
 
     def _clocks(self, sample: Sample) -> None:
-        """One poll of the reasons why clocks are held down, told as a mask or one by one."""
+        """Process one poll of the clock-event reasons, reported as a mask or as separate fields."""
         mask = _mask(sample.values.get("throttle"))
-        told: dict[int, list[bool]] = {POWER_BRAKE: [], HEAT: []}
+        by_reason: dict[int, list[bool]] = {POWER_BRAKE: [], HEAT: []}
         if mask is not None:
-            told = {reason: [bool(mask & reason)] for reason in told}
+            by_reason = {reason: [bool(mask & reason)] for reason in by_reason}
         for metric, reason in (("0x80", POWER_BRAKE), ("0x40", HEAT), ("0x20", HEAT)):
             word = str(sample.values.get(f"throttle_{metric}", "")).strip().lower()
             if word in ("active", "not active"):
-                told[reason].append(word == "active")
-        for reason, flags in told.items():
+                by_reason[reason].append(word == "active")
+        for reason, flags in by_reason.items():
             if flags:
                 self.polls[reason] = self.polls[reason] + 1 if any(flags) else 0
                 self.most_polls[reason] = max(self.most_polls[reason], self.polls[reason])
 
     def _link(self) -> None:
-        """The width never falls by design; the generation does when the GPU is idle."""
+        """Check for a PCIe downgrade. An idle GPU lowers its link generation by design, never its width."""
         gen, gen_max = self.number("pcie_gen"), self.number("pcie_gen_max")
         width, width_max = self.number("pcie_width"), self.number("pcie_width_max")
         slow = self.loaded and gen is not None and gen_max is not None and 0 < gen < gen_max
@@ -168,7 +171,7 @@ class Gpu:
 
 
 class Gpus:
-    """All GPUs that samples tell of."""
+    """All GPUs that appear in samples."""
 
     def __init__(self, policy: DetectPolicy) -> None:
         self._policy = policy
@@ -176,7 +179,7 @@ class Gpus:
         self._names: dict[tuple[str, str], str] = {}  #: index or UUID -> the name under which a GPU is kept
 
     def feed(self, sample: Sample) -> None:
-        """Takes one sample of any GPU."""
+        """Process one sample of any GPU."""
         keys = [
             (sample.host, key)
             for key in (sample.pci, f"#{sample.index}", sample.uuid)
@@ -201,7 +204,7 @@ class Gpus:
 
 
 def _mask(value: object) -> int | None:
-    """A bit mask, printed as a decimal or hexadecimal number."""
+    """Parse a bit mask that is printed in decimal or hexadecimal."""
     if isinstance(value, str):
         text = value.strip().lower()[:40]
         if text.startswith("0x"):

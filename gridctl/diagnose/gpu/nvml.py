@@ -1,4 +1,4 @@
-"""Findings on GPUs from samples: recovery, links, memory, clocks, values that the driver could not give."""
+"""Diagnose GPU samples: recovery actions, links, memory, clocks and unreadable values."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -16,7 +16,7 @@ _BAD = ("lost", "requires_reset", "unknown_error", "blank")
 
 
 def findings(gpus: Sequence[Gpu], policy: DetectPolicy, advised: Iterable[str]) -> Iterator[Diagnosis]:
-    """All findings. `advised`: names of GPUs whose recovery was taken as advice on what befell them."""
+    """Yield all diagnoses. `advised`: GPUs whose recovery action was already merged into an incident."""
     gpus = sorted(gpus, key=lambda gpu: (gpu.host, gpu.index is None, gpu.index or 0))
     yield from _recovery([gpu for gpu in gpus if gpu.name not in set(advised)], policy)
     yield from _memory(gpus)
@@ -27,7 +27,7 @@ def findings(gpus: Sequence[Gpu], policy: DetectPolicy, advised: Iterable[str]) 
 
 
 def quiet(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
-    """What to say of samples without a finding."""
+    """Yield the diagnoses for samples without any finding."""
     yield rule("smi.healthy", [f"{len(gpus)} GPUs were read"], count=0)
     if unknown := sorted({why for gpu in gpus for why in gpu.unreadable.values()}):
         events = [_event(gpu) | {"unreadable": dict(gpu.unreadable)} for gpu in gpus if gpu.unreadable]
@@ -41,24 +41,26 @@ def _event(gpu: Gpu) -> dict[str, object]:
 
 
 def _said(name: str, gpus: list[Gpu], seen: list[str], more: list[dict[str, object]]) -> Diagnosis:
-    events = [_event(gpu) | told for gpu, told in zip(gpus, more, strict=True)]
+    events = [_event(gpu) | extra for gpu, extra in zip(gpus, more, strict=True)]
     return rule(name, seen, pci=gpus[0].pci, count=len(gpus), events=events)
 
 
 def _recovery(gpus: list[Gpu], policy: DetectPolicy) -> Iterator[Diagnosis]:
-    """The driver's own word: what it asks for, per GPU."""
-    asked = [(gpu, gpu.recovery) for gpu in gpus if gpu.recovery]
-    if not asked:
+    """Report the recovery action that the driver requests for each GPU."""
+    requested = [(gpu, gpu.recovery) for gpu in gpus if gpu.recovery]
+    if not requested:
         return
-    told = [(gpu, _recovery_means(value or 0, policy.recovery.get(value or 0))) for gpu, value in asked]
-    seen = [f"{gpu.label}: {means.meaning}" for gpu, means in told]
-    events = [_event(gpu) | {"action": means.action, "asks": means.meaning} for gpu, means in told]
-    head = told[0][1]
-    if len({means.action for _, means in told}) > 1:
+    meanings = [
+        (gpu, _recovery_means(value or 0, policy.recovery.get(value or 0))) for gpu, value in requested
+    ]
+    seen = [f"{gpu.label}: {means.meaning}" for gpu, means in meanings]
+    events = [_event(gpu) | {"action": means.action, "asks": means.meaning} for gpu, means in meanings]
+    head = meanings[0][1]
+    if len({means.action for _, means in meanings}) > 1:
         several = by_rule(hardware().rules["recovery.several"])
-        preempts = any(means.preempt for _, means in told)
+        preempts = any(means.preempt for _, means in meanings)
         head = msgspec.structs.replace(several, preempt=preempts, when="now" if preempts else "after_job")
-    yield say(head, seen, pci=told[0][0].pci, count=len(told), events=events)
+    yield say(head, seen, pci=meanings[0][0].pci, count=len(meanings), events=events)
 
 
 def _recovery_means(value: int, row: RecoveryRow | None) -> Meaning:
@@ -116,12 +118,14 @@ def _links(gpus: list[Gpu]) -> Iterator[Diagnosis]:
 
 
 def _fabric_ill(gpu: Gpu) -> list[str]:
-    """What the fabric's own health of a GPU tells against it."""
-    told = []
+    """Return the problems in a GPU's fabric health fields."""
+    problems = []
     if "degraded" in str(gpu.last.get("fabric_bandwidth", "")).lower():
-        told.append("bandwidth degraded")
-    told += [name for name in ("route_unhealthy", "incorrect_configuration") if gpu.flag(f"fabric_{name}")]
-    return told
+        problems.append("bandwidth degraded")
+    problems += [
+        name for name in ("route_unhealthy", "incorrect_configuration") if gpu.flag(f"fabric_{name}")
+    ]
+    return problems
 
 
 def _pcie(gpus: list[Gpu]) -> Iterator[Diagnosis]:
@@ -155,7 +159,7 @@ def _clocks(gpus: list[Gpu]) -> Iterator[Diagnosis]:
 
 
 def _values(gpus: list[Gpu]) -> Iterator[Diagnosis]:
-    """GPUs whose values the driver could not give, by what that means."""
+    """Report the GPUs with unreadable values, grouped by the reason."""
     why_of = {gpu.name: _worst(gpu) for gpu in gpus}
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "lost"]:
         yield _said("smi.lost", hit, [f"{gpu.label}: GPU is lost" for gpu in hit], [{} for _ in hit])
@@ -177,10 +181,10 @@ def _values_mixed(gpus: list[Gpu]) -> Diagnosis:
         "unknown_error": hardware().rules["smi.values_bad"].action,
     }
     events = [_event(gpu) | {"why": _worst(gpu), "action": actions.get(_worst(gpu) or "")} for gpu in gpus]
-    told = by_rule(hardware().rules["smi.values_mixed"])
-    told = msgspec.structs.replace(told, preempt=True, severity=worse(told.severity, "critical"))
+    meaning = by_rule(hardware().rules["smi.values_mixed"])
+    meaning = msgspec.structs.replace(meaning, preempt=True, severity=worse(meaning.severity, "critical"))
     return say(
-        told,
+        meaning,
         [f"{gpu.label}: {_worst(gpu)}" for gpu in gpus],
         pci=gpus[0].pci,
         count=len(gpus),

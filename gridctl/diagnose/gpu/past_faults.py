@@ -1,4 +1,4 @@
-"""What JSON documents tell of a GPU's past: earlier incidents, remapped rows. Read by meaning."""
+"""Read a GPU's history from JSON documents, by the meaning of fields: earlier incidents, remapped rows."""
 
 from collections.abc import Iterator, Mapping
 
@@ -12,20 +12,20 @@ from gridctl.rules.hardware import hardware
 
 _LISTS_MAX = 4096
 _PAST = ("incident", "history", "prior", "previous", "earlier", "event")
-#: For a past that names no GPU, which then is the one that the log tells of.
+#: Key of a history that names no GPU; it applies to the GPU in the log.
 ANY = "*"
 
 
 class Past(msgspec.Struct):
-    """Of one GPU, before what the log tells."""
+    """The history of one GPU before the log begins."""
 
-    losses: int = 0  #: it left the bus
+    losses: int = 0  #: times it fell off the bus
     memory_incidents: int = 0
     fresh_row: bool = False  #: one more row was remapped just after a boot
 
 
 def past_of(document: object) -> Iterator[tuple[str, Past]]:
-    """The pasts of GPUs in a document, by address and by UUID."""
+    """Yield the GPU histories in a document, by address and by UUID."""
     records = document if isinstance(document, list) else [document]
     for record in records[:_LISTS_MAX]:
         if isinstance(record, dict):
@@ -63,7 +63,7 @@ def _past(record: Mapping[str, object]) -> Past:
 
 
 def _items(value: object) -> list[object]:
-    """Earlier incidents, listed as records or numbers, or counted by number."""
+    """Return the earlier incidents, given as a list of records or Xids, or as counts by Xid."""
     if isinstance(value, dict):
         counts = ((str(xid), number(count)) for xid, count in value.items())
         return [xid for xid, count in counts if xid.isdecimal() for _ in range(int(min(count or 0, 64)))]
@@ -82,6 +82,6 @@ def _count(past: Past, item: object, window_days: float) -> None:
 
 
 def _field(record: Mapping[str, object], word: str) -> float | None:
-    """The first number whose name holds the word, uncorrectable rows before corrected ones."""
+    """Return the first number whose name contains the word, uncorrectable rows before corrected ones."""
     names = sorted((str(name) for name in record if word in key_of(str(name))), key=lambda n: "unc" not in n)
     return next((value for name in names if (value := number(record.get(name))) is not None), None)

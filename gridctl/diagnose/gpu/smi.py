@@ -1,7 +1,7 @@
-"""What tools tell of GPUs, as samples: CSV and -q of nvidia-smi, dcgmi dmon, exporters, JSON records.
+"""Parse GPU samples from nvidia-smi (CSV and -q), dcgmi dmon, exporters and JSON records.
 
-A value is found by what its column means: `NAMES` lists the spellings, compared without case, punctuation and
-unit. Values stay as they were printed: which of them are numbers is for the rules to say.
+A value is found by the meaning of its column: `NAMES` lists the spellings, which are compared ignoring case,
+punctuation and unit. Values are kept as printed; the rules decide which of them are numbers.
 """
 
 import re
@@ -72,7 +72,7 @@ NAMES = {
     for line in _SPELLINGS.strip().splitlines()
     for name in line.partition(": ")[2].split()
 }
-#: Of a tree of sections, as nvidia-smi -q prints it: the last two names decide.
+#: For the section tree of nvidia-smi -q: the last two names of a path -> metric.
 _SECTIONS = {
     "fabric/state": "fabric_state",
     "fabric/status": "fabric_status",
@@ -119,23 +119,23 @@ _PROM = re.compile(
 _LABEL = re.compile(r'(\w{1,60})="([^"]{0,300})"')
 _QUERY = re.compile(r"--query-gpu[= ](?P<fields>[\w.,]{1,2000})")
 _CELLS_MAX = 128
-#: Forms of names; some have no letter left.
+#: Prefilter forms of the names; some have no letter left.
 _NAME_FORMS = {form_of(name) for name in NAMES}
-#: A cell with more of other characters may be one that is cut within them.
+#: A cell with more non-alphanumeric characters than this may be truncated among them.
 _SIGNS_MAX = 100
 
 
 def may_head(forms: str) -> bool:
-    """Has a text of forms one of a table's heading? It has two names at least."""
+    """Return whether one of the forms may be a table header, which has at least two known names."""
     return any(
-        parted_by in form and sum(map(_may_name, form.split(parted_by))) > 1
+        separator in form and sum(map(_may_name, form.split(separator))) > 1
         for form in forms.split("\n")
-        for parted_by in ",;\t"
+        for separator in ",;\t"
     )
 
 
 def _may_name(cell: str) -> bool:
-    """Where a cell is cut, and what in it is a unit, cannot always be told from its form."""
+    """Return whether a cell's form may be a known name. A form may hide a truncation or a unit."""
     key = key_of(cell)
     known = form_of(key) in _NAME_FORMS or (
         "[" in cell and form_of(key_of(_UNIT.sub("", cell))) in _NAME_FORMS
@@ -143,7 +143,7 @@ def _may_name(cell: str) -> bool:
     return known or cell.count("[") > 1 or len(cell) - len(key) > _SIGNS_MAX
 
 
-#: What the forms have of the lines with which something begins here; the first one is of `exported`.
+#: Prefilter tests for the lines that begin something read here; the first is for `exported`.
 TELLING: tuple[Test, ...] = (
     like(r"\n[A-Za-z_:]*\{"),
     holding("\n#Entity"),
@@ -164,23 +164,23 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def metric_of(name: str) -> str | None:
-    """The metric that a column's name means, whatever its unit."""
+    """Return the metric for a column name, ignoring its unit."""
     name = name[:200]
     return NAMES.get(key_of(_UNIT.sub("", name) if "[" in name else name))
 
 
 def sample_of(named: Iterable[tuple[str, object]]) -> Sample | None:
-    """The sample of values with names that are metrics; None if no GPU or no value is named."""
+    """Build a sample from (metric, value) pairs; None if they identify no GPU or hold no value."""
     values: dict[str, object] = {}
     for metric, value in named:
         values.setdefault(metric, value)
     index = _index(values)
     pci = canonical_pci(str(values.get("pci") or ""))
     uuid = str(values.get("uuid") or "")[:60]
-    told = {metric: value for metric, value in values.items() if metric not in IDENTITIES}
+    readings = {metric: value for metric, value in values.items() if metric not in IDENTITIES}
     if "product" in values:
-        told["product"] = str(values["product"])[:80]
-    if not told or (index is None and not pci and not uuid):
+        readings["product"] = str(values["product"])[:80]
+    if not readings or (index is None and not pci and not uuid):
         return None
     host = values.get("host")
     return Sample(
@@ -189,12 +189,12 @@ def sample_of(named: Iterable[tuple[str, object]]) -> Sample | None:
         index=index,
         pci=pci,
         uuid=uuid,
-        values=told,
+        values=readings,
     )
 
 
 def record_sample(record: Mapping[str, object]) -> Sample | None:
-    """The sample of a JSON record; values may stand in an object of their own (amd-smi has one for ECC)."""
+    """Build a sample from a JSON record; values may be in a nested object (amd-smi has one for ECC)."""
     named = [(metric, value) for name, value in record.items() if (metric := metric_of(str(name)))]
     for name in ("v", "values", "metrics", "ecc"):
         if isinstance(inner := record.get(name), dict):
@@ -203,7 +203,7 @@ def record_sample(record: Mapping[str, object]) -> Sample | None:
 
 
 class Table:
-    """Values parted by commas, semicolons or tabs, under a heading or the fields of the command before."""
+    """Parse comma-, semicolon- or tab-separated values; a header or the command names the columns."""
 
     def __init__(self) -> None:
         self._metrics: list[str | None] = []
@@ -211,36 +211,36 @@ class Table:
 
     @property
     def open(self) -> bool:
-        """May any line with commas, semicolons or tabs be a row?"""
+        """Whether the columns are known, so that any line with a separator may be a row."""
         return bool(self._metrics)
 
     def begin(self, command: str) -> None:
-        """A command was given: its query names the columns, if it asks for no heading."""
+        """Start the output of a command. With `noheader`, its query names the columns."""
         self._metrics = []
         query = _QUERY.search(command[:4000])
         if query is not None and "noheader" in command:
             self._metrics = [metric_of(field) for field in query["fields"].split(",")]
 
     def feed(self, line: str) -> Sample | None:
-        """The sample of a row; None for a heading, and for what is no row of this table."""
+        """Return the sample in a row; None for a header, or a line that is not a row of this table."""
         cells = _cells(line, self._parted_by)
         if len(cells) != len(self._metrics) or metric_of(cells[0]):
-            parted_by = max(",;\t", key=line.count)
-            if metrics := _heading(_cells(line, parted_by)):
-                self._metrics, self._parted_by = metrics, parted_by
+            separator = max(",;\t", key=line.count)
+            if metrics := _heading(_cells(line, separator)):
+                self._metrics, self._parted_by = metrics, separator
             return None
         return sample_of((metric, cell) for metric, cell in zip(self._metrics, cells, strict=True) if metric)
 
 
 def _heading(cells: list[str]) -> list[str | None]:
-    """The metrics of a heading's cells, a device's name and a value at the least; [] for all other lines."""
+    """Return the metrics of a header, which names at least a device and a value; [] for other lines."""
     metrics: list[str | None] = []
     others = len(cells) - 2
     for cell in cells:
         metrics.append(metric_of(cell))
         others -= metrics[-1] is None
         if others < 0:
-            return []  # most lines with a comma: seen by their first cells
+            return []  # the first cells rule out most lines with a comma
     known = {metric for metric in metrics if metric}
     return metrics if known & IDENTITIES and known - IDENTITIES else []
 
@@ -250,13 +250,13 @@ def _cells(line: str, parted_by: str) -> list[str]:
 
 
 class Columns:
-    """Columns of blanks, as dcgmi dmon prints them: "#Entity NAME NAME", units, then "GPU 0 value value"."""
+    """Parse the columns of dcgmi dmon: "#Entity NAME NAME", units, then "GPU 0 value value"."""
 
     def __init__(self) -> None:
         self._metrics: list[str | None] = []
 
     def feed(self, line: str) -> Sample | None:
-        """The sample of a row, or None."""
+        """Return the sample in a row, or None."""
         words = line.split(None, _CELLS_MAX)
         if words and words[0] == "#Entity":
             self._metrics = [metric_of(word) for word in words[1:]]
@@ -268,7 +268,7 @@ class Columns:
 
 
 class Sections:
-    """Indented sections below "GPU address", as nvidia-smi -q prints them."""
+    """Parse the indented sections below "GPU address" that nvidia-smi -q prints."""
 
     def __init__(self) -> None:
         self._named: list[tuple[str, object]] = []
@@ -276,11 +276,11 @@ class Sections:
 
     @property
     def open(self) -> bool:
-        """May the next line be one of a section?"""
+        """Whether the next line may belong to a section."""
         return bool(self._named)
 
     def feed(self, line: str) -> tuple[bool, Sample | None]:
-        """Was the line one of a section, and the sample that has just ended."""
+        """Return whether the line belongs to a section, and the sample that it ends, if any."""
         begin = _Q_BEGIN.match(line) if line.startswith("GPU ") else None
         if begin is not None:
             ended = self.end()
@@ -304,13 +304,13 @@ class Sections:
         return True, None
 
     def end(self) -> Sample | None:
-        """The sample of the section that ends here."""
+        """End the current section and return its sample."""
         named, self._named, self._path = self._named, [], []
         return sample_of(named) if named else None
 
 
 def exported(line: str) -> Sample | None:
-    """The sample in a line of an exporter's text format, or None."""
+    """Return the sample in a line of the Prometheus text format, or None."""
     match = _PROM.match(line)
     counted = match is not None and match["name"] == "DCGM_EXP_XID_ERRORS_COUNT"
     metric = "xid" if counted else metric_of(match["name"]) if match else None

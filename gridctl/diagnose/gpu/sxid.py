@@ -1,4 +1,4 @@
-"""NVSwitch errors (SXid): headlines count, lines that only dump registers do not."""
+"""Diagnose NVSwitch errors (SXid). Headline messages count; lines that only dump registers do not."""
 
 from collections.abc import Iterator
 
@@ -27,7 +27,7 @@ class _Found:
 
 
 class Switches:
-    """All NVSwitch errors of all nodes."""
+    """Collect the NVSwitch errors of all nodes."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
@@ -36,7 +36,7 @@ class Switches:
         self._headlines: set[tuple[str, str, int]] = set()
 
     def take(self, host: str, when: When, error: SwitchError, message: str) -> None:
-        """One line of the switch driver."""
+        """Process one line of the switch driver."""
         key = (host, error.pci, error.sxid)
         dump = not error.text.lower().startswith(("fatal", "non-fatal", "nonfatal"))
         name = switch_rule(error)
@@ -59,11 +59,11 @@ class Switches:
             found.events.setdefault((error.pci, error.sxid, error.link), event)
 
     def reboot(self, host: str) -> None:
-        """What was before the boot is history."""
+        """Forget a node's errors from before a reboot."""
         self._events -= sum(len(found.events) for found in self._found.pop(host, {}).values())
 
     def findings(self, suspect: str) -> Iterator[Diagnosis]:
-        """`suspect`: address of a GPU that no tool reaches, or "": it is what a fatal error has hit."""
+        """Yield the diagnoses. `suspect`: address of an unreachable GPU to blame for fatal errors, or ""."""
         for name, found in [item for rules in self._found.values() for item in rules.items()]:
             fatal = hardware().rules[name].preempt == "yes"
             count = clusters(found.times, self._window_s) if fatal else len(found.events)

@@ -1,4 +1,4 @@
-"""What tools say when they cannot work at all: no handle, no driver, no device, versions that do not fit."""
+"""Diagnose the errors of tools that cannot work at all: no handle, driver or device, or a wrong version."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -45,41 +45,41 @@ _WORDS = (
     "|",
     "GPU ",
 )
-#: What the forms have of the lines that are told of here.
+#: Prefilter tests for the lines that this module reads.
 TELLING: tuple[Test, ...] = (
     *(holding(f"\n{word}") for word in _WORDS),
     *map(holding, ("NVIDIA", "LnkSta:")),
-    like(r"\n::?\. "),  # the address of a device, less its digits
+    like(r"\n::?\. "),  # a PCI address without its digits
 )
 _FEW = 64
 
 
 class Tools:
-    """What was said, per GPU where one is named."""
+    """Collect tool errors, per GPU if one is named."""
 
     def __init__(self) -> None:
-        self.lost: dict[str, str] = {}  #: address as canonical as it can be -> the line
+        self.lost: dict[str, str] = {}  #: address, canonical if possible -> the line
         self.no_handle: dict[str, str] = {}
         self.whole: dict[str, str] = {}  #: rule -> the line
         self.errors: dict[str, str] = {}
         self.listed: set[str] = set()  #: GPUs that the driver lists
         self.slots: dict[str, str] = {}  #: GPUs that the bus lists -> revision
-        self.narrow: dict[str, str] = {}  #: GPUs whose link has fewer lanes than it can have -> the line
+        self.narrow: dict[str, str] = {}  #: GPUs whose link width is downgraded -> the line
         self._row = ""
-        self._device = ""  #: the GPU that lspci tells of now
+        self._device = ""  #: the GPU of the current lspci section
 
     def feed(self, line: str) -> bool:
-        """One line; False if it says nothing of this kind."""
+        """Process one line; return False if it is not consumed."""
         if not line.startswith(_WORDS):
             return self._slot(line)
         if (listed := _LISTED.match(line)) and len(self.listed) < _FEW:
             self.listed.add(listed["index"])
-            return False  # the fabric wants to know, too
+            return False  # `Fabric` needs this line too
         if match := _HANDLE.match(line):
             pci = canonical_pci(match["pci"])
-            told = self.lost if "is lost" in match["why"] else self.no_handle
-            if len(told) < _FEW:
-                told[pci] = clean(line)
+            lines = self.lost if "is lost" in match["why"] else self.no_handle
+            if len(lines) < _FEW:
+                lines[pci] = clean(line)
             return True
         for pattern, name in _WHOLE:
             if pattern.match(line):
@@ -107,11 +107,16 @@ class Tools:
 
     @property
     def suspect(self) -> str:
-        """The address of a GPU that no tool reaches, "" if there is none."""
+        """The address of a GPU that no tool can reach; "" if there is none."""
         return next((pci for pci in [*self.lost, *self.no_handle] if pci), "")
 
     def findings(self, explained: bool, incidents: Mapping[str, bool]) -> Iterator[Diagnosis]:
-        """`explained`: something worse is known; `incidents`: addresses of GPUs that it was."""
+        """Yield the diagnoses that nothing else explains.
+
+        Args:
+            explained: A more severe cause is known.
+            incidents: Addresses of the GPUs that already have a decisive diagnosis.
+        """
         if self.lost and not any(incidents.get(pci) for pci in self.lost):
             yield self._of_gpus("smi.lost", self.lost)
         if self.no_handle and not explained and not any(incidents.get(pci) for pci in self.no_handle):

@@ -1,4 +1,4 @@
-"""Findings on GPUs: incidents of this boot, judged by their repeats, merged where they say the same."""
+"""Diagnose the GPU incidents of the current boot: escalate repeats, and merge equal conclusions."""
 
 from collections.abc import Iterator, Mapping
 
@@ -15,7 +15,7 @@ from gridctl.rules.diagnosis import address, rule, say
 from gridctl.rules.hardware import hardware
 
 _JOB_GAP_S = 60.0
-#: Of several NVLink errors those of the link itself are the origin, those of what it carries are not.
+#: Among several NVLink errors, those of the link itself are the origin, not those of its traffic.
 _ORIGINS = (149, 150, 144, 74)
 
 
@@ -28,11 +28,11 @@ class Judged(msgspec.Struct):
 
 
 def findings(incidents: Incidents, past: Mapping[str, Past], window_s: float) -> Iterator[Diagnosis]:
-    """All findings of the incidents; `past`: what else is known of a GPU's history, by address or UUID."""
-    judged = [one for group in incidents.groups() for one in _judge(group, incidents, past)]
+    """Yield the diagnoses of the incidents. `past`: further GPU history, by address or UUID."""
+    judged = [item for group in incidents.groups() for item in _judge(group, incidents, past)]
     merged: dict[tuple[str, ...], list[Judged]] = {}
-    for one in judged:
-        merged.setdefault(_together(one), []).append(one)
+    for item in judged:
+        merged.setdefault(_together(item), []).append(item)
     for several in merged.values():
         yield _finding(several, window_s)
     if mixed := _mixed(judged, window_s):
@@ -40,33 +40,35 @@ def findings(incidents: Incidents, past: Mapping[str, Past], window_s: float) ->
 
 
 def _judge(group: Group, incidents: Incidents, past: Mapping[str, Past]) -> Iterator[Judged]:
-    """What a group means in the light of the GPU's history."""
+    """Classify a group of incidents, taking the GPU's history into account."""
     history = incidents.histories(group.host).get(group.pci) or History()
     before = past.get(group.pci) or past.get(history.uuid) or Past()
     if ANY in past and len(incidents.histories(group.host)) == 1:
         before = past[ANY]
-    told = group.head.cause
+    meaning = group.head.cause
     limit = hardware().limit
-    if told.kind == "gpu_lost" and history.losses + before.losses >= limit("repeat", "losses"):
-        repeat = by_rule(hardware().rules["gpu_lost.repeat"], told.xid)
+    if meaning.kind == "gpu_lost" and history.losses + before.losses >= limit("repeat", "losses"):
+        repeat = by_rule(hardware().rules["gpu_lost.repeat"], meaning.xid)
         yield Judged(group, repeat, max(history.losses, group.count))
     elif MEMORY_XIDS.intersection(group.head.chain) and _failing_memory(history, before):
-        yield Judged(group, _replacement(told), group.count)
-    elif told.xid == 13 and (unit := _suspect_unit(group, history)):
+        yield Judged(group, _replacement(meaning), group.count)
+    elif meaning.xid == 13 and (unit := _suspect_unit(group, history)):
         count = history.unit_counts[unit]
         more = f"GPC {unit[0]}, TPC {unit[1]}, {len(history.unit_jobs[unit])} jobs"
         yield Judged(group, by_rule(hardware().rules["xid.13.same_unit"], 13, more), count)
         if group.count > count:
-            yield Judged(group, told, group.count - count)
-    elif told.xid == 31 and _suspect_gpu(group, history, incidents):
+            yield Judged(group, meaning, group.count - count)
+    elif meaning.xid == 31 and _suspect_gpu(group, history, incidents):
         yield Judged(group, by_rule(hardware().rules["xid.31.same_gpu"], 31), group.count)
-    elif told.xid == 74 and max(history.link_failures.values(), default=0) > limit("repeat", "link_failures"):
-        harmless = base_rule(told) in ("xid.74.harmless", "xid.74.secondary")
+    elif meaning.xid == 74 and max(history.link_failures.values(), default=0) > limit(
+        "repeat", "link_failures"
+    ):
+        harmless = base_rule(meaning) in ("xid.74.harmless", "xid.74.secondary")
         yield Judged(
-            group, told if harmless else by_rule(hardware().rules["xid.74.repeated"], 74), group.count
+            group, meaning if harmless else by_rule(hardware().rules["xid.74.repeated"], 74), group.count
         )
     else:
-        yield Judged(group, told, group.count)
+        yield Judged(group, meaning, group.count)
 
 
 def _failing_memory(history: History, before: Past) -> bool:
@@ -92,7 +94,7 @@ def _replacement(told: Meaning) -> Meaning:
 
 
 def _suspect_unit(group: Group, history: History) -> tuple[int, int] | None:
-    """The compute unit on which several jobs failed within a day."""
+    """Return the compute unit on which several jobs failed within a day, if any."""
     limit = hardware().limit
     for unit, jobs in history.unit_jobs.items():
         newest = list(jobs.values())[-1]
@@ -103,7 +105,7 @@ def _suspect_unit(group: Group, history: History) -> tuple[int, int] | None:
 
 
 def _suspect_gpu(group: Group, history: History, incidents: Incidents) -> bool:
-    """Several jobs faulted here within a day, and none on another GPU of the node."""
+    """Return whether several jobs faulted on this GPU within a day, and none on another of the node."""
     histories = incidents.histories(group.host)
     others = [pci for pci, other in histories.items() if pci != group.pci and other.fault_jobs]
     limit = hardware().limit
@@ -115,31 +117,31 @@ def _suspect_gpu(group: Group, history: History, incidents: Incidents) -> bool:
 
 
 def _together(one: Judged) -> tuple[str, ...]:
-    """What is said in one finding: the same answer on one node; of programs also on several nodes."""
-    told = one.told
-    if told.kind == "nvlink_error":
-        return (one.group.host, told.kind)
-    return ("" if told.fault == "app" else one.group.host, told.kind, told.action)
+    """Return the merge key: the same kind and action on one node, or on any node for application faults."""
+    meaning = one.told
+    if meaning.kind == "nvlink_error":
+        return (one.group.host, meaning.kind)
+    return ("" if meaning.fault == "app" else one.group.host, meaning.kind, meaning.action)
 
 
 def _finding(several: list[Judged], window_s: float) -> Diagnosis:
     head = max(
-        several, key=lambda one: (one.told.weight[:2], _origin(one), address(one.group.pci) is not None)
+        several, key=lambda item: (item.told.weight[:2], _origin(item), address(item.group.pci) is not None)
     )
-    events = [event for one in several for event in one.group.events]
-    hosts = {one.group.host for one in several}
-    times = [begin for one in several for begin in one.group.begins]
-    count = sum(one.count for one in several)
-    if all(base_rule(one.told).endswith("caused_by") for one in several):
+    events = [event for item in several for event in item.group.events]
+    hosts = {item.group.host for item in several}
+    times = [begin for item in several for begin in item.group.begins]
+    count = sum(item.count for item in several)
+    if all(base_rule(item.told).endswith("caused_by") for item in several):
         count = clusters(times, window_s)
     elif len(hosts) > 1 and head.told.fault == "app":
-        count = clusters(times, _JOB_GAP_S)  # the same at the same time on many nodes is one job that ended
+        count = clusters(times, _JOB_GAP_S)  # the same error on many nodes at once is one job that ended
     return say(
         head.told,
         head.group.head.evidence,
         pci=head.group.pci,
         count=count,
-        lines=sum(one.group.lines for one in several),
+        lines=sum(item.group.lines for item in several),
         events=events,
     )
 
@@ -150,29 +152,30 @@ def _origin(one: Judged) -> int:
 
 
 def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
-    """One finding for GPUs that need different answers; None where all need the same."""
-    eligible = [one for one in judged if one.told.action != "none" and not _echo(one, judged, window_s)]
+    """Return a summary diagnosis for GPUs that need different actions; None if all need the same."""
+    eligible = [item for item in judged if item.told.action != "none" and not _echo(item, judged, window_s)]
     devices = {
-        (one.group.host, "nvlink" if one.told.kind == "nvlink_error" else one.group.pci) for one in eligible
+        (item.group.host, "nvlink" if item.told.kind == "nvlink_error" else item.group.pci)
+        for item in eligible
     }
-    if len(devices) < 2 or len({one.told.action for one in eligible}) < 2:
+    if len(devices) < 2 or len({item.told.action for item in eligible}) < 2:
         return None
-    head = max(eligible, key=lambda one: one.told.weight)
-    severity = max((one.told.severity for one in eligible), key=SEVERITIES.index)
+    head = max(eligible, key=lambda item: item.told.weight)
+    severity = max((item.told.severity for item in eligible), key=SEVERITIES.index)
     name = "xid.mixed" if len({host for host, _ in devices}) == 1 else "xid.mixed_nodes"
-    told = msgspec.structs.replace(by_rule(hardware().rules[name], head.told.xid), severity=severity)
+    meaning = msgspec.structs.replace(by_rule(hardware().rules[name], head.told.xid), severity=severity)
     return say(
-        told,
-        [one.group.head.evidence[0] for one in eligible if one.group.head.evidence],
+        meaning,
+        [item.group.head.evidence[0] for item in eligible if item.group.head.evidence],
         pci=head.group.pci,
-        count=sum(one.count for one in eligible),
-        lines=sum(one.group.lines for one in eligible),
-        events=[_answer(one) for one in eligible],
+        count=sum(item.count for item in eligible),
+        lines=sum(item.group.lines for item in eligible),
+        events=[_answer(item) for item in eligible],
     )
 
 
 def _echo(one: Judged, judged: list[Judged], window_s: float) -> bool:
-    """A program that failed just after a GPU of the node did: it needs no answer of its own."""
+    """Return whether an application failed just after a GPU of its node did, and so needs no action."""
     if one.told.fault != "app":
         return False
     begins = [
@@ -182,21 +185,28 @@ def _echo(one: Judged, judged: list[Judged], window_s: float) -> bool:
         for begin in other.group.begins
     ]
     return any(
-        mine.after_s(begin) is not None and mine.within(window_s, begin) and begin.after_s(mine) == 0.0
-        for mine in one.group.begins[:1]
+        app_begin.after_s(begin) is not None
+        and app_begin.within(window_s, begin)
+        and begin.after_s(app_begin) == 0.0
+        for app_begin in one.group.begins[:1]
         for begin in begins
     )
 
 
 def _answer(one: Judged) -> dict[str, object]:
-    told = one.told
-    answer: dict[str, object] = {"pci": address(one.group.pci), "xid": told.xid, "kind": told.kind}
-    answer |= {"action": told.action, "fault": told.fault, "preempt_job": told.preempt, "when": told.when}
+    meaning = one.told
+    answer: dict[str, object] = {"pci": address(one.group.pci), "xid": meaning.xid, "kind": meaning.kind}
+    answer |= {
+        "action": meaning.action,
+        "fault": meaning.fault,
+        "preempt_job": meaning.preempt,
+        "when": meaning.when,
+    }
     return answer | ({"node": one.group.host} if one.group.host else {})
 
 
 def quiet(incidents: Incidents, lines: int) -> Diagnosis:
-    """What to say of kernel logs without a finding."""
+    """Return the diagnosis for kernel logs without any finding."""
     if incidents.historic:
         return rule("log.historic", incidents.historic_evidence, count=0)
     return rule("log.clean", [f"{lines} lines of the kernel were read"], count=0)

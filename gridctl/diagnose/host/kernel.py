@@ -1,4 +1,4 @@
-"""Reads kernel logs: takes wrappers off, sorts lines to what collects them, tells boots apart."""
+"""Read kernel logs: strip prefixes, dispatch each line to its collector, and detect reboots."""
 
 from collections.abc import Iterator, Sequence
 
@@ -19,7 +19,7 @@ from gridctl.rules.classify import by_rule, by_site, mean
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 
-#: A line with none of these is of no interest; to find out costs less than to take off its wrapper.
+#: Lines without any of these are skipped: this test is cheaper than unwrapping the line.
 WORDS = (
     "NVRM", "fallen off", "installed in", "nvswitch", "AER: ", "PCIe Bus Error", "] error status", ":   [",
     ":    [", "DPC: ", "pciehp", "EDAC ", " temperature", "blocked for more", "power on the PCIe slot",
@@ -36,26 +36,26 @@ _BACK_S = 60.0
 
 
 class KernelLogs:
-    """All kernel logs of the materials. Lines go in, one after the other; findings come out at the end."""
+    """Collect the lines of all kernel logs in the input; diagnoses are produced at the end."""
 
     def __init__(self, policy: DetectPolicy) -> None:
         window_s = policy.thresholds.chain.window_s
         self._policy = policy
         self._parsers: dict[str, KernelParser] = {}
-        self._uptimes: dict[str, float] = {}  #: node -> the last one that its syslog tells
+        self._uptimes: dict[str, float] = {}  #: node -> the last uptime in its syslog
         self.incidents = Incidents(policy)
         self.pcie = Pcie(window_s)
         self.switches = Switches(window_s)
         self.amd = Amd()
         self.machine = Machine(window_s)
-        self.lines = 0  #: lines of the kernel that were read
+        self.lines = 0  #: kernel lines that were read
 
     def feed(
         self, line: str, host: str = "", t_unix_s: float | None = None, words: Sequence[str] = WORDS
     ) -> bool:
-        """One line in any known wrapper. False if it is of no interest to kernel logs.
+        """Process one line in any known log format; return False if it is not a relevant kernel line.
 
-        `host` and `t_unix_s` are what a record around the line tells, `words` those that may be in it.
+        `host` and `t_unix_s` come from the enclosing record; `words` are the keywords that may be in it.
         """
         for word in words:
             if word in line:
@@ -86,14 +86,14 @@ class KernelLogs:
             self.switches.take(host, when, error, message)
         elif message.startswith(("amdgpu ", "[drm")) and (amd := amd_event(message)):
             self.amd.take(host, amd, message)
-        elif told := host_event(message):
-            if told.says == "boot":
+        elif event := host_event(message):
+            if event.says == "boot":
                 self._reboot(host)
             else:
-                self.machine.take(host, when, told, message)
+                self.machine.take(host, when, event, message)
         elif pcie := pcie_line(message):
-            grave = pcie.severity in ("nonfatal", "fatal") or pcie.says == "unrecoverable"
-            lost = grave and self.incidents.lost_lately(host, "", when)
+            uncorrected = pcie.severity in ("nonfatal", "fatal") or pcie.says == "unrecoverable"
+            lost = uncorrected and self.incidents.lost_lately(host, "", when)
             self.pcie.take(host, when, pcie, message, lost)
         else:
             return self._driver(host, when, message, record.repeats)
@@ -110,25 +110,25 @@ class KernelLogs:
         return bool(events)
 
     def event(self, host: str, when: When, event: Event, message: str, lines: int = 1) -> None:
-        """An event of a GPU's driver, also one that another source than the log has told."""
+        """Process a GPU driver event, from the log or from another source."""
         cause = None
         if event.pci and len(self.pcie.gpus) < _GPUS_MAX:
             self.pcie.gpus.add(event.pci[:-2])
         if is_lost(event) and (link := self.pcie.failed_before(host, event.pci, when)):
-            told = mean(self._policy, event)
+            meaning = mean(self._policy, event)
             more = link[0][:120]
-            cause = by_rule(hardware().rules["gpu_lost.pcie_first"], told.xid if told else None, more)
+            cause = by_rule(hardware().rules["gpu_lost.pcie_first"], meaning.xid if meaning else None, more)
             cause = by_site(self._policy, 79, cause)
         self.incidents.feed(host, when, event, message, lines, cause)
 
     def _reboot(self, host: str) -> None:
         self.incidents.reboot(host)
-        for book in (self.pcie, self.switches, self.amd, self.machine):
-            book.reboot(host)
+        for collector in (self.pcie, self.switches, self.amd, self.machine):
+            collector.reboot(host)
         self._parsers.pop(host, None)
 
     def around(self, suspect: str) -> Iterator[Diagnosis]:
-        """Findings on what is around the GPUs. `suspect`: see `Switches.findings`."""
+        """Yield the switch, AMD, PCIe and host diagnoses. `suspect`: see `Switches.findings`."""
         yield from self.switches.findings(suspect)
         yield from self.amd.findings()
         yield from self.pcie.findings()

@@ -1,4 +1,4 @@
-"""The machine around the GPUs, from the kernel log: memory modules, heat, slots, drives, hung queries."""
+"""Diagnose the host from the kernel log: memory modules, heat, slots, drives, hung driver queries."""
 
 import re
 from collections.abc import Iterator
@@ -13,24 +13,24 @@ from gridctl.rules.rulings import clean
 _UNITS_MAX = 1024
 _KNOWN_MAX = 65_536
 _FEW = 3
-#: What ends something, and what: it is told of all the same, as over.
+#: Recovery event -> the fault that it ends. The fault is still reported, as over.
 _OVER = {"nic_back": "nic_dead", "port_up": "port_down", "files_back": "files_away"}
 _BACK = {begun: over for over, begun in _OVER.items()}
-#: What no boot outlives; worn memory and drives stay worn.
+#: Faults that a reboot clears; worn memory and drives stay worn.
 _OF_A_BOOT = ("hung", "lockup", "reset_required", "cable", *_BACK)
-#: Namespaces and partitions are of the drive whose name they begin with.
+#: Namespaces and partitions belong to the drive whose name they begin with.
 _PARTITION = re.compile(r"^(nvme[0-9]+)n[0-9]+(?:p[0-9]+)?$")
 
 
 class _Unit:
-    """What was said of one module, processor, drive or program."""
+    """The events of one memory module, processor, drive or program."""
 
     def __init__(self) -> None:
         self.count = 0
         self.most = 0
         self.lines = 0
         self.overflow = False
-        self.back = False  #: it was brought back since
+        self.back = False  #: it has recovered since
         self.evidence: list[str] = []
 
     def take(self, event: HostEvent, message: str) -> None:
@@ -43,7 +43,7 @@ class _Unit:
 
 
 class _Heat:
-    """Processors that are too hot: printed for every core, it is one event until all is well or quiet."""
+    """CPU overheating. Every core logs it; it is one event until all have cooled or the log goes quiet."""
 
     def __init__(self) -> None:
         self.lines = 0
@@ -70,79 +70,79 @@ class _Heat:
 
 
 class Machine:
-    """All nodes' machines."""
+    """Collect the host events of all nodes."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
-        self._units: dict[str, dict[tuple[str, str], _Unit]] = {}  #: node -> what and of which unit
+        self._units: dict[str, dict[tuple[str, str], _Unit]] = {}  #: node -> (event type, unit) -> events
         self._known = 0  #: units of all nodes
         self._heat: dict[str, _Heat] = {}
 
     def take(self, host: str, when: When, event: HostEvent, message: str) -> None:
-        """One line of the kernel."""
+        """Process one kernel event."""
         if event.says in ("hot", "cool"):
             if host in self._heat or (event.says == "hot" and len(self._heat) < _UNITS_MAX):
                 self._heat.setdefault(host, _Heat()).take(event, when, message, self._window_s)
             return
-        says = event.says
-        if says == "hung" and event.unit not in QUERIES:
-            return  # whatever else hangs may wait for anything
-        if says == "oom" and event.mark:
-            says = "oom_cgroup"
-        if says in _OVER:
-            if begun := self._units.get(host, {}).get((_OVER[says], event.unit)):
+        event_type = event.says
+        if event_type == "hung" and event.unit not in QUERIES:
+            return  # any other hung task could be waiting for anything
+        if event_type == "oom" and event.mark:
+            event_type = "oom_cgroup"
+        if event_type in _OVER:
+            if begun := self._units.get(host, {}).get((_OVER[event_type], event.unit)):
                 begun.back = True
             return
-        unit = _PARTITION.sub(r"\1", event.unit) if says.startswith("drive_") else event.unit
+        unit = _PARTITION.sub(r"\1", event.unit) if event_type.startswith("drive_") else event.unit
         if host not in self._units and len(self._units) >= _UNITS_MAX:
             return
         units = self._units.setdefault(host, {})
-        if (says, unit) not in units:
+        if (event_type, unit) not in units:
             if len(units) >= _UNITS_MAX or self._known >= _KNOWN_MAX:
                 return
             self._known += 1
-            units[says, unit] = _Unit()
-        units[says, unit].take(event, message)
-        units[says, unit].back = False
+            units[event_type, unit] = _Unit()
+        units[event_type, unit].take(event, message)
+        units[event_type, unit].back = False
 
     def reboot(self, host: str) -> None:
-        """What was before the boot is history."""
+        """Forget the faults of a node that a reboot clears."""
         units = self._units.get(host, {})
         for key in [key for key in units if key[0] in _OF_A_BOOT]:
             del units[key]
             self._known -= 1
 
     def hung(self, host: str) -> list[str]:
-        """What tells that queries of this node's driver hang."""
-        units = [self.units(host, says) for says in ("hung", "reset_required")]
+        """Return the lines that show that queries of this node's driver hang."""
+        units = [self.units(host, event_type) for event_type in ("hung", "reset_required")]
         return [line for unit in units for found in unit.values() for line in found.evidence[:1]]
 
     def hosts(self) -> list[str]:
-        """The nodes of which anything was said."""
+        """Return the nodes that have any event."""
         return list(self._units)
 
     def units(self, host: str, says: str) -> dict[str, _Unit]:
-        """What was said of each unit of a node."""
+        """Return a node's events of one type, by unit."""
         return {key[1]: unit for key, unit in self._units.get(host, {}).items() if key[0] == says}
 
     def findings(self) -> Iterator[Diagnosis]:
-        """One finding a node and rule, the units among its events."""
+        """Yield one diagnosis per node and rule, with the units as its events."""
         for host, heat in self._heat.items():
             if heat.episodes:
-                told: dict[str, object] = {"total_events": heat.total, "cleared": not heat.hot}
+                event: dict[str, object] = {"total_events": heat.total, "cleared": not heat.hot}
                 yield rule(
                     "cpu.hot",
                     heat.evidence,
                     count=heat.episodes,
                     lines=heat.lines,
-                    events=[_placed(host, told)],
+                    events=[_placed(host, event)],
                 )
         found: dict[tuple[str, str], list[tuple[str, _Unit]]] = {}
         for host, units in self._units.items():
-            for (says, name), unit in units.items():
-                known = says == "drive_error" and ("drive_lost", name) in units
-                told_last = _BACK[says] if unit.back else says
-                rule_name = host_rule(told_last, lines=unit.lines, count=unit.count, overflow=unit.overflow)
+            for (event_type, name), unit in units.items():
+                known = event_type == "drive_error" and ("drive_lost", name) in units
+                last_type = _BACK[event_type] if unit.back else event_type
+                rule_name = host_rule(last_type, lines=unit.lines, count=unit.count, overflow=unit.overflow)
                 if rule_name and not known:
                     found.setdefault((host, rule_name), []).append((name, unit))
         for (host, rule_name), named in found.items():
@@ -153,11 +153,11 @@ def _finding(host: str, name: str, units: list[tuple[str, _Unit]]) -> Diagnosis:
     what = {"nic.slot_power": "watts"}.get(name, "count")
     events = []
     for unit_name, unit in units:
-        told: dict[str, object] = {"unit": unit_name, "lines": unit.lines}
-        told[what] = unit.most if what == "watts" else unit.count
+        event: dict[str, object] = {"unit": unit_name, "lines": unit.lines}
+        event[what] = unit.most if what == "watts" else unit.count
         if unit.overflow:
-            told["overflow"] = True
-        events.append(_placed(host, told))
+            event["overflow"] = True
+        events.append(_placed(host, event))
     pci = units[0][0] if name.startswith("nic.") else None
     single = name in ("query.hung", "driver.reset_required", "fabric.out_of_sync")
     return rule(

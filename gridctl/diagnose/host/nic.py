@@ -1,8 +1,8 @@
-"""InfiniBand and Ethernet ports: counters over time, single readings, and states.
+"""Diagnose InfiniBand and Ethernet ports from counters over time, single readings and states.
 
-A counter since boot says nothing about today: what counts is its increase in time, and a decrease is a
-reset. A port that drops for seconds looks well at every poll, so only its counter tells. Waiting for
-credits (xmit wait) is congestion and no fault. A port that was never up is not in use.
+A total since boot does not show the current state: only its increase over time counts, and a decrease is a
+reset. A port that drops for seconds looks healthy at every poll, so only its counter reveals it. Waiting for
+credits (xmit wait) is congestion, not a fault. A port that was never up is not in use.
 """
 
 from collections import deque
@@ -72,7 +72,7 @@ _DEVICE = (
     "netdev",
     "dev",
 )
-_CABLE = ("integrity", "overrun", "symbol")  #: what a bad cable or transceiver raises
+_CABLE = ("integrity", "overrun", "symbol")  #: counters that a bad cable or transceiver raises
 _ROOTS = "link carrier symbol rcv integrity overrun xmit discards pause ecn cnp cqe state status oper"
 _KEYS_MAX = 100_000
 _DROPS_MAX = 1024
@@ -87,7 +87,7 @@ class Port(msgspec.Struct):
     port: str
     last: dict[str, float] = {}  #: counter -> value
     risen: dict[str, float] = {}  #: meaning -> increase so far
-    saturated: dict[str, float] = {}  #: counters that stand at the end of their range
+    saturated: dict[str, float] = {}  #: counters that have reached their maximum
     drops: deque[tuple[float | None, float]] = msgspec.field(default_factory=lambda: deque(maxlen=_DROPS_MAX))
     changes: deque[tuple[float | None, float]] = msgspec.field(
         default_factory=lambda: deque(maxlen=_DROPS_MAX)
@@ -101,12 +101,12 @@ class Port(msgspec.Struct):
     resets: int = 0
 
     def name(self) -> str:
-        """Where it is, for people."""
+        """Return the port's display name."""
         place = f"{self.host} {self.device}".strip() or "a port"
         return f"{place} port {self.port}" if self.port else place
 
     def feed(self, t_s: float | None, counters: dict[str, float], up: bool | None) -> None:
-        """One reading; counters by the name under which they came. One that comes late is left out."""
+        """Process one reading, with counters by their original names. Ignore an out-of-order one."""
         if t_s is not None and self.last_s is not None and t_s < self.last_s:
             return
         self.readings += 1
@@ -140,12 +140,12 @@ class Port(msgspec.Struct):
         self.was_up = self.was_up or up
 
     def flaps(self) -> list[tuple[float | None, float]]:
-        """Times and sizes of drops: by the counter, or where there is none by the states."""
+        """Return the times and counts of link drops: from the counter if there is one, else from states."""
         return list(self.drops if any(_meaning(name) == "downed" for name in self.last) else self.changes)
 
 
 def nic(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: port counters and states as telemetry or as text."""
+    """Diagnose port counters and states, given as telemetry or as text."""
     ports: dict[tuple[str, str, str], Port] = {}
     for row in rows_in_order(materials, _ROOTS):
         _row(ports, row)
@@ -162,15 +162,15 @@ def _meaning(name: str) -> str | None:
 def _row(ports: dict[tuple[str, str, str], Port], row: Row) -> None:
     counters = {name: value for name, raw in _named(row) if (value := number(raw)) is not None}
     device = row.text(*_DEVICE)
-    told = row.text("device")
+    given = row.text("device")
     if not device and (
-        "/" in told or told.startswith(("nic:", "mlx", "ib", "eth", "rocep", "bnxt", "irdma"))
+        "/" in given or given.startswith(("nic:", "mlx", "ib", "eth", "rocep", "bnxt", "irdma"))
     ):
-        device = told.removeprefix("nic:")
+        device = given.removeprefix("nic:")
     if not device and row.get("gpu", "gpu_index", "gpu_id", "gpu_uuid") is not None:
         return  # a GPU's links have counters of the same names
     if not device and not row.text("host", "port", "port_num") and row.time_s() is None:
-        return  # a number of nothing in particular
+        return  # nothing ties the value to a port
     up = _state_of(row.text(*_STATES)) if device else None
     if counters or (device and up is not None):
         device, _, port = device.partition("/")
@@ -208,12 +208,12 @@ def _feed(
 def _judged(ports: dict[tuple[str, str, str], Port]) -> Iterator[Diagnosis]:
     quiet: list[Port] = []
     for port in ports.values():
-        said = False
+        diagnosed = False
         for diagnosis in (_state_says(port, ports), _drops_say(port), _errors_say(port)):
             if diagnosis is not None:
                 yield diagnosis
-                said = True
-        if not said:
+                diagnosed = True
+        if not diagnosed:
             quiet.append(port)
     waiting = [port for port in ports.values() if _congested(port)]
     if waiting:
@@ -282,7 +282,7 @@ def _drops_say(port: Port) -> Diagnosis | None:
 
 
 def _most_within(flaps: list[tuple[float | None, float]], window_s: float) -> float:
-    """The most drops within a window; those without a time are rated by nothing."""
+    """Return the most drops within any window, ignoring those without a time."""
     timed = sorted((t_s, size) for t_s, size in flaps if t_s is not None)
     most, total, begin = 0.0, 0.0, 0
     for t_s, size in timed:
@@ -295,7 +295,7 @@ def _most_within(flaps: list[tuple[float | None, float]], window_s: float) -> fl
 
 
 def _errors_say(port: Port) -> Diagnosis | None:
-    """Error counters by their increase in an hour, where the readings have times."""
+    """Diagnose error counters by their increase per hour, if the readings have times."""
     event = {"host": port.host, "hca": port.device, "port": port.port}
     if cqe := port.risen.get("cqe", 0.0):
         flushed = port.risen.get("flushed", 0.0)

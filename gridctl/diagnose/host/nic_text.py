@@ -1,4 +1,4 @@
-"""Port counters and states as tools print them: perfquery, ibstat, rdma link, ethtool -S, grep of sysfs."""
+"""Parse port counters and states from perfquery, ibstat, rdma link, ethtool -S and a grep of sysfs."""
 
 import re
 from collections.abc import Iterator
@@ -53,7 +53,7 @@ _WORDS = (
     "GUID ",
     "_infiniband_",
 )
-#: What the forms have of lines with which a section begins, and of those that tell all by themselves.
+#: Prefilter patterns for the lines that begin a section, and for self-contained lines.
 _HEAD_FORM = sought_form(
     "|".join(
         (*map(form_of, ("ounters: Lid", "CA '", "Infiniband device", "NIC statistics")), r"link \S+/ stt")
@@ -69,7 +69,7 @@ _UP = {"active": True, "armed": True, "up": True, "down": False}
 
 
 def read_text(material: Material) -> Iterator[Reading]:
-    """The readings of ports in a text; a section that begins anew is another reading."""
+    """Yield the port readings in a text; a repeated section is another reading."""
     if any(_begins(line, "") for line in lines_with(material, *_WORDS, form=_HEAD_FORM)):
         yield from _sections(material)
     single = next(lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM), None)
@@ -78,7 +78,7 @@ def read_text(material: Material) -> Iterator[Reading]:
 
 
 def _sections(material: Material) -> Iterator[Reading]:
-    """Tools that print a heading for each port, in their order."""
+    """Parse tools that print a heading for each port, in input order."""
     place: Place | None = None
     device = ""
     counters: dict[str, float] = {}
@@ -102,7 +102,7 @@ def _sections(material: Material) -> Iterator[Reading]:
 
 
 def _lines(material: Material) -> Iterator[Reading]:
-    """Tools that print everything of a counter, or of a port, on one line."""
+    """Parse tools that print a whole counter, or a whole port, on one line."""
     found: dict[Place, tuple[dict[str, float], list[bool]]] = {}
     for line in lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM):
         if match := _SYSFS.match(line):
@@ -117,7 +117,7 @@ def _lines(material: Material) -> Iterator[Reading]:
 
 
 def _begins(line: str, device: str) -> tuple[Place | None, str, bool | None] | None:
-    """A heading: the port that begins, the device that later headings belong to, its state."""
+    """Parse a heading into the port that it begins, the device of later headings, and the port's state."""
     if match := _PERFQUERY.match(line):
         return ("", match["lid"], match["port"]), "", None
     if match := _CA.fullmatch(line):
@@ -148,7 +148,7 @@ def _sysfs(found: dict[Place, tuple[dict[str, float], list[bool]]], match: re.Ma
 
 
 def _metric(found: dict[Place, tuple[dict[str, float], list[bool]]], match: re.Match[str]) -> None:
-    """A line of an exporter: node_infiniband_link_downed_total{device="mlx5_0",port="1"} 4."""
+    """Parse an exporter's line: node_infiniband_link_downed_total{device="mlx5_0",port="1"} 4."""
     labels = dict(_LABEL.findall(match["labels"]))
     host = labels.get("node") or labels.get("host") or labels.get("instance", "")
     place = (

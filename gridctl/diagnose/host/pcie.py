@@ -1,7 +1,7 @@
-"""PCIe errors of the kernel log: which device, how bad, and did it recover.
+"""Diagnose PCIe errors in the kernel log: which device, how severe, and whether it recovered.
 
-A message comes over several lines and from two devices: the port that received it and the device that sent
-it. The device that sent it counts. A GPU's driver cannot recover, so the word Non-Fatal means nothing there.
+An error spans several lines and two devices: the port that received it and the device that sent it. The
+sender is blamed. A GPU's driver cannot recover, so Non-Fatal means nothing for a GPU.
 """
 
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ class _Device:
     def __init__(self, pci: str) -> None:
         self.pci = pci
         self.driver = ""
-        self.port = ""  #: that reported its errors
+        self.port = ""  #: the port that reported its errors
         self.lines = 0
         self.reports = {"corrected": 0, "nonfatal": 0, "fatal": 0}
         self.errors = {"corrected": 0, "nonfatal": 0, "fatal": 0}
@@ -32,7 +32,7 @@ class _Device:
         self.worst_at: When | None = None  #: of the last uncorrected error
         self.bursts = 0
         self.last: When | None = None
-        self.explained = False  #: by a GPU that left the bus
+        self.explained = False  #: by a GPU that fell off the bus
         self.evidence: list[str] = []
 
     @property
@@ -49,17 +49,17 @@ class _Device:
 
 
 class Pcie:
-    """All PCIe errors of all nodes."""
+    """Collect the PCIe errors of all nodes."""
 
     def __init__(self, window_s: float) -> None:
         self._window_s = window_s
         self._devices: dict[str, dict[str, _Device]] = {}  #: node -> address -> device
         self._known = 0  #: devices of all nodes
-        self._sources: dict[tuple[str, str], str] = {}  #: port -> the device whose message it reported last
+        self._sources: dict[tuple[str, str], str] = {}  #: port -> the device whose error it last reported
         self.gpus: set[str] = set()  #: addresses that are known to be GPUs
 
     def take(self, host: str, when: When, line: PcieLine, message: str, after_loss: bool) -> None:
-        """One line. `after_loss`: a GPU has just left the bus, what follows is its echo."""
+        """Process one line. `after_loss`: a GPU has just fallen off the bus, and this is a consequence."""
         device = self._device(host, self._meant(host, line))
         device.lines += 1
         if line.pci == device.pci and line.driver != "pcieport":
@@ -79,8 +79,8 @@ class Pcie:
             device.evidence.append(clean(message))
 
     def failed_before(self, host: str, pci: str, when: When) -> list[str]:
-        """What tells that the link of this GPU failed just before `when`. From now on that explains it."""
-        told: list[str] = []
+        """Return the lines that show this GPU's link failing just before `when`, and mark them explained."""
+        evidence: list[str] = []
         devices = self._devices.get(host, {}).values()
         for device in devices:
             own = device.pci[:-2] == pci[:-2]
@@ -88,15 +88,15 @@ class Pcie:
                 device.explained = device.explained or own  # "can't recover", without an error of its own
             elif (own or device.driver == "pcieport") and when.within(self._window_s, device.worst_at):
                 device.explained = True
-                told.extend(device.evidence)
-        return told
+                evidence.extend(device.evidence)
+        return evidence
 
     def reboot(self, host: str) -> None:
-        """What was before the boot is history."""
+        """Forget a node's errors from before a reboot."""
         self._known -= len(self._devices.pop(host, {}))
 
     def findings(self) -> Iterator[Diagnosis]:
-        """One finding a node and rule, the devices among its events."""
+        """Yield one diagnosis per node and rule, with the devices as its events."""
         found: dict[tuple[str, str], list[_Device]] = {}
         for host, known in self._devices.items():
             for device in known.values():
@@ -137,11 +137,11 @@ class Pcie:
         device.last = when if device.last is None else device.last.joined(when)
         if line.severity != "corrected":
             if device.worst_at is not None and not when.within(self._window_s, device.worst_at):
-                device.explained = False  # another one than the one that was explained
+                device.explained = False  # a new error, not the one that was explained
             device.worst_at = when
 
     def _meant(self, host: str, line: PcieLine) -> str:
-        """The device that is meant: the sender of what a port reports, also for the port's outcome."""
+        """Return the device that a line is about; for a port's report or its outcome, the error's source."""
         if line.says == "report":
             if len(self._sources) < _DEVICES_MAX:
                 self._sources[(host, line.pci)] = line.source

@@ -1,4 +1,4 @@
-"""Completions in error that the mlx5 driver prints, and what slurmstepd prints of jobs that end badly."""
+"""Diagnose the completion errors that the mlx5 driver logs, and slurmstepd's lines about failed jobs."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -37,7 +37,7 @@ class _Cqe(msgspec.Struct):
 
 
 def rdma(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: the kernel's lines of completions in error."""
+    """Diagnose completion errors in the kernel log."""
     found: dict[tuple[str, str], _Cqe] = {}
     for material in materials:
         for line in log_lines(material, *_CQE_WORDS):
@@ -56,7 +56,7 @@ def rdma(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def slurmstepd(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: tasks that could not be killed, and those that were killed for their memory."""
+    """Diagnose tasks that could not be killed, and tasks that were OOM-killed."""
     stuck: dict[str, str] = {}
     killed: dict[str, str] = {}
     for material in materials:

@@ -1,8 +1,8 @@
-"""Reads materials: lines without the wrappers of log collectors, telemetry by meaning.
+"""Read the input: log lines without the collectors' prefixes, and telemetry fields by meaning.
 
-Telemetry comes in ad-hoc shapes: JSON lines, one array, one object around a list, CSV with a heading.
-A field is found by what it means: `FIELDS` lists the spellings under which it is known, compared without
-case and punctuation ("linkDowned", "link_downed" and "Link-Downed" are one). Nothing here raises.
+Telemetry comes in ad-hoc shapes: JSON lines, one array, one object around a list, CSV with a header.
+`FIELDS` lists the known spellings of each field, which are compared ignoring case and punctuation
+("linkDowned", "link_downed" and "Link-Downed" are the same). Nothing here raises.
 """
 
 import math
@@ -50,13 +50,13 @@ _BRACKET_TIME = re.compile(
 
 @lru_cache(_CACHED_MAX)  # the same few names come in every record
 def key_of(text: str) -> str:
-    """A field's name without case and punctuation; at most 200 characters count."""
+    """Return a field's name without case and punctuation; only the first 200 characters count."""
     return _PUNCTUATION.sub("", text[:200].lower())
 
 
 @lru_cache(_CACHED_MAX)
 def words_of(text: str) -> tuple[str, ...]:
-    """The words of a name: "rngDigest_saved" is rng, digest, saved; at most 200 characters count."""
+    """Split the first 200 characters of a name into words: "rngDigest_saved" -> rng, digest, saved."""
     return tuple(word for word in _PUNCTUATION.split(_CAMEL.sub(" ", text[:200]).lower()) if word)
 
 
@@ -64,7 +64,7 @@ _SPELLINGS = {meaning: tuple(key_of(name) for name in names.split()) for meaning
 
 
 def bare(line: str) -> str:
-    """A program's line without the wrappers of srun, torchrun, syslog and container logs."""
+    """Strip the prefixes of srun, torchrun, syslog and container logs from a program's line."""
     line = line[:LINE_CHARS_MAX].lstrip(" \t")
     for _ in range(3):
         begin = line
@@ -79,7 +79,7 @@ def bare(line: str) -> str:
 
 
 class Row:
-    """One record of telemetry; nested objects are looked into by the name of their leaves."""
+    """One telemetry record. Values in nested objects are found by their leaf names."""
 
     def __init__(self, record: Mapping[str, object], around: Mapping[str, object] | None = None) -> None:
         self.record = record
@@ -99,7 +99,7 @@ class Row:
             self.values.setdefault(key_of(metric), self.values["value"])
 
     def get(self, *names: str) -> object:
-        """The first value that is known under one of the names: a meaning of FIELDS, or a spelling."""
+        """Return the first value found under one of the names: a key of `FIELDS`, or a literal spelling."""
         for name in names:
             for key in _SPELLINGS.get(name) or (key_of(name),):
                 if self.values.get(key) is not None:
@@ -107,16 +107,16 @@ class Row:
         return None
 
     def number(self, *names: str) -> float | None:
-        """The value as a number, None where it is none or stands for "unknown"."""
+        """Return the value as a number; None if it is not one, or is a placeholder for "unknown"."""
         return as_number(self.get(*names))
 
     def text(self, *names: str) -> str:
-        """The value as text, "" where there is none; at most LINE_CHARS_MAX long."""
+        """Return the value as text of at most `LINE_CHARS_MAX` characters; "" if there is none."""
         value = self.get(*names)
         return "" if value is None or isinstance(value, dict | list) else str(value)[:LINE_CHARS_MAX]
 
     def time_s(self) -> float | None:
-        """When, in seconds from any origin; days and hours count, ISO times and milliseconds are turned."""
+        """Return the time in seconds from any origin; converts ISO times, milliseconds, hours and days."""
         value = self.get("time")
         if isinstance(value, str) and (time := unwrap(value.strip() + " .").t_unix_s) is not None:
             return time
@@ -139,7 +139,7 @@ class Row:
 def leaves(
     record: Mapping[str, object], path: tuple[str, ...] = ()
 ) -> Iterator[tuple[tuple[str, ...], object]]:
-    """The values of nested objects with their paths, those near the root first; lists are values."""
+    """Yield the paths and values of nested objects, breadth first. Lists count as values."""
     deeper = deque([(path, record)])
     count = 0
     while deeper:
@@ -156,25 +156,25 @@ def leaves(
 
 
 def _unwrapped(value: object) -> object:
-    """Slurm's REST service wraps a number as {set, infinite, number}."""
+    """Unwrap a number from the {set, infinite, number} object of Slurm's REST API."""
     if isinstance(value, dict) and "number" in value and set(value) <= {"set", "infinite", "number"}:
         return value["number"] if value.get("set", True) is True and not value.get("infinite") else None
     return value
 
 
 def rows_of(material: Material, roots: str = "") -> Iterator[Row]:
-    """The records of a material: of JSON lines, arrays, objects around a list of objects, and CSV.
+    """Yield the records of an input: JSON lines, arrays, objects around a list of objects, or CSV.
 
-    With `roots` only of a material that mentions one of them.
+    With `roots`, skip a JSON input that mentions none of them.
     """
     return (row for row, _ in _sized_rows(material, roots))
 
 
 def rows_in_order(materials: Iterable[Material], roots: str = "") -> Iterator[Row]:
-    """The records of all materials in the order of their times, those of one time as they stand.
+    """Yield the records of all inputs, stably sorted by time.
 
-    Records without a time stay where they are, before all others. Of very many, or very large ones, the rest
-    is not sorted.
+    Records without a time come first, in their original order. Records beyond a limit on number or size are
+    not sorted.
     """
     rows = (pair for material in materials for pair in _sized_rows(material, roots))
     first: list[Row] = []
@@ -188,7 +188,7 @@ def rows_in_order(materials: Iterable[Material], roots: str = "") -> Iterator[Ro
     yield from (
         row
         for _, row in sorted(
-            zip(times, first, strict=True), key=lambda one: -math.inf if one[0] is None else one[0]
+            zip(times, first, strict=True), key=lambda pair: -math.inf if pair[0] is None else pair[0]
         )
     )
     del first
@@ -196,7 +196,7 @@ def rows_in_order(materials: Iterable[Material], roots: str = "") -> Iterator[Ro
 
 
 def _sized_rows(material: Material, roots: str) -> Iterator[tuple[Row, int]]:
-    """The records, the first of a JSON value or line with how many characters that takes, the rest with 0."""
+    """Yield each record with a size: the characters of its JSON value or line for the first, else 0."""
     if looks_like_json(material):
         for value, chars in sized_documents(material, roots):
             for row in _rows(value, {}, 0):
@@ -232,9 +232,9 @@ def _csv(material: Material) -> Iterator[tuple[Row, int]]:
 
 
 def log_lines(material: Material, *words: str, form: str = "") -> Iterator[str]:
-    """The log lines of a material that hold one of `words`, also those inside JSON records.
+    """Yield the log lines of an input that contain one of `words`, including those inside JSON records.
 
-    `form` is of `lines_with`.
+    `form` as in `lines_with`.
     """
     if (records := looks_like_json(material)) and holds(material, *words):
         for row in rows_of(material):
@@ -247,7 +247,7 @@ def log_lines(material: Material, *words: str, form: str = "") -> Iterator[str]:
 def objects_of(
     materials: Iterable[Material], roots: str = ""
 ) -> Iterator[tuple[Material, dict[str, object]]]:
-    """The JSON objects of all materials, those in arrays too, with the material; `roots` as above."""
+    """Yield each JSON object, also those in arrays, with its input. `roots` as in `rows_of`."""
     for material in materials:
         for value in documents(material, roots):
             for item in value if isinstance(value, list) else (value,):
@@ -256,7 +256,7 @@ def objects_of(
 
 
 def field(record: Mapping[str, object], *names: str) -> object:
-    """The value at the first of the names, whatever their case and punctuation; None where there is none."""
+    """Return the value of the first name that is present, ignoring case and punctuation; else None."""
     by_key = {key_of(str(name)): value for name, value in record.items()}
     for name in names:
         if (value := by_key.get(key_of(name))) is not None:
@@ -265,7 +265,7 @@ def field(record: Mapping[str, object], *names: str) -> object:
 
 
 def ranks_in(value: object) -> set[int]:
-    """Ranks of "0-3,7", "{1, 2}", [1, 2] or 5; at most 4096, so that no text can name millions."""
+    """Parse the ranks in "0-3,7", "{1, 2}", [1, 2] or 5; at most 4096, so no text can name millions."""
     found: set[int] = set()
     if isinstance(value, list):
         for item in value[:_NAMES_MAX]:
@@ -282,7 +282,7 @@ def ranks_in(value: object) -> set[int]:
 
 
 def hosts_in(text: str) -> list[str]:
-    """Host names of Slurm's form "c[003,020-022],d1"; at most 4096."""
+    """Expand a Slurm host list such as "c[003,020-022],d1" to at most 4096 names."""
     names: list[str] = []
     for match in re.finditer(
         r"([\w.-]{1,200})(?:\[([0-9,-]{1,2000})\])?([\w.-]{0,60})", text[:LINE_CHARS_MAX]

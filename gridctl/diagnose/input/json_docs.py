@@ -1,6 +1,6 @@
-"""The JSON values of a material: one a line, or one after the other over several lines.
+"""Read the JSON values of an input: one per line, or concatenated over several lines.
 
-A value is read whole, so it must not be longer than `WHOLE_CHARS_MAX`; the material around it may be.
+A value is read whole, so it must not be longer than `WHOLE_CHARS_MAX`; the input around it may be.
 """
 
 import json
@@ -17,23 +17,23 @@ _HEAD_CHARS, _HEAD_LINES = 4096, 20
 
 
 class TooLarge:
-    """Stands for a value that is longer than `WHOLE_CHARS_MAX`."""
+    """Placeholder for a value that is longer than `WHOLE_CHARS_MAX`."""
 
 
 def looks_like_json(material: Material) -> bool:
-    """Does one of the first lines begin like JSON? Others may stand around it."""
+    """Return whether one of the first lines begins like JSON; other lines may surround it."""
     lines = material.head(_HEAD_CHARS).split("\n")
     return any(_JSON_BEGIN.match(line) for line in lines[:_HEAD_LINES])
 
 
 def documents(material: Material, roots: str = "") -> Iterator[object]:
-    """The JSON values of a material, what is none left out; with `roots` only if it mentions one of them."""
+    """Yield the JSON values of an input, skipping other text; with `roots`, only if it mentions one."""
     for value, _ in sized_documents(material, roots):
         yield value
 
 
 def sized_documents(material: Material, roots: str = "") -> Iterator[tuple[object, int]]:
-    """The same, each with how many characters it takes."""
+    """Like `documents`, with the length of each value in characters."""
     if looks_like_json(material) and (
         not roots or any(mentions(piece, roots) for piece in material.pieces())
     ):
@@ -41,7 +41,7 @@ def sized_documents(material: Material, roots: str = "") -> Iterator[tuple[objec
 
 
 def refusals(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: what was not read because it cannot be cut."""
+    """Report the JSON documents that were too large to read."""
     for material in materials:
         if looks_like_json(material) and material.whole() is None:
             large = sum(isinstance(value, TooLarge) for value, _ in _values(material))
@@ -70,7 +70,7 @@ def _values(material: Material) -> Iterator[tuple[object, int]]:
 
 
 def _parsed(text: str) -> object:
-    """The value, or None: for what is no JSON object or array, or nests too deep."""
+    """Parse a JSON object or array; return None for anything else, or if it is nested too deeply."""
     if text[:1] not in ("{", "["):
         return None
     if len(text) > WHOLE_CHARS_MAX:
@@ -83,7 +83,7 @@ def _parsed(text: str) -> object:
 
 
 def _from_line(material: Material, number: int) -> Iterator[str]:
-    """The pieces of a material from a line on."""
+    """Yield the pieces of an input from line `number` on."""
     for piece in pieces_of(material):
         count = piece.count("\n")
         if number > count:
@@ -95,7 +95,7 @@ def _from_line(material: Material, number: int) -> Iterator[str]:
 
 
 def _concatenated(pieces: Iterator[str]) -> Iterator[tuple[object, int]]:
-    """The values that stand one after the other, until something else does."""
+    """Yield consecutive JSON values, up to the first text that is not one."""
     decoder = json.JSONDecoder()
     text, at = "", 0
     while True:
@@ -127,7 +127,7 @@ def _concatenated(pieces: Iterator[str]) -> Iterator[tuple[object, int]]:
 
 
 def _as_much(pieces: Iterator[str], chars: int) -> str:
-    """At least as many characters more, as far as there are: what grows twofold is copied twice in all."""
+    """Read at least `chars` more characters, if available. Doubling copies a buffer only twice in total."""
     found: list[str] = []
     for piece in pieces:
         found.append(piece)

@@ -1,11 +1,11 @@
-"""The text of a material, read in pieces: its lines, and whether it holds a word at all.
+"""Read the text of an input in pieces: iterate over its lines, or test whether it contains a word.
 
-Every look begins anew at the first piece, so that no layer holds more than what it makes of the lines. A
-word is looked for in a piece before it is looked for in the piece's lines: most pieces hold none.
+Every scan starts again at the first piece, so a layer keeps only what it derives from the lines. A piece is
+searched for a word before its lines are, because most pieces do not contain it.
 
-A large log is not looked through again for every layer. Modules declare what they look for with `sought` and
-`sought_form`; a `sifted` material holds the few lines that may have any of it, and nothing else is read where
-only that is asked for. What nobody has declared is looked for in the whole text, with the same result.
+A large log is not rescanned for every layer. Modules declare their search terms with `sought` and
+`sought_form`; a `Sifted` input keeps the few lines that may match any, and a search for declared terms reads
+only those. An undeclared term is searched for in the whole text, with the same result.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,39 +15,39 @@ from gridagent.signals.lines import LINE_CHARS_MAX
 from gridctl.diagnose.input.prefilter import Test, holding, like
 from gridctl.model.diagnosis import Material
 
-#: Characters of lines that a sifted material holds: a few, a share of what was read, and never more than the
-#: last number. Where more is telling, the rest is read as it stands.
+#: Characters that a `Sifted` input may keep: a base amount plus a share of what was read, up to a maximum.
+#: If more lines match, the rest of the input is read unfiltered.
 _HELD_CHARS, _HELD_SHARE, _HELD_CHARS_MAX = 256 << 10, 1 / 16, 16 << 20
-#: What modules look for: words, and patterns of forms.
+#: The declared search terms: words, and patterns of forms.
 SOUGHT: dict[str, Test] = {}
 
 
 def sought(*words: str) -> tuple[str, ...]:
-    """Declares words that a module looks for; gives them back."""
+    """Declare words that a module searches for, and return them."""
     SOUGHT.update((word, holding(word)) for word in words)
     return words
 
 
 def sought_form(pattern: str) -> str:
-    """Declares a pattern of forms (see `forms.like`) that a module looks for; gives it back."""
+    """Declare a pattern of forms (see `prefilter.like`) that a module searches for, and return it."""
     SOUGHT[pattern] = like(pattern)
     return pattern
 
 
-#: A line of `ls -l`, or one that has little beside a path: no more than a date, a time and a mark.
+#: A line of `ls -l`, or one with little besides a path: at most a date, a time and a mark.
 LISTED = sought_form(r"\n(?:[-l][rwxsStT-]{9}|(?:[^\S\n]*+\S++){0,3}+[^\S\n]*+(?=\n))")
 
 
 class Sifted(Material, frozen=True):
-    """A material with those of its lines that may have something of what is sought."""
+    """An input, with those of its lines that may match a declared search term."""
 
     sought: frozenset[str]
     telling: list[str]  #: the lines, in pieces
-    rest: int | None  #: the number of the first piece whose lines are not among them
+    rest: int | None  #: index of the first piece that was not filtered
 
 
 class Sifting:
-    """Takes up what is sought while somebody reads a material."""
+    """Collect the lines that may match a search term while an input is being read."""
 
     def __init__(self) -> None:
         self._telling: list[str] = []
@@ -55,7 +55,7 @@ class Sifting:
         self._full = False
 
     def take(self, piece: str, numbers: Sequence[int]) -> None:
-        """The next piece, and the numbers of its lines that tests of `SOUGHT` are about."""
+        """Process the next piece. `numbers`: its lines that match a test of `SOUGHT`."""
         if self._full:
             return
         self._pieces += 1
@@ -68,13 +68,13 @@ class Sifting:
             self._full = self._held_chars > room_chars
 
     def sifted(self, material: Material) -> Sifted:
-        """The material, when all of it was taken."""
+        """Return the filtered input, once all pieces were passed to `take`."""
         rest = self._pieces if self._full else None
         return Sifted(material.name, material.text, frozenset(SOUGHT), self._telling, rest)
 
 
 def lines_of(text: str) -> Iterator[str]:
-    """The lines of a text, each at most LINE_CHARS_MAX long, without a copy of the whole."""
+    """Yield the lines of a text, cut to `LINE_CHARS_MAX`, without copying the whole text."""
     begin = int(text.startswith("\ufeff"))
     while begin < len(text):
         end = text.find("\n", begin)
@@ -84,7 +84,7 @@ def lines_of(text: str) -> Iterator[str]:
 
 
 def pieces_of(material: Material) -> Iterator[str]:
-    """The pieces of a material's text, without a byte order mark."""
+    """Yield the pieces of an input's text, without a byte order mark."""
     pieces = material.pieces()
     first = next(pieces, "").removeprefix("\ufeff")
     if first:
@@ -93,13 +93,13 @@ def pieces_of(material: Material) -> Iterator[str]:
 
 
 def uncut_lines_of(material: Material) -> Iterator[str]:
-    """The lines of a material, however long."""
+    """Yield the lines of an input at full length."""
     for piece in pieces_of(material):
         yield from lines_of_piece(piece)
 
 
 def lines_of_piece(piece: str) -> list[str]:
-    """The lines of one piece, however long."""
+    """Return the lines of one piece at full length."""
     lines = piece.split("\n")
     if not lines[-1]:
         lines.pop()
@@ -107,7 +107,7 @@ def lines_of_piece(piece: str) -> list[str]:
 
 
 def _pieces_with(material: Material, *sought: str) -> Iterator[str]:
-    """Pieces of text in which at least those lines are that have something of what is sought."""
+    """Yield pieces of text that include at least the lines that match one of `sought`."""
     if isinstance(material, Sifted) and sought and material.sought.issuperset(sought):
         yield from material.telling
         if material.rest is not None:
@@ -117,9 +117,9 @@ def _pieces_with(material: Material, *sought: str) -> Iterator[str]:
 
 
 def all_lines(material: Material, *forms: str) -> Iterator[str]:
-    """The lines of a material, each at most LINE_CHARS_MAX long.
+    """Yield the lines of an input, cut to `LINE_CHARS_MAX`.
 
-    With patterns of `sought_form` other lines may be missing.
+    Given patterns from `sought_form`, lines that match none may be left out.
     """
     for piece in _pieces_with(material, *forms):
         for line in lines_of_piece(piece):
@@ -127,7 +127,7 @@ def all_lines(material: Material, *forms: str) -> Iterator[str]:
 
 
 def lines_with(material: Material, *words: str, form: str = "") -> Iterator[str]:
-    """The lines of a material that hold one of the words; with a `sought_form` others may be missing."""
+    """Yield the lines that contain one of the words; those that do not match `form` may be left out."""
     for piece in _pieces_with(material, *((form,) if form else words)):
         inside = [word for word in words if word in piece]
         if inside:
@@ -141,14 +141,14 @@ def lines_with(material: Material, *words: str, form: str = "") -> Iterator[str]
 
 
 def holds(material: Material, *words: str) -> bool:
-    """Does a material hold one of the words?"""
+    """Return whether an input contains one of the words."""
     return any(word in piece for piece in _pieces_with(material, *words) for word in words)
 
 
 def mentions(text: str, roots: str) -> bool:
-    """Does a text hold one of the roots (separated by blanks; the first letter in either case)?
+    """Return whether a text contains one of the space-separated roots, the first letter in either case.
 
-    A cheap look before records are taken apart: most layers have no business with most materials.
+    A cheap check before records are parsed: most layers do not apply to most inputs.
     """
     for root in roots.split():
         spellings = (root[1:], root.upper()) if len(root) > 4 else (root, root.title(), root.upper())

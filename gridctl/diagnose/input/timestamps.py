@@ -1,4 +1,4 @@
-"""When something was logged, on whatever clock the log has, and how long after something else."""
+"""Represent and compare the times of log lines, on whichever clocks a log has."""
 
 from collections.abc import Iterable
 
@@ -10,19 +10,19 @@ _YEAR_S = 366 * 86400.0
 
 
 class When(msgspec.Struct, frozen=True):
-    """Seconds on each clock that the line tells; none of them where it has no time."""
+    """Seconds on each clock that a line has; all None if it has no timestamp."""
 
     unix_s: float | None = None
     uptime_s: float | None = None
-    year_s: float | None = None  #: since New Year, of a year that the log does not tell
+    year_s: float | None = None  #: since New Year, for logs that omit the year
 
     @classmethod
     def of(cls, line: KernelLine, t_unix_s: float | None = None) -> "When":
-        """The time of a log line, or the one that the record around it gives."""
+        """Return the time of a log line; `t_unix_s` of the enclosing record takes precedence."""
         return cls(line.t_unix_s if t_unix_s is None else t_unix_s, line.uptime_s, line.year_s)
 
     def after_s(self, earlier: "When") -> float | None:
-        """Seconds since `earlier`; 0 if out of order, as logs are a little; None without a common clock."""
+        """Return the seconds since `earlier`: 0 if out of order, None without a common clock."""
         if self.unix_s is not None and earlier.unix_s is not None:
             return max(0.0, self.unix_s - earlier.unix_s)
         if self.uptime_s is not None and earlier.uptime_s is not None:
@@ -33,12 +33,12 @@ class When(msgspec.Struct, frozen=True):
         return None
 
     def within(self, seconds: float, earlier: "When") -> bool:
-        """Is this at most so long after `earlier`? Without a common clock only the order counts: yes."""
+        """Return whether this is at most `seconds` after `earlier`; True without a common clock."""
         gap_s = self.after_s(earlier)
         return gap_s is None or gap_s <= seconds
 
     def joined(self, later: "When") -> "When":
-        """This, with every clock that `later` tells set to its time."""
+        """Return this time, updated with every clock that `later` has."""
         return When(
             self.unix_s if later.unix_s is None else later.unix_s,
             self.uptime_s if later.uptime_s is None else later.uptime_s,
@@ -47,7 +47,7 @@ class When(msgspec.Struct, frozen=True):
 
 
 def clusters(times: Iterable[When], gap_s: float) -> int:
-    """How many groups of times there are, with gaps of more than `gap_s` between them; at least 1."""
+    """Count the groups of times that are separated by more than `gap_s`; at least 1."""
     count, last = 1, None
     for time in sorted(
         times, key=lambda when: (when.unix_s or 0.0, when.year_s or 0.0, when.uptime_s or 0.0)

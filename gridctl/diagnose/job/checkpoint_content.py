@@ -1,8 +1,8 @@
-"""Checkpoints by what is known of them: structure of the file, statistics of tensors, steps of their parts.
+"""Diagnose checkpoints by their content: file structure, tensor statistics and the steps of their parts.
 
-A torch.save file is a ZIP: without the record at its end it was cut off, and that is seen before anything
-is unpickled. Equal digests prove the transport and not the sense: weights near zero load well and are
-useless. All parts of a checkpoint come from one step, by one resolver.
+A torch.save file is a ZIP: without its end record it is truncated, which shows before anything is unpickled.
+Equal digests prove the transfer, not the content: weights near zero load fine and are useless. All parts of
+a checkpoint must come from one step, chosen by one resolver.
 """
 
 import re
@@ -103,7 +103,7 @@ class _Bad(msgspec.Struct):
 
 
 def checkpoint_facts(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: what is told of single checkpoints."""
+    """Diagnose dumps, load errors and descriptions of single checkpoints."""
     for material in materials:
         yield from _hex(material)
         yield from _load_error(material)
@@ -126,7 +126,7 @@ def checkpoint_facts(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def _hex(material: Material) -> Iterator[Diagnosis]:
-    """A dump of a file's bytes: xxd, hexdump -C, od or plain pairs."""
+    """Check a hex dump of a file: xxd, hexdump -C, od or plain byte pairs."""
     data = _bytes(material)
     if len(data) < 4:
         return
@@ -149,7 +149,7 @@ def _hex(material: Material) -> Iterator[Diagnosis]:
 
 
 def _bytes(material: Material) -> bytes:
-    """The bytes that a text dumps; none if more than comments stand beside them."""
+    """Return the bytes of a hex dump; b"" if the text has anything else but comments."""
     out = bytearray()
     for line in all_lines(material):
         if not line.strip() or line.lstrip().startswith(("#", "//", ";", "*")):
@@ -173,9 +173,9 @@ def _load_error(material: Material) -> Iterator[Diagnosis]:
 
 
 def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:
-    """The steps of a checkpoint's parts: one for all, and the one that was asked for."""
+    """Check that all parts of a checkpoint have the same step, and that it is the requested one."""
     parts: dict[str, float] = {}
-    asked: float | None = None
+    requested: float | None = None
     for path, value in leaves(document):
         words = {word for name in path for word in words_of(name)}
         named = _STEP_NAME.search(value[-200:]) if isinstance(value, str) else None
@@ -183,16 +183,16 @@ def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         if step is None or not (named or words & _STEP_WORDS) or len(path) > 3:
             continue
         if words & _ASKED:
-            asked = step
+            requested = step
         elif words & _PARTS:
             parts[".".join(path)] = step
-    if len(parts) + (asked is not None) < 2 or not parts:
+    if len(parts) + (requested is not None) < 2 or not parts:
         return
     what = ", ".join(f"{name} {step:g}" for name, step in parts.items())
-    if len(set(parts.values())) > 1 or (asked is not None and asked not in parts.values()):
-        more = [] if asked is None else [f"step {asked:g} was asked for"]
+    if len(set(parts.values())) > 1 or (requested is not None and requested not in parts.values()):
+        more = [] if requested is None else [f"step {requested:g} was asked for"]
         yield rule_says(
-            "checkpoint.inconsistent", [what, *more], events=[{"steps": parts, "requested": asked}]
+            "checkpoint.inconsistent", [what, *more], events=[{"steps": parts, "requested": requested}]
         )
     else:
         yield rule_says("checkpoint.one-step", [what], event_count=0)
@@ -207,7 +207,7 @@ def _length(document: Mapping[str, object]) -> Iterator[Diagnosis]:
 
 
 def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
-    """The first and the last bytes of a file, in hexadecimal."""
+    """Check the first and last bytes of a file, given in hexadecimal."""
     head = field(document, "head", "head_hex", "magic", "first_bytes", "header_hex")
     tail = field(document, "tail", "tail_hex", "last_bytes", "trailer_hex", "end_hex")
     if isinstance(head, str) and isinstance(tail, str):
@@ -218,7 +218,7 @@ def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
 
 
 def _since(document: Mapping[str, object]) -> Iterator[Diagnosis]:
-    """Checkpoints saved after the first step at which something was wrong carry the damage."""
+    """Report the checkpoints saved from the first suspect step on, which carry the damage."""
     first = number(
         field(document, "first_suspect_step", "suspect_since_step", "first_bad_step", "corrupt_since_step")
     )
@@ -256,7 +256,7 @@ def _tensors(document: Mapping[str, object]) -> Iterator[tuple[str, Mapping[str,
 
 
 def _before(document: Mapping[str, object]) -> dict[str, float]:
-    """What the statistics were in the checkpoint before, by tensor."""
+    """Return the statistics of the previous checkpoint, by tensor."""
     found: dict[str, float] = {}
     for key, values in document.items():
         words = set(words_of(str(key)))

@@ -1,7 +1,7 @@
-"""Checkpoints by their files: listings of folders, and descriptions of which host holds which files.
+"""Diagnose checkpoints by their files: directory listings, and descriptions of which host has which files.
 
-A checkpoint counts only if all of it is there: no shard is empty, missing or still under its temporary
-name, and the marker that is written last stands where its siblings have one. It is rejected as a whole.
+A checkpoint is valid only if it is complete: no shard is empty, missing or still under its temporary name,
+and it has the completion marker if its siblings do. Otherwise it is rejected as a whole.
 """
 
 import re
@@ -52,21 +52,21 @@ _CHECKPOINTS_MAX = 65_536
 
 
 class Checkpoint(msgspec.Struct):
-    """The files of one step: name -> size in bytes, None where it is not told."""
+    """The files of one step: name -> size in bytes, or None if unknown."""
 
     name: str
     step: int | None
     files: dict[str, int | None] = {}
     by_host: dict[str, set[str]] = {}
-    marked: bool | None = None  #: what a description says of completeness
+    marked: bool | None = None  #: whether a description declares it complete
 
     def complete(self) -> bool:
-        """Does the marker that is written last stand there?"""
+        """Return whether the completion marker, which is written last, is present."""
         return self.marked is True or any(_MARKER.fullmatch(name) for name in self.files)
 
 
 def checkpoint_files(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: listings and descriptions of checkpoints' files."""
+    """Diagnose listings and descriptions of checkpoint files."""
     found: dict[str, Checkpoint] = {}
     for material in materials:
         if not looks_like_json(material):
@@ -81,26 +81,26 @@ def checkpoint_files(materials: Sequence[Material]) -> Iterator[Diagnosis]:
                 _described(found, item)
     real = [c for c in found.values() if _is_checkpoint(c)]
     spread = [c for c in real if len(c.by_host) > 1]
-    for one in spread:
-        yield from _shared({"step": one.step}, one.by_host)
+    for checkpoint in spread:
+        yield from _shared({"step": checkpoint.step}, checkpoint.by_host)
     if real and not spread:
         yield _judged(real)
 
 
 def _is_checkpoint(folder: Checkpoint) -> bool:
-    """A folder of which no step is told is one if it holds numbered shards."""
+    """Return whether a folder has shards; if its step is unknown, several numbered ones."""
     shards = [name for name in folder.files if _SHARD.search(name)]
     return bool(shards) if folder.step is not None else sum(bool(_DIGITS.search(n)) for n in shards) > 1
 
 
 def _listing(found: dict[str, Checkpoint], material: Material) -> None:
-    """Folders with their files: headings, ls -l, ls -lR, find -printf "%s %p", aws s3 ls."""
+    """Parse folders and their files: headings, ls -l, ls -lR, find -printf "%s %p", aws s3 ls."""
     folder, host, count = "", "", 0
     for line in all_lines(material, LISTED):
         text = line.strip()
         begin = text[:1]
         if not begin or (" " in text and not (begin.isdecimal() or begin in "-l#=" or text[-1] == "=")):
-            continue  # most lines of a log, at the least cost
+            continue  # a cheap way to skip most lines of a log
         match = _LS.fullmatch(line) or _S3.fullmatch(line) or _SIZED.fullmatch(line)
         if match:
             count += 1
@@ -115,7 +115,7 @@ def _listing(found: dict[str, Checkpoint], material: Material) -> None:
 def _add(found: dict[str, Checkpoint], folder: str, host: str, name: str, size: int | None) -> None:
     step = _step_of(folder)
     if not name or (step is None and folder):
-        return  # of `ls -l` without a heading the folder is not known
+        return  # an unnamed folder is kept: `ls -l` without a heading does not name it
     key = folder.rstrip("/").rpartition("/")[2] or "the folder"
     checkpoint = found.setdefault(key, Checkpoint(key, step))
     checkpoint.files[name] = size
@@ -144,11 +144,11 @@ def _items(document: Mapping[str, object]) -> Iterator[Mapping[str, object]]:
 
 
 def _described(found: dict[str, Checkpoint], item: Mapping[str, object]) -> None:
-    """{"step" or "name", "files": names or {name: size} or [{"name", "size"}], "complete"}."""
+    """Parse {"step" or "name", "files": names or {name: size} or [{"name", "size"}], "complete"}."""
     files = field(item, "files", "shards", "contents", "objects")
     name = str(field(item, "name", "dir", "path", "directory", "step", "iteration") or "")[-200:]
-    told = number(field(item, "step", "iteration", "global_step"))
-    step = int(told) if told is not None and abs(told) < 1e15 else _step_of(name)
+    given = number(field(item, "step", "iteration", "global_step"))
+    step = int(given) if given is not None and abs(given) < 1e15 else _step_of(name)
     sizes = dict(_sizes(files))
     if step is None or not sizes:
         return
@@ -168,7 +168,7 @@ def _sizes(files: object) -> Iterator[tuple[str, int | None]]:
         if isinstance(file, str):
             yield file.rpartition("/")[2], None
         elif isinstance(file, int) and not isinstance(file, bool):
-            yield f"shard_{file}", None  # only its number is told
+            yield f"shard_{file}", None  # only its number is given
         elif isinstance(file, dict):
             value = number(field(file, "size", "bytes", "size_bytes", "length"))
             name = str(field(file, "name", "path", "file", "key") or "")
@@ -203,12 +203,12 @@ def _judged(checkpoints: list[Checkpoint]) -> Diagnosis:
 
 
 def _family(name: str, checkpoint: Checkpoint) -> str:
-    """A file's name with the step in it left out, by which siblings of other steps are found."""
+    """Return a file's name with the step masked, to match it with its siblings in other steps."""
     return _DIGITS.sub(lambda m: "#" if int(m[0]) == checkpoint.step else m[0], name)
 
 
 def _faults(one: Checkpoint, marks: bool, usual: set[str], sizes: dict[str, int]) -> list[str]:
-    """Why a checkpoint must not be loaded; [] if nothing speaks against it."""
+    """Return the reasons why a checkpoint must not be loaded; [] if there are none."""
     found = []
     shards = {name: size for name, size in one.files.items() if _SHARD.search(name)}
     found += [f"zero length {name}" for name, size in sorted(shards.items()) if size == 0]
@@ -234,7 +234,7 @@ def _shards(checkpoint: Checkpoint) -> list[str]:
 
 
 def _holes(shards: Iterable[str]) -> list[str]:
-    """Numbers that are missing from a series of shards: of "3-of-8", or between the first and the last."""
+    """Return the gaps in each series of shards: by "3-of-8", or between the first and the last number."""
     series: dict[str, set[int]] = {}
     wanted: dict[str, int] = {}
     for name in shards:
@@ -260,7 +260,7 @@ def _holes(shards: Iterable[str]) -> list[str]:
 
 
 def _files_of_hosts(hosts: object) -> dict[str, set[str]]:
-    """Host -> names of files, of {"host": [names]} or {"host": {"files": [...]}} or [{"host", "files"}]."""
+    """Return host -> file names, from {"host": [names]}, {"host": {"files": ...}} or [{"host", "files"}]."""
     found: dict[str, set[str]] = {}
     if isinstance(hosts, list):
         hosts = {str(field(item, "host", "node", "name")): item for item in hosts if isinstance(item, dict)}
@@ -276,7 +276,7 @@ def _files_of_hosts(hosts: object) -> dict[str, set[str]]:
 
 
 def _shared(document: Mapping[str, object], hosts: Mapping[str, set[str]]) -> Iterator[Diagnosis]:
-    """Can every host read all of it? If not, shards that lie on one host must be copied before it leaves."""
+    """Check that every host can read all files. If not, a host's shards must be copied before it leaves."""
     every = set().union(*hosts.values())
     missing = {host: len(every - files) for host, files in hosts.items() if every - files}
     shared = field(document, "shared_fs", "shared", "shared_storage", "is_shared")
@@ -298,5 +298,5 @@ def _shared(document: Mapping[str, object], hosts: Mapping[str, set[str]]) -> It
 
 
 def _ranks(names: Iterable[str]) -> set[str]:
-    """The first number of each shard's name: DCP's "__4_0.distcp" is of rank 4."""
+    """Return the first number in each shard's name: DCP's "__4_0.distcp" belongs to rank 4."""
     return {match[0] for name in names if (match := _DIGITS.search(name))}

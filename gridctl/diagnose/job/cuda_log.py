@@ -1,7 +1,7 @@
-"""Errors of CUDA and HIP in a program's own output: the driver's word for what befell it.
+"""Diagnose CUDA and HIP errors in a program's own output.
 
-Nothing here moves a job: the program has ended already, and the kernel's log says more of the GPU. The words
-are those of cudaGetErrorString(), which PyTorch, JAX and NCCL print as they are.
+Nothing here moves a job: the program has already ended, and the kernel log has more detail about the GPU. The
+messages are those of cudaGetErrorString(), which PyTorch, JAX and NCCL print unchanged.
 """
 
 import re
@@ -16,7 +16,7 @@ _ERROR = re.compile(
     r"(?:(?:CUDA|Cuda|HIP)(?: runtime| driver| kernel)? (?:error|failure)|Error [0-9]{3}|CUDA_ERROR_\w{1,60})"
     r"[^\n]{0,40}?[: (']{1,3}(?P<what>[A-Za-z][^\n]{0,200})"
 )
-#: Words of the error -> the rule; the first that fits.
+#: Error text -> rule; the first match wins.
 _MEANS = (
     ("uncorrectable ECC error", "cuda.memory"),
     ("uncorrectable NVLink error", "cuda.nvlink"),
@@ -35,7 +35,7 @@ _WORDS = sought("CUDA", "Cuda", "HIP error", "Error 802")
 
 
 def cuda_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: one diagnosis for each kind of error, however many ranks print it."""
+    """Yield one diagnosis for each kind of error, however many ranks print it."""
     lines: dict[str, int] = {}
     first: dict[str, str] = {}
     for material in materials:

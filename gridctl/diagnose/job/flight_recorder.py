@@ -1,7 +1,7 @@
-"""torch's collective flight recorder: what its analyser printed, the dumps themselves, and which are missing.
+"""Diagnose torch's flight recorder: its analyser's output, the dumps themselves, and missing dumps.
 
-Ranks that called the same collective differently are a fault of the program. A rank that could not even
-write its dump is the one that ran no code any more.
+Ranks that called the same collective differently point to a bug in the program. A rank that could not even
+write its dump is the one that had stopped running.
 """
 
 import re
@@ -37,7 +37,7 @@ _ENTRIES_MAX = 20_000
 
 
 class Dump(msgspec.Struct):
-    """What one rank's dump tells, by group."""
+    """The contents of one rank's dump, by process group."""
 
     enqueued: dict[str, int] = {}
     completed: dict[str, int] = {}
@@ -46,7 +46,7 @@ class Dump(msgspec.Struct):
 
 
 def flight_recorder(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: analyser output, JSON dumps, and listings of dumps."""
+    """Diagnose analyser output, JSON dumps and listings of dumps."""
     for material in materials:
         yield from _analysis(material)
     dumps: dict[int, Dump] = {}
@@ -65,7 +65,7 @@ def flight_recorder(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def _analysis(material: Material) -> Iterator[Diagnosis]:
-    """What the analyser printed: per collective, a culprit and an error type, or missing ranks."""
+    """Parse the analyser's output: per collective, a culprit and an error type, or missing ranks."""
     if not holds(material, *_ANALYSIS_WORDS):
         return
     collective = ""
@@ -98,9 +98,9 @@ def _verdict(error: str, culprits: Sequence[int], lines: list[str]) -> Diagnosis
 
 def _rank_of(document: Mapping[str, object], name: str, default: int) -> int:
     named = _DUMP_NAME.fullmatch(name)
-    told = field(document, "rank", "global_rank")
-    if isinstance(told, int) and not isinstance(told, bool):
-        return told
+    given = field(document, "rank", "global_rank")
+    if isinstance(given, int) and not isinstance(given, bool):
+        return given
     return int(named["rank"]) if named else default
 
 
@@ -131,7 +131,7 @@ def _whole(value: object) -> int:
 
 
 def _compared(dumps: dict[int, Dump]) -> Diagnosis:
-    """Other calls first (a fault of the program), then who is missing, then who is behind."""
+    """Compare dumps: first for mismatched calls (a bug in the program), then missing, then lagging ranks."""
     if odd := _odd_call(dumps):
         return odd
     expected: set[int] = set()
@@ -176,7 +176,7 @@ def _odd_call(dumps: dict[int, Dump]) -> Diagnosis | None:
 
 
 def _described(document: Mapping[str, object]) -> Iterator[Diagnosis]:
-    """A description of what dumps exist: the ranks there should be, and the files there are."""
+    """Diagnose a description of the dumps: the expected ranks, and the files that exist."""
     culprits = ranks_in(field(document, "culprit_rank", "culprit_ranks", "missing_ranks"))
     if culprits:
         error = str(field(document, "error_type", "error", "mismatch") or "MISSING")
@@ -213,7 +213,7 @@ def _rank_named(name: object) -> int | None:
 
 
 def _hosts(value: object) -> dict[int, str]:
-    """Rank -> host, of {"3": "a"} or {"a": [0, 1]} or {"a": "0-7"}."""
+    """Return rank -> host, from {"3": "a"}, {"a": [0, 1]} or {"a": "0-7"}."""
     found: dict[int, str] = {}
     for key, other in value.items() if isinstance(value, dict) else ():
         if str(key).isdecimal() and len(str(key)) < 8 and isinstance(other, str):
@@ -236,7 +236,7 @@ def _absent(present: set[int], missing: set[int], hosts: dict[int, str], of: str
 
 
 def _listing(materials: Sequence[Material]) -> tuple[set[int], set[int], dict[int, str]] | None:
-    """Ranks whose dumps are listed, and those whose dump is empty; None if nothing lists dumps."""
+    """Return the ranks with a listed dump and those with an empty one; None if no input lists dumps."""
     present: set[int] = set()
     empty: set[int] = set()
     for material in materials:

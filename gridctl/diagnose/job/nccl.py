@@ -1,11 +1,11 @@
-"""NCCL's own log: ports that fail, peers that do not answer.
+"""Diagnose NCCL's log: failing ports and unresponsive peers.
 
-Victims shout and culprits are silent: whoever reports an error is rarely the cause. A completion with
-status 12 (retries exhausted) names the peer that did not answer, status 5 (flushed) only says that the
-queue pair had failed before. So reports are edges between a reporter and a peer, and the end that most
-others have in common is the suspect. A port error in the log of the reporter explains its reports.
+The rank that reports an error is usually a victim, and the culprit is silent. A completion with status 12
+(retries exhausted) names the peer that did not respond; status 5 (flushed) only shows that the queue pair had
+already failed. So each report is an edge between a reporter and a peer, and the end that most edges share is
+the suspect. A port error in a reporter's log explains its reports.
 
-A line counts only where NCCL's prefix "host:pid:tid [gpu]" stands at its beginning.
+A line counts only if it begins with NCCL's prefix "host:pid:tid [gpu]".
 """
 
 import re
@@ -39,7 +39,7 @@ _SOCKET = re.compile(
     r"|(?:Call to \w{1,20}(?: from| to)?|[Cc]onnect to|Connect to) (?P<failed>[^\s<]{1,100})<[0-9]{1,6}> "
     r"(?:failed|returned))"
 )
-#: One of these is in each line that any of the patterns fits; most lines of NCCL have none.
+#: Every line that a pattern matches contains one of these; most NCCL lines contain none.
 _WORDS = sought("Got ", "Connection closed by ", "Call to ", "onnect to ")
 #: ibverbs work completion states (rdma-core, enum ibv_wc_status).
 _RETRY_EXCEEDED, _FLUSHED = 12, 5
@@ -57,19 +57,19 @@ class _Port(msgspec.Struct):
 
 
 class Reports(msgspec.Struct):
-    """What the lines of a log told: counts and sets, nothing that grows with a storm."""
+    """A summary of the log in counts and sets, which an error storm does not grow."""
 
     ports: dict[tuple[str, str, str], _Port] = {}  #: by host, adapter, port
     silent: dict[tuple[str, str], str] = {}  #: (reporter, peer) of status 12 -> first line
     closed: dict[tuple[str, str], str] = {}  #: (reporter, peer) whose connection ended
     other: dict[str, tuple[int, str]] = {}  #: other status -> lines, first line
-    host_of: dict[str, str] = {}  #: address -> the host whose lines call it their own
+    host_of: dict[str, str] = {}  #: address -> the host that logs it as its local address
     flushed: int = 0
     retried: int = 0
 
 
 def nccl(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: NCCL's log lines."""
+    """Diagnose NCCL's log lines."""
     reports = read(materials)
     yield from _ports(reports)
     yield from _peers(reports, {host for (host, _, _), port in reports.ports.items() if port.errors})
@@ -79,7 +79,7 @@ def nccl(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def read(materials: Sequence[Material]) -> Reports:
-    """Takes up all lines that NCCL wrote."""
+    """Collect all lines that NCCL wrote."""
     reports = Reports()
     for material in materials:
         for line in log_lines(material, *_WORDS):
@@ -147,7 +147,7 @@ def _ports(reports: Reports) -> Iterator[Diagnosis]:
 
 
 def _peers(reports: Reports, explained: set[str]) -> Iterator[Diagnosis]:
-    """Who did not answer, of reports that no port error at either end explains."""
+    """Diagnose unresponsive peers, from the reports that no port error at either end explains."""
     host_of = reports.host_of
     edges = {
         (reporter, peer): line
@@ -192,10 +192,10 @@ def _first(lines: dict[tuple[str, str], str]) -> list[str]:
 
 
 def _in_common(edges: set[tuple[str, str]]) -> dict[str, list[str]]:
-    """The ends that several others have in common, each with those; the most widely reported first.
+    """Return the ends that several edges share, each with its counterparts; the most reported first.
 
-    A vote over the peers that are named. Of those with as many votes, the ones that report nothing
-    themselves. Where no peer is named twice, one reporter may have several peers to itself.
+    Each reporter votes for the peers that it names. On a tie, the peers that report nothing themselves win.
+    If no peer is named twice, a sole reporter that names several peers is the suspect.
     """
     reporters = {reporter for reporter, _ in edges}
     left, found = edges, dict[str, list[str]]()

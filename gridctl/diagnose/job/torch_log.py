@@ -1,8 +1,7 @@
-"""The watchdog of torch's ProcessGroupNCCL, and what NCCL's RAS service says beside it.
+"""Diagnose the watchdog lines of torch's ProcessGroupNCCL, together with NCCL's RAS output.
 
-Every rank reports a timeout; the one that is behind the others, or says nothing at all, is where to look
-first, and needs a second signal before anybody drains its node. A line counts only where torch's log
-header stands at its beginning.
+Every rank reports a timeout. The rank that is behind the others, or reports nothing, is the first suspect,
+but needs a second signal before its node is drained. A line counts only if it begins with torch's log header.
 """
 
 import re
@@ -41,10 +40,10 @@ _STUCK = re.compile(
 _MISMATCH = re.compile(r"(?:\w+Error: )?Detected mismatch between collectives on ranks\. Rank ([0-9]{1,7}) ")
 _WORDS = sought("ProcessGroup", "Detected mismatch between collectives")
 _RAS_WORDS = sought("Communicators...", "Job summary")
-#: Operations in which all ranks give as many elements.
+#: Operations in which all ranks pass the same number of elements.
 _EVEN = {"ALLREDUCE", "ALLREDUCE_COALESCED", "_ALLGATHER_BASE", "_REDUCE_SCATTER_BASE", "BARRIER"}
 _RANKS_MAX = 262_144
-#: Of all groups together.
+#: Limit for all groups together.
 _MEMBERS_MAX = 1_000_000
 _RAS_ROW = re.compile(
     r"\s*[0-9]{1,6}(?:\s+[0-9-]{1,12}){3,8}\s+(?P<status>[A-Z]{3,12})\s+(?P<errors>[A-Z]{2,16})\s*"
@@ -61,18 +60,18 @@ class _Rank(msgspec.Struct):
     op: tuple[str, str, str] = ("", "", "")  #: sequence number, type, elements
 
     def counters(self) -> tuple[int, int, int]:
-        """What tells who is behind, the surest first."""
+        """Return the counters that show which rank is behind, the most reliable first."""
         return self.enqueued, self.completed, int(self.op[0]) if self.op[0].isdecimal() else -1
 
 
 class Watch(msgspec.Struct):
-    """What the watchdogs of all ranks told."""
+    """What the watchdogs of all ranks reported."""
 
     groups: dict[str, dict[int, _Rank]] = {}  #: group -> rank -> its counters
     members: int = 0  #: of all groups
     timeout_lines: int = 0
     first: str = ""
-    stuck: dict[int, str] = {}  #: rank -> line, of the first one only
+    stuck: dict[int, str] = {}  #: rank -> line; the line is kept for the first rank only
     stuck_lines: int = 0
     mismatch: dict[int, str] = {}  #: rank -> line
     ras: dict[str, int] = {}  #: errors column of NCCL's RAS table -> communicators
@@ -80,7 +79,7 @@ class Watch(msgspec.Struct):
 
 
 def torch_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: torch's watchdog lines, with NCCL's RAS table."""
+    """Diagnose torch's watchdog lines, together with NCCL's RAS table."""
     watch = read(materials)
     if watch.mismatch:
         ranks = sorted(watch.mismatch)
@@ -99,7 +98,7 @@ def torch_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def read(materials: Sequence[Material]) -> Watch:
-    """Takes up all lines of watchdogs and RAS tables."""
+    """Collect all watchdog lines and RAS tables."""
     watch = Watch()
     for material in materials:
         for line in log_lines(material, *_WORDS):
@@ -155,9 +154,8 @@ def _timeout(watch: Watch) -> Diagnosis:
     count = watch.timeout_lines
     named = [group for group in watch.groups if group]
     for group, ranks in watch.groups.items():
-        odd = (
-            _odd_operation(ranks) if group or len(named) < 2 else []
-        )  # a line may not say of which group it is
+        # Lines without a group name may come from different groups.
+        odd = _odd_operation(ranks) if group or len(named) < 2 else []
         if odd:
             what = (
                 f"group {group or 'default'}: {_named(odd)} called another operation or size than the others"
@@ -165,26 +163,26 @@ def _timeout(watch: Watch) -> Diagnosis:
             return rule_says(
                 "torch.mismatch-in-log", [what, watch.first], events=_ranks(odd), raw_lines=count
             )
-    everybody = sorted({rank for ranks in watch.groups.values() for rank in ranks})
+    all_ranks = sorted({rank for ranks in watch.groups.values() for rank in ranks})
     if set(watch.ras) == {"OK"} and not watch.ras_dead:
-        what = f"{_named(everybody)} timed out while RAS calls all {watch.ras['OK']} communicators OK"
+        what = f"{_named(all_ranks)} timed out while RAS calls all {watch.ras['OK']} communicators OK"
         return rule_says(
-            "torch.timeout-ras-well", [what, watch.first], events=_ranks(everybody), raw_lines=count
+            "torch.timeout-ras-well", [what, watch.first], events=_ranks(all_ranks), raw_lines=count
         )
     if behind := _behind(watch):
         what = f"{_named([event['rank'] for event in behind])} enqueued less than the others of the group"
-        more = [f"{len(everybody) - len(behind)} other ranks are victims", watch.first]
+        more = [f"{len(all_ranks) - len(behind)} other ranks are victims", watch.first]
         return rule_says("torch.rank-behind", [what, *more], events=behind, raw_lines=count)
-    if silent := missing_of(set(everybody)):
-        what = f"{len(everybody)} ranks timed out, {_named(silent)} said nothing"
+    if silent := missing_of(set(all_ranks)):
+        what = f"{len(all_ranks)} ranks timed out, {_named(silent)} said nothing"
         events = [{"rank": rank, "said_nothing": True} for rank in silent]
         return rule_says("torch.rank-silent", [what, watch.first], events=events, raw_lines=count)
-    what = f"{_named(everybody)} timed out and none is behind"
-    return rule_says("torch.timeout", [what, watch.first], events=_ranks(everybody), raw_lines=count)
+    what = f"{_named(all_ranks)} timed out and none is behind"
+    return rule_says("torch.timeout", [what, watch.first], events=_ranks(all_ranks), raw_lines=count)
 
 
 def _behind(watch: Watch) -> list[dict[str, Any]]:
-    """The ranks that are behind in most of the groups, with how far they are."""
+    """Return the ranks that are behind in the most groups, with their counters."""
     found: dict[int, list[dict[str, Any]]] = {}
     for ranks in watch.groups.values():
         for rank in behind_of({rank: known.counters() for rank, known in ranks.items()}):
@@ -195,9 +193,9 @@ def _behind(watch: Watch) -> list[dict[str, Any]]:
 
 
 def behind_of(counters: Mapping[int, Sequence[int]]) -> list[int]:
-    """The ranks that are behind in the first counter in which ranks differ; -1 is unknown.
+    """Return the ranks that are behind in the first counter on which ranks differ; -1 is unknown.
 
-    More than half of them behind is no answer.
+    Return [] if more than half of them are behind.
     """
     for values in zip(*counters.values(), strict=True):
         known = {rank: value for rank, value in zip(counters, values, strict=True) if value >= 0}
@@ -208,7 +206,7 @@ def behind_of(counters: Mapping[int, Sequence[int]]) -> list[int]:
 
 
 def missing_of(ranks: set[int]) -> list[int]:
-    """Ranks that are missing between 0 and the highest: a few of many, else it is only a part of a log."""
+    """Return the ranks missing between 0 and the highest; [] if so many that the log must be partial."""
     if len(ranks) < 4 or max(ranks) >= 4 * len(ranks):
         return []
     missing = sorted(set(range(max(ranks) + 1)) - ranks)
@@ -216,7 +214,7 @@ def missing_of(ranks: set[int]) -> list[int]:
 
 
 def _odd_operation(ranks: dict[int, _Rank]) -> list[int]:
-    """Ranks of a minority that waits in another operation, at the same sequence number."""
+    """Return the minority of ranks that wait in a different operation at the same sequence number."""
     calls: dict[str, dict[tuple[str, str], list[int]]] = {}
     for rank, known in ranks.items():
         number, kind, elements = known.op
@@ -239,7 +237,7 @@ def _ras_table(watch: Watch, table: Iterable[str]) -> None:
 
 
 def _ras(watch: Watch) -> Iterator[Diagnosis]:
-    """What RAS finds itself: processes that it does not reach, ranks whose operation counts differ."""
+    """Report what RAS detects itself: unreachable processes, and ranks whose operation counts differ."""
     if watch.ras_dead:
         events = [{"suspect": node} for node in watch.ras_dead]
         what = f"RAS does not reach processes on {', '.join(sorted(watch.ras_dead)[:8])}"
@@ -257,7 +255,7 @@ def _ranks(ranks: Sequence[int]) -> list[dict[str, Any]]:
 
 
 def _named(ranks: Sequence[int]) -> str:
-    """ "rank 3", "ranks 3, 4", "ranks 3, 4, ... (17)"."""
+    """Format ranks as "rank 3", "ranks 3, 4" or "ranks 3, 4, ... (17)"."""
     shown = ", ".join(str(rank) for rank in ranks[:8])
     more = f", ... ({len(ranks)})" if len(ranks) > 8 else ""
     return f"rank{'s' if len(ranks) != 1 else ''} {shown}{more}"

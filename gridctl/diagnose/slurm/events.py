@@ -1,8 +1,8 @@
-"""What happened to nodes over time: who holds a node drained, and which comes back bad again and again.
+"""Diagnose node histories: who holds a node drained, and which nodes keep failing after their return.
 
-Holds have owners. A monitor that finds a node well may release its own hold and no other, and a bulk
-resume does not take a node out of quarantine. A return to service that ends in trouble again is what
-makes a lemon; one failed job does not.
+Holds have owners. A monitor that finds a node healthy may release only its own hold, and a bulk resume does
+not take a node out of quarantine. A lemon is a node that fails again after returns to service; one failed job
+does not make one.
 """
 
 from collections import deque
@@ -73,7 +73,7 @@ _MONITORS = {
     ),
 }
 _PLANNED = {"maintenance", "upgrade", "patch", "patching", "firmware", "planned", "reservation", "scheduled"}
-#: What ends a job by somebody's will or by its own limits.
+#: Signals that end a job on request or at its own limits.
 _OWN_SIGNALS = {2, 9, 15}
 _NODES_MAX = 65_536
 _HOLDS_MAX = 64
@@ -94,7 +94,7 @@ class _Node(msgspec.Struct):
 
 
 def slurm_events(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: histories of drains, resumes, checks and failed jobs."""
+    """Diagnose histories of drains, resumes, checks and failed jobs."""
     nodes: dict[str, _Node] = {}
     for row in rows_in_order(materials, _ROOTS):
         name, verb = row.text("host"), _verb(row)
@@ -108,7 +108,7 @@ def slurm_events(materials: Sequence[Material]) -> Iterator[Diagnosis]:
 
 
 def _verb(row: Row) -> str:
-    """What a record says was done, by the words of its event; "" where it says nothing of the kind."""
+    """Return the key of `_VERBS` that a record's event matches, or ""."""
     for name in ("event", "action", "verb", "transition", "new_state", "what"):
         value = row.values.get(name.replace("_", ""))
         words = set(words_of(value)) if isinstance(value, str) else set()
@@ -119,7 +119,7 @@ def _verb(row: Row) -> str:
 
 
 def _actor(row: Row, verb: str) -> tuple[str, bool]:
-    """Who did it, and is it a program that watches nodes?"""
+    """Return who acted, and whether that is a node monitor."""
     by, reason = row.text("by"), row.text("reason")
     words = set(words_of(by))
     if not by:
@@ -128,14 +128,14 @@ def _actor(row: Row, verb: str) -> tuple[str, bool]:
         words |= set(words_of(prefix)) if len(prefix) < 24 else set()
         by = next(iter(sorted(words & _MONITORS)), "")
     elif reason.startswith("NHC:"):
-        return "nhc", True  # it runs as root, and signs with that name
+        return "nhc", True  # NHC runs as root, so the recorded user does not identify it
     return by, bool(words & _MONITORS)
 
 
 def _feed(node: _Node, row: Row, verb: str) -> None:
     owner, monitor = _actor(row, verb)
     reason = row.text("reason")
-    held = any(not theirs for _, theirs in node.holds.values())
+    held = any(not by_monitor for _, by_monitor in node.holds.values())
     node.looked = node.looked or (monitor and held)
     node.last = verb
     if verb == "drain":

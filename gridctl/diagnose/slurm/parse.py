@@ -1,4 +1,4 @@
-"""Nodes as Slurm describes them: scontrol, sinfo, sinfo -R, the REST service, slurmctld's log."""
+"""Parse nodes from Slurm's output: scontrol, sinfo, sinfo -R, the REST API and slurmctld's log."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -41,7 +41,7 @@ _CTLD_REASON = re.compile(
 
 
 class Node(msgspec.Struct, frozen=True):
-    """One node, as one source has it."""
+    """One node, as one source describes it."""
 
     name: str
     state: State | None = None
@@ -53,7 +53,7 @@ class Node(msgspec.Struct, frozen=True):
 
 
 class CountChanged(msgspec.Struct, frozen=True):
-    """slurmctld's log: a node registered with another number of GPUs than configured."""
+    """From slurmctld's log: a node registered with a different number of GPUs than configured."""
 
     node: str
     want: int
@@ -61,7 +61,7 @@ class CountChanged(msgspec.Struct, frozen=True):
 
 
 def read_nodes(materials: Sequence[Material]) -> Iterator[Node]:
-    """All nodes that any of Slurm's forms describes; one node may come several times."""
+    """Yield the nodes in any of Slurm's formats; a node may appear several times."""
     count = 0
     for material in materials:
         for source in (_scontrol, _json, _sinfo, _controller_log):
@@ -73,7 +73,7 @@ def read_nodes(materials: Sequence[Material]) -> Iterator[Node]:
 
 
 def count_changes(materials: Sequence[Material]) -> dict[str, CountChanged]:
-    """By node: what slurmctld's log says of a changed number of GPUs."""
+    """Return the GPU count changes in slurmctld's log, by node."""
     found: dict[str, CountChanged] = {}
     for material in materials:
         for line in lines_with(material, *_COUNT_WORDS):
@@ -83,7 +83,7 @@ def count_changes(materials: Sequence[Material]) -> dict[str, CountChanged]:
 
 
 def _scontrol(material: Material) -> Iterator[Node]:
-    """`scontrol show node`, also with -o: a record begins where a line begins with NodeName=."""
+    """Parse `scontrol show node`, also with -o: a record begins at a line that begins with NodeName=."""
     if not holds(material, *_SCONTROL_WORDS):
         return
     record: list[str] = []
@@ -118,7 +118,7 @@ def _record(lines: list[str]) -> Iterator[Node]:
 
 
 def _value(lines: list[str], key: str) -> str:
-    """The first value of a key: what stands later may be a person's text."""
+    """Return the first value of a key; a later match may be in free text."""
     for line in lines:
         if match := re.search(rf"(?:^|\s){key}=(\S*)", line):
             return match[1]
@@ -130,7 +130,7 @@ def _has_reason(line: str) -> bool:
 
 
 def _reason(line: str) -> tuple[str, str]:
-    """The reason and who gave it, of "... Reason=free text [user@time]"."""
+    """Return the reason and its author from "... Reason=free text [user@time]"."""
     text = (" " + line.lstrip()).partition(" Reason=")[2]
     if match := _AFTER_REASON.search(text):
         text = text[: match.start()]
@@ -138,7 +138,7 @@ def _reason(line: str) -> tuple[str, str]:
 
 
 def without_stamp(text: str) -> tuple[str, str]:
-    """A reason without Slurm's " [user@time]" at its end, and that user."""
+    """Strip Slurm's trailing " [user@time]" from a reason; return the reason and the user."""
     match = _STAMP.search(text)
     return (text[: match.start()].strip(), match["user"]) if match else (text.strip(), "")
 
@@ -170,7 +170,7 @@ def _json_rows(material: Material) -> Iterator[Node]:
 
 
 def _rest(node: dict[str, object]) -> Iterator[Node]:
-    """A node of slurmrestd or `sinfo --json`: the state is a word with flags beside it, or a list."""
+    """Parse a node of slurmrestd or `sinfo --json`: the state is a word with separate flags, or a list."""
     state = field(node, "state", "node_state")
     flags = field(node, "state_flags", "flags")
     if isinstance(state, dict):
@@ -193,7 +193,7 @@ def _rest(node: dict[str, object]) -> Iterator[Node]:
 
 
 def _sinfo(material: Material) -> Iterator[Node]:
-    """sinfo with a heading, in any order of columns; or two columns without one, names and states."""
+    """Parse sinfo output with a header and any column order, or with only names and states and no header."""
     if looks_like_json(material):
         return
     rows = (line for line in _first_lines(material) if line.strip())
@@ -206,7 +206,7 @@ def _sinfo(material: Material) -> Iterator[Node]:
         return
     listed = (line for line in islice(chain(first, rows), NODES_MAX) if not line.startswith("#"))
     some = list(islice(listed, 50))
-    for more in (some, listed):  # most texts are no such list: the first lines tell
+    for more in (some, listed):  # the first lines rule out most texts
         some = some if more is some else [*some, *more]
         found = [pair for pair in map(_pair, some) if pair is not None]
         if not found or len(found) < 0.8 * len(some):
@@ -230,7 +230,7 @@ def _heading(line: str) -> list[str]:
 
 
 def _columns(head: list[str], line: str) -> Iterator[Node]:
-    """One line below a heading. Only the reason may hold blanks: cells are counted from both sides of it."""
+    """Parse a line below a header. Only the reason may contain spaces, so cells are counted around it."""
     if "|" in line:
         cells = [cell.strip() for cell in line.split("|")]
     else:
@@ -258,7 +258,7 @@ def _columns(head: list[str], line: str) -> Iterator[Node]:
 
 
 def _pair(line: str) -> Node | None:
-    """A name and a state in either order, separated by a bar, a comma or blanks."""
+    """Parse a name and a state in either order, separated by a bar, a comma or spaces."""
     bars = [cell.strip() for cell in line.split("|")]
     cells = bars if len(bars) > 1 else [cell for cell in re.split(r"\s*[,;]\s*|\s+", line.strip()) if cell]
     if len(cells) != 2 and len(bars) < 2:
@@ -272,7 +272,7 @@ def _pair(line: str) -> Node | None:
 
 
 def _controller_log(material: Material) -> Iterator[Node]:
-    """slurmctld's log: a state that it sets, with the reason."""
+    """Parse the states and reasons that slurmctld logs when it sets them."""
     for line in lines_with(material, *_CTLD_WORDS):
         message = bare(line)
         if match := _CTLD_STATE.match(message):

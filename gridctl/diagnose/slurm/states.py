@@ -1,7 +1,7 @@
-"""What Slurm says of its nodes: states as a table, and what stands in the reasons.
+"""Diagnose Slurm's node states and reasons.
 
-A reason grows as a chain, "purpose : reboot issued : reboot timed out": the last part is the state of
-the matter, the first is its purpose. What Slurm wrote itself stands at the beginning of a part.
+A reason grows as a chain, "purpose : reboot issued : reboot timed out": the first part is the purpose, the
+last is the current stage. Text that Slurm wrote itself is at the start of a part.
 """
 
 import re
@@ -34,7 +34,7 @@ _HARDWARE_LOW = ("Low socket", "Low CPUs", "Low TmpDisk", "Low Cores")
 
 
 class _Seen(msgspec.Struct):
-    """Nodes by what their reason says."""
+    """Nodes grouped by their reason."""
 
     gpus: dict[str, dict[str, Any]] = {}
     memory: dict[str, dict[str, Any]] = {}
@@ -43,11 +43,11 @@ class _Seen(msgspec.Struct):
     low: dict[str, str] = {}
     prolog: dict[str, str] = {}
     other: dict[str, str] = {}
-    lines: dict[str, str] = {}  #: node -> its reason, whole
+    lines: dict[str, str] = {}  #: node -> its full reason
 
 
 def slurm(materials: Sequence[Material]) -> Iterator[Diagnosis]:
-    """Layer: Slurm's nodes, states and reasons."""
+    """Diagnose Slurm's nodes, states and reasons."""
     changed = count_changes(materials)
     seen = _Seen()
     states: dict[str, Node] = {}
@@ -109,7 +109,7 @@ def _int(text: str | None) -> int | None:
 
 
 def _config(seen: _Seen, changed: dict[str, CountChanged]) -> Iterator[Diagnosis]:
-    """A registration that Slurm calls invalid, or partitioned GPUs: the configuration must follow."""
+    """Report an outdated GPU configuration: an invalid registration, or partitioned GPUs."""
     for name, count in seen.gpus.items():
         if count["partitioned"] and count["seen"] and name not in changed:
             changed[name] = CountChanged(name, count["want"], count["seen"])
@@ -182,7 +182,7 @@ def _named(rule: str, nodes: dict[str, str]) -> Diagnosis:
 
 
 def _table(nodes: Sequence[Node]) -> Diagnosis:
-    """All nodes with their states taken apart."""
+    """Return a diagnosis that lists all nodes with their parsed states."""
     events = [_entry(node) for node in nodes]
     named = any(node.name for node in nodes)
     count: Callable[[Iterable[bool]], int] = sum
