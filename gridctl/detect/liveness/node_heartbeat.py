@@ -96,7 +96,7 @@ class Pulse:
         self._busy_from_unix_s.clear()
 
     def busy(self, since_unix_s: float) -> bool:
-        """Return whether a GPU was busy at that time and in every sample since, of which there is one."""
+        """Return whether a GPU was busy at that time and in all later samples (at least one)."""
         if self.busy_unix_s < since_unix_s:
             return False
         return any(begin_unix_s <= since_unix_s for begin_unix_s in self._busy_from_unix_s.values())
