@@ -1,4 +1,4 @@
-"""What an operator may ask of a node: journaled before its effect, idempotent, fenced, one run at a time."""
+"""Operations on a node: journaled before they take effect, idempotent, fenced, one run at a time."""
 
 from typing import Any, Protocol, TypeVar
 
@@ -11,19 +11,19 @@ T = TypeVar("T")
 
 
 class Effect(Protocol):
-    """One kind of operation."""
+    """The implementation of one kind of operation."""
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` if the request cannot be carried out. Changes nothing."""
+        """Raise `Refused` if the request cannot be carried out. Has no side effects."""
         ...
 
     async def run(self, request: OpRequest) -> Any:
-        """Carries it out and returns the value for `OpStatus`. Raises `OpFailed`."""
+        """Carry out the request and return the value for `OpStatus`. Raises `OpFailed`."""
         ...
 
 
 def arguments(request: OpRequest, kind: type[T]) -> T:
-    """The request's args as a struct. Raises `Refused` that names the field."""
+    """Return the request's args as a struct. Raises `Refused`, naming the invalid field."""
     try:
         return msgspec.convert(request.args, kind)
     except msgspec.ValidationError as error:

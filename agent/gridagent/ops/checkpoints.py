@@ -1,4 +1,4 @@
-"""The agent's side of checkpoints: it starts the vault, keeps other nodes' files, and has keys used once."""
+"""The agent's side of checkpoints: run the server, store other nodes' files, redeem one-time keys."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ from gridagent.wire import Holdings, Item, Name, OpRequest, Release, Schedule, S
 
 T = TypeVar("T")
 
-#: A series that nothing has come to for so long leaves the memory.
+#: A series that has received nothing for this long is removed from memory.
 _FORGOTTEN_S, _SWEEP_S = 86_400.0, 600.0
 _LIST_S, _BUCKET_S = 20.0, 90.0
 _TAIL_BYTES = 600
@@ -43,7 +43,7 @@ class _Expect(msgspec.Struct):
     job: Name
     series: Series
     senders: list[str]
-    schedule: Schedule = Schedule()  #: whose tiers must be usable
+    schedule: Schedule = Schedule()  #: its tiers must be usable
 
 
 class _Verify(msgspec.Struct):
@@ -59,7 +59,7 @@ class _Drop(msgspec.Struct):
     checkpoints: dict[str, list[str]]  #: by tier
 
 
-#: Kind -> what its args must be.
+#: Operation kind -> the type of its args.
 KINDS: dict[str, type[msgspec.Struct]] = {
     "checkpoint.offer": _Offer,
     "checkpoint.expect": _Expect,
@@ -70,16 +70,16 @@ KINDS: dict[str, type[msgspec.Struct]] = {
 
 
 class Checkpoints:
-    """The effect of all `KINDS`. A node that has nothing to do with checkpoints has no vault."""
+    """The `Effect` of all `KINDS`. The checkpoint server is started only when needed."""
 
     def __init__(self, home: Home, config: AgentConfig, sessions: Sessions) -> None:
         self._home, self._sessions, self._own = home, sessions, Places(home, config).own
         self._vault: subprocess.Popen[bytes] | None = None
-        self._calls = ThreadPoolExecutor(32)  # a store that hangs takes no thread of anybody else
+        self._calls = ThreadPoolExecutor(32)  # a separate pool, so that a hung store blocks nothing else
         self._sweep_at_s = 0.0
 
     def vault(self) -> str:
-        """Its socket, which listens from now on. Raises `OSError`."""
+        """Start the checkpoint server if needed and return its listening socket's path. Raises `OSError`."""
         path = str(self._home.vault_socket.absolute())
         if self._vault is None or self._vault.poll() is not None:
             self.close()
@@ -88,9 +88,9 @@ class Checkpoints:
                 os.fchmod(listener.fileno(), 0o600)
                 listener.bind(path)
                 listener.listen()
-                words = ["-m", "gridagent.checkpoint", str(self._home.root), str(listener.fileno())]
+                argv = ["-m", "gridagent.checkpoint", str(self._home.root), str(listener.fileno())]
                 self._vault = subprocess.Popen(
-                    [sys.executable, *words],
+                    [sys.executable, *argv],
                     stdin=subprocess.PIPE,
                     pass_fds=[listener.fileno()],
                     process_group=0,
@@ -98,17 +98,17 @@ class Checkpoints:
         return path
 
     def close(self) -> None:
-        """Ends the vault, which may be ended at any moment."""
-        if (vault := self._vault) and vault.stdin:
-            vault.kill()
-            vault.stdin.close()
+        """Kill the checkpoint server, which is safe at any moment."""
+        if (server := self._vault) and server.stdin:
+            server.kill()
+            server.stdin.close()
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` for wrong args."""
+        """Raise `Refused` for invalid args."""
         arguments(request, KINDS[request.kind])
 
     async def run(self, request: OpRequest) -> Any:
-        """offer: a public key. verify, load: a list of `Vitals`. drop: bytes."""
+        """Return a public key (offer), a list of `Vitals` (verify, load) or a byte count (drop)."""
         deadline_s = request.deadline_s
         async with self._line() as line:
             match arguments(request, KINDS[request.kind]):
@@ -120,13 +120,15 @@ class Checkpoints:
                 case _Drop(job, checkpoints):
                     return await self._call(line, "drop", (job, checkpoints), int, deadline_s)
                 case _Verify() as wanted:
-                    return [plain(its) for its in await self._read(line, wanted, deadline_s)]
+                    return [plain(vitals) for vitals in await self._read(line, wanted, deadline_s)]
             return await self._call(line, "offer", (), str, deadline_s)
 
     async def holdings(self, job: str, *, bucket: bool) -> Holdings:
-        """Of a job, "": of all; on this node, or in its object store. Raises `OpFailed`."""
+        """List a job's checkpoints ("": all jobs') on this node or in its object store. Raises `OpFailed`."""
         tiers = (
-            ["object"] if bucket else [tier for tier, its in self._own.items() if (its.root / job).exists()]
+            ["object"]
+            if bucket
+            else [tier for tier, store in self._own.items() if (store.root / job).exists()]
         )
         if not tiers:
             return Holdings()
@@ -136,14 +138,14 @@ class Checkpoints:
             )
 
     async def items(self, tier: str, path: str) -> list[Item]:
-        """Of a manifest. Raises `OpFailed`, `Refused`."""
+        """Return a manifest's items. Raises `OpFailed` or `Refused`."""
         if not FILE.fullmatch(path):
             raise Refused("not-found", f"{path!a} is no manifest")
         async with self._line() as line:
             return await self._call(line, "items", (tier, path), list[Item], _LIST_S)
 
     async def give(self, tier: str, path: str) -> bytes:
-        """A file, sealed as it is, or a folder's listing. Raises `Refused`, `OSError`."""
+        """Return a file, still encrypted, or a folder's listing. Raises `Refused` or `OSError`."""
         if FOLDER.fullmatch(path):
             return msgspec.json.encode(await asyncio.to_thread(self._own[tier].listed, path))
         with contextlib.suppress(FileNotFoundError):
@@ -152,22 +154,22 @@ class Checkpoints:
         raise Refused("not-found", "it is missing")
 
     def admit(self, sender: str, path: str) -> None:
-        """Raises `Refused` unless it is the sender's own file, of a series that an operator has named."""
-        found = FILE.fullmatch(path)
-        if not found or found["node"] != sender or sender not in self._senders(found["series"]):
+        """Raise `Refused` unless the file is the sender's own, in a series that an operator announced."""
+        match = FILE.fullmatch(path)
+        if not match or match["node"] != sender or sender not in self._senders(match["series"]):
             raise Refused(
                 "forbidden", f"no such file is expected of {sender}: `gridctl checkpoint start` anew"
             )
 
     async def take(self, tier: str, path: str, content: bytes) -> None:
-        """One that was admitted. Raises `OSError`, `OpFailed`."""
+        """Store a file that `admit` has accepted. Raises `OSError` or `OpFailed`."""
         await asyncio.to_thread(self._own[tier].put, path, content)
         if tier == "memory" and path.endswith(".manifest"):
             async with self._line() as line:
                 await self._call(line, "thin", (path.rsplit("/", 3)[0],), type(None), _LIST_S)
 
     def sweep(self) -> None:
-        """Gives back the memory of jobs that are over. To be called now and then."""
+        """Free the memory held for jobs that have ended. Call it periodically."""
         if time.monotonic() >= self._sweep_at_s:
             self._sweep_at_s = time.monotonic() + _SWEEP_S
             with contextlib.suppress(OSError):
@@ -184,7 +186,7 @@ class Checkpoints:
         await self._call(line, "redeem", (wanted.release,), type(None), deadline_s)
         if isinstance(wanted, _Load):
             args = {"vault": self.vault(), "offer": terms.offer}
-            loads = [self._sessions.command(its, "load", args, deadline_s) for its in wanted.sessions]
+            loads = [self._sessions.command(session, "load", args, deadline_s) for session in wanted.sessions]
             found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
         else:
             found = [await self._sandbox(terms)]
@@ -193,14 +195,14 @@ class Checkpoints:
         return found
 
     async def _sandbox(self, terms: Terms) -> Vitals:
-        words = ["-m", "gridagent.train.sandbox", self.vault(), terms.offer, terms.tenant]
-        with tempfile.TemporaryFile() as said:
+        argv = ["-m", "gridagent.train.sandbox", self.vault(), terms.offer, terms.tenant]
+        with tempfile.TemporaryFile() as stderr:
             child = await asyncio.create_subprocess_exec(
                 sys.executable,
-                *words,
+                *argv,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                stderr=said,
+                stderr=stderr,
                 process_group=0,
             )
             assert child.stdout is not None
@@ -211,9 +213,9 @@ class Checkpoints:
                     os.killpg(child.pid, signal.SIGKILL)
                 await child.wait()
             if not verdict:
-                said.seek(max(0, said.seek(0, os.SEEK_END) - _TAIL_BYTES))
+                stderr.seek(max(0, stderr.seek(0, os.SEEK_END) - _TAIL_BYTES))
                 raise OpFailed(
-                    f"the sandbox has ended: {redacted_text(said.read().decode(errors='replace')).strip()}"
+                    f"the sandbox has ended: {redacted_text(stderr.read().decode(errors='replace')).strip()}"
                 )
         found: Vitals | str = msgspec.json.decode(verdict, type=Vitals | str)
         if isinstance(found, str):

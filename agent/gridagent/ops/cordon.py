@@ -1,4 +1,4 @@
-"""Cordons: whether new work may come to this node, and who said so. Kept over restarts."""
+"""Cordons: whether new work may come to this node, and who decided. Persisted across restarts."""
 
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ GRIDCTL = "gridctl"
 
 
 class CordonState(msgspec.Struct, frozen=True):
-    """What is remembered. `owner` "" means that there is no cordon."""
+    """The stored cordon. An empty `owner` means that there is none."""
 
     owner: str = ""
     reason: str = ""
@@ -32,7 +32,7 @@ class _Uncordon(msgspec.Struct):
 
 
 class Cordons:
-    """The node's own mark. Raises `ConfigError` on a damaged file."""
+    """The node's cordon state. Raises `ConfigError` if its file is damaged."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -46,7 +46,7 @@ class Cordons:
                 ) from None
 
     def set(self, state: CordonState) -> dict[str, Any]:
-        """Puts a state in force and returns the old one: the inverse needs it. Raises `OSError`."""
+        """Apply a state; return it with the previous one, which an undo needs. Raises `OSError`."""
         before = self.state
         write_file(self._path, msgspec.json.encode(state), 0o600)
         self.state = state
@@ -54,18 +54,18 @@ class Cordons:
 
 
 class Cordon:
-    """node.cordon: takes the node out, unless somebody else already did: then their mark stays."""
+    """node.cordon: cordon the node. An existing cordon of another owner is kept."""
 
     def __init__(self, cordons: Cordons) -> None:
         self._cordons = cordons
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` without an owner."""
+        """Raise `Refused` if no owner is given."""
         if not arguments(request, _Cordon).owner:
             raise Refused("bad-request", "node.cordon needs an owner")
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns the state before and now."""
+        """Return the previous and the new state."""
         args, before = arguments(request, _Cordon), self._cordons.state
         state = CordonState(args.owner, args.reason, args.quarantine)
         if before.owner not in ("", args.owner):
@@ -74,13 +74,13 @@ class Cordon:
 
 
 class Uncordon:
-    """node.uncordon: lifts a cordon of the same owner, and with it a quarantine."""
+    """node.uncordon: lift a cordon of the same owner, and any quarantine with it."""
 
     def __init__(self, cordons: Cordons) -> None:
         self._cordons = cordons
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` for somebody else's cordon."""
+        """Raise `Refused` if the cordon has another owner."""
         args, state = arguments(request, _Uncordon), self._cordons.state
         if state.owner not in ("", args.owner):
             raise Refused(
@@ -89,5 +89,5 @@ class Uncordon:
             )
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns the state before and now."""
+        """Return the previous and the new state."""
         return self._cordons.set(CordonState())

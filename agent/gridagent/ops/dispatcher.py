@@ -1,4 +1,4 @@
-"""Takes operations in: checks, journal, effect, journal. Runs on one event loop, which orders everything."""
+"""Dispatch operations: check, journal, run, journal the result. One event loop orders them all."""
 
 import asyncio
 import math
@@ -15,35 +15,35 @@ from gridagent.ops.oplog import Entry, OpLog, args_digest
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import OpRequest, OpStatus
 
-#: A run that does nothing on this node for so long has lost it.
+#: A run that is inactive on this node for this long loses its hold on it.
 HOLD_S = 900.0
 DEADLINE_S_MAX = 3600.0
-#: An effect may end this much after its deadline, so that it can say itself what was late.
+#: Extra time after the deadline, so that an effect can report its own, more specific timeout.
 GRACE_S = 5.0
 
-#: So many runs that have let go of the node are remembered: late calls of theirs are refused.
+#: How many ended runs are remembered, to refuse their late calls.
 RUNS_OVER = 256
-#: After these a run has let go of the node.
+#: These release a run's hold on the node.
 ENDS_RUN = frozenset({"handover.release", "handover.retire", "handover.abort", "run.end"})
-#: These only look: without a lease, beside a run, and while frozen.
+#: Allowed without a lease, during another run, and while frozen.
 READ_ONLY = frozenset({"job.describe", "evidence.collect", "snapshot.list"})
-#: These touch no rank, and must not stand in a recovery's way: without a lease and beside a run.
+#: These touch no rank and must not delay a recovery: allowed without a lease and during another run.
 BESIDE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
 
 
 class Hold:
-    """The run that has the node: from its first hand-over operation until it lets go or falls silent."""
+    """The run that holds the node, from its first handover operation until it releases it or times out."""
 
     def __init__(self) -> None:
         self.run = ""
         self._until_s = 0.0
-        self._over: deque[str] = deque(maxlen=RUNS_OVER)  #: runs that have let go for good
+        self._over: deque[str] = deque(maxlen=RUNS_OVER)  #: runs that have ended
 
     def see(self, entry: Entry, age_s: float = 0.0, *, again: bool = False) -> None:
-        """Takes an operation into account when it is accepted and `again` when it has ended.
+        """Update the hold when an operation is accepted, and with `again` when it has ended.
 
-        One that ends after its run let go of the node (a join that outlives the abort) does not take
-        the node back.
+        An operation that ends after its run released the node (a join that outlives the abort) does not
+        reacquire it.
         """
         kind, run = entry.request.kind, entry.request.run
         if kind == "run.end" and entry.status.state == "done":
@@ -58,9 +58,9 @@ class Hold:
             self._until_s = time.monotonic() + HOLD_S - age_s
 
     def check(self, request: OpRequest, running: Iterable[Entry]) -> None:
-        """Raises `Refused` if another run has the node, or this one has let go of it.
+        """Raise `Refused` if another run holds the node, or if this run has ended.
 
-        A call that was on its way when its run was turned back must not take the node once more.
+        A call that was in flight when its run was rolled back must not reacquire the node.
         """
         if request.kind == "run.end":
             return
@@ -71,7 +71,7 @@ class Hold:
         ):
             raise Refused("run-over", f"run {request.run} has let go of this node; make a new plan")
         others = [e for e in running if e.request.run != request.run and e.request.kind not in BESIDE]
-        # A rank that hangs never answers these, and must be reached by the next run.
+        # A hung rank never answers these, and they must not keep the next run from reaching it.
         copies = ("handover.startup", "handover.shadow")
         others = [e for e in others if not (e.request.kind in copies and e.request.run in self._over)]
         held = self.run if time.monotonic() < self._until_s else ""
@@ -83,18 +83,18 @@ class Hold:
 
 
 class RunEnd:
-    """run.end: the run lets go of the node."""
+    """run.end: release the run's hold on the node."""
 
     def check(self, request: OpRequest) -> None:
-        """Always possible."""
+        """Accept any request."""
 
     async def run(self, request: OpRequest) -> Any:
-        """Nothing to do: that it is done is what counts (`Hold.see`)."""
+        """Do nothing: `Hold.see` reacts to the operation's completion."""
         return {}
 
 
 class Dispatcher:
-    """The node's operations. `effects` maps every kind to what carries it out."""
+    """Runs the node's operations. `effects` maps each kind to its implementation."""
 
     def __init__(
         self,
@@ -119,13 +119,13 @@ class Dispatcher:
 
     @property
     def running(self) -> str:
-        """The id of an operation that runs now, or ""."""
+        """The id of a running operation, or ""."""
         return next(iter(self._tasks), "")
 
     async def submit(self, request: OpRequest, actor: str, jobs: set[str]) -> OpStatus:
-        """Carries the operation out, or joins the one with this id, and returns how it ended.
+        """Run the operation, or wait for the existing one with this id, and return its status.
 
-        `jobs` are all jobs that it touches. Raises `Refused`; then nothing happened.
+        `jobs` are all jobs that it affects. Raises `Refused`, in which case nothing was done.
         """
         known = self._log.entries.get(request.id)
         if known:
@@ -143,7 +143,7 @@ class Dispatcher:
         return await self.wait(request.id, DEADLINE_S_MAX)
 
     async def wait(self, op: str, wait_s: float) -> OpStatus:
-        """The state of an operation, once it has ended or `wait_s` is over. Raises `Refused`."""
+        """Return an operation's status once it has ended or `wait_s` has passed. Raises `Refused`."""
         entry = self._log.entries.get(op)
         if entry is None:
             raise Refused("not-found", f"no operation {op!a} was ever accepted here")
@@ -153,7 +153,7 @@ class Dispatcher:
         return entry.status
 
     async def stop(self, patience_s: float) -> None:
-        """Accepts nothing more and lets what runs come to its end for a while."""
+        """Refuse new operations and wait up to `patience_s` for the running ones."""
         self._stopping = True
         if self._tasks:
             await asyncio.wait(list(self._tasks.values()), timeout=patience_s)

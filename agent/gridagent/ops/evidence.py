@@ -1,4 +1,4 @@
-"""evidence.collect: what this node knows of itself, packed before anything destroys it. One at a time."""
+"""evidence.collect: archive the node's diagnostics before they are lost, one collection at a time."""
 
 import asyncio
 import contextlib
@@ -20,13 +20,13 @@ from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.ops import arguments
 from gridagent.wire import Evidence, NodeStatus, OpRequest, plain
 
-#: So much stays free for the journal and the spool, whatever is collected.
+#: Disk space that a collection must leave free for the journal and the spool.
 RESERVE_BYTES = 64 << 20
-#: What the agent keeps of the deadline for itself.
+#: The part of the deadline that the agent reserves for itself.
 MARGIN_S = 10.0
 PART_BYTES_MAX = 4 << 20
 
-#: An archive bears its operation's id.
+#: An archive is named after its operation's id.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
@@ -35,7 +35,7 @@ class _Collect(msgspec.Struct):
 
 
 class CollectEvidence:
-    """Gathers in a child process, which is ended with the operation."""
+    """Collects in a child process, which is terminated when the operation ends."""
 
     def __init__(
         self, home: Home, config: AgentConfig, launches: Launches, status: Callable[[], NodeStatus]
@@ -46,11 +46,11 @@ class CollectEvidence:
 
     @property
     def running(self) -> str:
-        """The collection that runs now, or ""."""
+        """The id of the running collection, or ""."""
         return self._running
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`: busy, disk-full, read-only, or an id that names no file."""
+        """Raise `Refused`: busy, disk-full, read-only, or an id that is not a valid file name."""
         arguments(request, _Collect)
         if not _NAME.fullmatch(request.id):
             raise Refused(
@@ -61,7 +61,7 @@ class CollectEvidence:
         self._room()
 
     def _room(self) -> int:
-        """How many bytes a collection may take. Raises `Refused`."""
+        """Return how many bytes a collection may use. Raises `Refused`."""
         folder = self._home.evidence if self._home.evidence.exists() else self._home.root
         if not os.access(folder, os.W_OK):
             raise Refused("read-only", f"nothing was collected: {folder} cannot be written; make it writable")
@@ -72,10 +72,10 @@ class CollectEvidence:
                 f"nothing was collected: {folder} has {(free + RESERVE_BYTES) >> 20} MiB free, of which"
                 f" {RESERVE_BYTES >> 20} MiB are kept for the journal; free some, then try again",
             )
-        return min(BYTES_MAX, free // 2)  # packed, and what a program writes meanwhile
+        return min(BYTES_MAX, free // 2)  # half for the archive, half for tools' temporary output
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns `Evidence`. Raises `OpFailed`."""
+        """Return `Evidence`. Raises `OpFailed`."""
         if self._running:
             raise OpFailed(f"{self._running} collects on this node now; wait for its end")
         self._running = request.id
@@ -86,17 +86,17 @@ class CollectEvidence:
             self._running = ""
         if outcome.error:
             raise OpFailed(outcome.error)
-        found = Evidence(
+        evidence = Evidence(
             id=order.id,
             bytes=outcome.bytes,
             sha256=outcome.sha256,
             t_unix_s=order.t_unix_s,
             items=outcome.items,
         )
-        return plain(found)
+        return plain(evidence)
 
     def part(self, name: str, offset: int) -> bytes:
-        """Bytes of an archive from `offset` on, none at its end. Raises `Refused`, `OSError`."""
+        """Return a chunk of an archive from `offset`; empty at its end. Raises `Refused` or `OSError`."""
         if not _NAME.fullmatch(name) or offset < 0:
             raise Refused("bad-request", f"{name[:100]!a} from {offset} is no part of an archive")
         try:
@@ -141,7 +141,7 @@ class CollectEvidence:
 
 
 async def _in_child(order: Order, deadline_s: float) -> Outcome:
-    """Raises `OpFailed` where the child says nothing that can be read."""
+    """Run the collector process. Raises `OpFailed` if it times out or its output is unreadable."""
     child = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
@@ -152,8 +152,8 @@ async def _in_child(order: Order, deadline_s: float) -> Outcome:
     )
     try:
         async with asyncio.timeout(deadline_s):
-            said, _ = await child.communicate(msgspec.json.encode(order))
-        return msgspec.json.decode(said, type=Outcome)
+            output, _ = await child.communicate(msgspec.json.encode(order))
+        return msgspec.json.decode(output, type=Outcome)
     except TimeoutError:
         raise OpFailed(f"the collection did not end within {deadline_s:.0f} s; nothing is kept") from None
     except msgspec.MsgspecError:
@@ -162,4 +162,4 @@ async def _in_child(order: Order, deadline_s: float) -> Outcome:
         ) from None
     finally:
         if child.returncode is None:
-            child.terminate()  # it ends what it has started
+            child.terminate()  # it stops its own children

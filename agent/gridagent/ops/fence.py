@@ -1,4 +1,4 @@
-"""rank.kill: ends a process that hangs, so that its peers notice and a new one can take its rank."""
+"""rank.kill: kill a hung process, so that its peers notice and a new one can take its rank."""
 
 import os
 import signal
@@ -14,19 +14,19 @@ from gridagent.wire import OpRequest
 
 
 class _Kill(msgspec.Struct):
-    step: int  #: as the node's status told it
+    step: int  #: as reported in the node's status
 
 
 class KillRank:
-    """Only a rank that has not moved since somebody looked at it."""
+    """Kills a rank only if it is still at the step at which the caller saw it."""
 
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`."""
+        """Raise `Refused` unless the rank is connected and training at the given step."""
         session = session_of(request, self._sessions)
-        if not session.connected:  # its number may be another process's by now
+        if not session.connected:  # its pid may have been reused
             raise Refused("not-found", f"session {session.id} has no process any more")
         if (session.state, session.step) != ("training", arguments(request, _Kill).step):
             raise Refused(
@@ -34,6 +34,6 @@ class KillRank:
             )
 
     async def run(self, request: OpRequest) -> Any:
-        """SIGKILL, which also a stopped process obeys."""
+        """Send SIGKILL, which also ends a stopped process."""
         os.kill(session_of(request, self._sessions).pid, signal.SIGKILL)
         return {}

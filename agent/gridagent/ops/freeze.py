@@ -1,4 +1,4 @@
-"""Freezes: a stop that the node honours by itself, controller or not, until somebody thaws it."""
+"""Freezes: the node refuses operations, with or without a controller, until the scope is thawed."""
 
 from pathlib import Path
 
@@ -8,17 +8,17 @@ from gridagent.errors import ConfigError, Refused
 from gridagent.identity import write_file
 from gridagent.wire import FreezeRequest
 
-#: What may still be done in a frozen scope: it leads back to undisturbed training, or has no effect on it.
+#: Allowed in a frozen scope: these restore undisturbed training or do not affect it.
 STILL_ALLOWED = frozenset({"handover.abort", "handover.retire", "run.end"})
 
 
 class Freezes:
-    """Frozen scopes ("fleet" or a job id), kept over restarts. Raises `ConfigError` on a damaged file."""
+    """Frozen scopes ("fleet" or a job id), persisted. Raises `ConfigError` if the file is damaged."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._scopes: dict[str, FreezeRequest] = {}
-        self._saved = True  #: the disk has what is in force
+        self._saved = True  #: whether the file is up to date
         if path.exists():
             try:
                 self._scopes = msgspec.json.decode(path.read_bytes(), type=dict[str, FreezeRequest])
@@ -33,11 +33,11 @@ class Freezes:
 
     @property
     def by(self) -> dict[str, str]:
-        """Scope -> who froze it, and in brackets why."""
+        """Scope -> "who (reason)"."""
         return {scope: f"{freeze.who} ({freeze.reason})" for scope, freeze in sorted(self._scopes.items())}
 
     def put(self, request: FreezeRequest) -> str:
-        """Freezes or thaws a scope at once, whatever the disk says. Returns what `save` does."""
+        """Freeze or thaw a scope at once, even if saving fails. Return the result of `save`."""
         scopes = {scope: freeze for scope, freeze in self._scopes.items() if scope != request.scope}
         if request.frozen:
             scopes[request.scope] = request
@@ -45,7 +45,7 @@ class Freezes:
         return self.save()
 
     def save(self) -> str:
-        """Writes what is in force, unless the disk has it. Returns why it could not be written, else ""."""
+        """Write any unsaved change. Return the error text, or "" on success."""
         if not self._saved:
             try:
                 write_file(self._path, msgspec.json.encode(self._scopes), 0o600)
@@ -55,7 +55,7 @@ class Freezes:
         return ""
 
     def check(self, kind: str, jobs: set[str]) -> None:
-        """Raises `Refused` if an operation of this kind on one of these jobs is frozen."""
+        """Raise `Refused` if an operation of this kind on one of these jobs is frozen."""
         for scope in ("fleet", *sorted(jobs)):
             freeze = self._scopes.get(scope)
             if freeze and kind not in STILL_ALLOWED:

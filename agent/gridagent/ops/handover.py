@@ -1,8 +1,7 @@
-"""Hand-over operations are errands: checked, then relayed to the session that carries them out.
+"""Check handover operations and relay them to the session that carries them out.
 
-The agent also remembers the members of each hand-over it relays, because they say who may meet
-whom: a sealed channel is only arranged between processes of one hand-over, and only with the node
-whose certificate the member list names.
+The agent also remembers each handover's members, to authorize `meet` calls: an encrypted channel is set up
+only between processes of one handover, and only with the node whose certificate the member list names.
 """
 
 import time
@@ -64,14 +63,14 @@ class _ToSession(msgspec.Struct):
 
 
 class _Told(msgspec.Struct):
-    """What an open and a join have in common, as far as this agent cares."""
+    """The args that open and join share and that the agent needs."""
 
     handover: str
     members: list[Member]
     ttl_s: float = 120.0
 
 
-#: Kind -> what its args must be, besides `session`.
+#: Operation kind -> the type of its args, besides `session`.
 RELAYED: dict[str, type[msgspec.Struct]] = {
     "handover.startup": Startup,
     "handover.specialise": Specialise,
@@ -94,26 +93,26 @@ MEET_DEADLINE_S = 10.0
 
 
 class Relay:
-    """Every relayed kind but specialise."""
+    """Forwards an operation to its session. Specialise and retire have subclasses."""
 
     def __init__(self, sessions: Sessions, handovers: "Handovers") -> None:
         self._sessions = sessions
         self._handovers = handovers
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` for wrong args or a session that is not here."""
+        """Raise `Refused` for invalid args or a session that is not on this node."""
         arguments(request, RELAYED[request.kind])
         session_of(request, self._sessions)
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns the session's reply."""
+        """Return the session's reply."""
         self._handovers.remember(request)
         session = arguments(request, _ToSession).session
         return await self._sessions.command(session, *_command(request), request.deadline_s)
 
 
 class SpecialiseSpare(Relay):
-    """handover.specialise: a parked spare learns its rank, and this node how that rank was started."""
+    """handover.specialise: assign a rank to a parked spare and record the rank's launch spec here."""
 
     def __init__(
         self, sessions: Sessions, handovers: "Handovers", launches: Launches, cordons: Cordons
@@ -123,7 +122,7 @@ class SpecialiseSpare(Relay):
         self._cordons = cordons
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` also if it is not parked, for a quarantined node, for a secret in the launch."""
+        """Also refuse a spare that is not parked, a quarantined node, and secrets in the launch spec."""
         super().check(request)
         spare = session_of(request, self._sessions)
         if spare.role != "spare" or spare.state != "parked":
@@ -141,7 +140,7 @@ class SpecialiseSpare(Relay):
             )
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns the session's `SessionReport`, once it is warm."""
+        """Return the session's `SessionReport` once it is warm."""
         spare = session_of(request, self._sessions)
         self._launches.promise(spare.id, arguments(request, Specialise).launch)
         spare.state = "specialising"
@@ -157,51 +156,51 @@ class SpecialiseSpare(Relay):
 
 
 class RetireSpare(Relay):
-    """handover.retire: a spare ends, if it is this hand-over's. The process itself has the last word."""
+    """handover.retire: end a spare that belongs to this handover. The process makes the final check."""
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` not-taken also if this node knows it to be parked, or another hand-over's."""
+        """Also refuse (not-taken) a spare that is known to be parked or to belong to another handover."""
         super().check(request)
         spare, handover = session_of(request, self._sessions), arguments(request, _Retire).handover
         owner = self._handovers.owner(spare.id)
         if owner not in ("", handover) or (not owner and spare.role == "spare" and spare.state == "parked"):
-            what = f"specialised for hand-over {owner}" if owner else "parked"
+            state = f"specialised for hand-over {owner}" if owner else "parked"
             raise Refused(
-                "not-taken", f"session {spare.id} is {what}: it is not hand-over {handover}'s to end"
+                "not-taken", f"session {spare.id} is {state}: it is not hand-over {handover}'s to end"
             )
 
 
 class Handovers:
-    """Who belongs to which hand-over, as far as this node was told; what is forgotten is refused."""
+    """The members of the handovers that this node knows. Unknown or expired handovers are refused."""
 
     def __init__(self, log: OpLog, node: str) -> None:
         self._node = node
-        self._members: dict[str, tuple[float, list[Member]]] = {}  #: hand-over -> until when (monotonic), who
-        self._owners: dict[str, str] = {}  #: session of a spare -> the hand-over that it was specialised for
+        self._members: dict[str, tuple[float, list[Member]]] = {}  #: handover -> (monotonic expiry, members)
+        self._owners: dict[str, str] = {}  #: spare's session -> the handover it was specialised for
         for entry in log.entries.values():
-            # The wall clock tells only of the time before this agent, and is not believed if it was set back.
+            # Use the wall clock only for the time before this agent started; it may have been set back.
             self.remember(entry.request, max(0.0, time.time() - entry.status.t_unix_s))
 
     def remember(self, request: OpRequest, age_s: float = 0.0) -> None:
-        """Takes the members of an open or join over, until its time to live is over; whose a spare is."""
+        """Record a handover's members until their TTL expires, or the handover that owns a spare."""
         now_s = time.monotonic()
         self._members = {key: known for key, known in self._members.items() if known[0] > now_s}
         if request.kind in ("handover.startup", "handover.shadow", "handover.open", "handover.join"):
-            told = msgspec.convert(request.args, _Told)
-            if told.ttl_s > age_s:
-                self._members[told.handover] = (now_s + told.ttl_s - age_s, told.members)
+            args = msgspec.convert(request.args, _Told)
+            if args.ttl_s > age_s:
+                self._members[args.handover] = (now_s + args.ttl_s - age_s, args.members)
         elif request.kind == "handover.specialise":
             self._owners[request.args["session"]] = request.args["handover"]
 
     def owner(self, session: str) -> str:
-        """The hand-over for which this node has had a spare specialised; "" for none."""
+        """Return the handover for which this node specialised the spare, or ""."""
         return self._owners.get(session, "")
 
     def check_outgoing(self, request: MeetRequest, url: str, session: str) -> Member:
-        """The member that `session` wants to meet at `url`. Raises `OpFailed` for anybody else."""
+        """Return the member that `session` wants to meet at `url`. Raises `OpFailed` for non-members."""
         members = self._of(request.handover)
         target = _find(members, request.to_session)
-        callers = [(m.role, m.rank) for m in members if m.session == session]  # a deputy is two members
+        callers = [(m.role, m.rank) for m in members if m.session == session]  # a donor is listed twice
         if (request.role, request.rank) not in callers:
             raise OpFailed(f"session {session} is not {request.role} {request.rank} of {request.handover}")
         if target is None or target.url.rstrip("/") != url.rstrip("/"):
@@ -209,7 +208,7 @@ class Handovers:
         return target
 
     def check_incoming(self, request: MeetRequest, peer: Peer) -> None:
-        """Raises `Refused` unless `peer` is the node that may make this request, for a session here."""
+        """Raise `Refused` unless `peer` is the caller's node and the target session is on this node."""
         members = self._of(request.handover)
         if not members:
             raise Refused("starting", f"this node was told nothing of hand-over {request.handover} yet")
@@ -231,7 +230,7 @@ class Handovers:
 
 
 async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
-    """Asks the session on this node. Raises `OpFailed`, `Refused`."""
+    """Forward a `MeetRequest` to the local session. Raises `OpFailed` or `Refused`."""
     _living(request.to_session, sessions)
     value = await sessions.command(request.to_session, "meet", plain(request), MEET_DEADLINE_S)
     try:
@@ -241,7 +240,7 @@ async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
 
 
 def session_of(request: OpRequest, sessions: Sessions) -> Any:
-    """The session that a request names. Raises `Refused`."""
+    """Return the session that a request names. Raises `Refused`."""
     return _living(arguments(request, _ToSession).session, sessions)
 
 
@@ -255,7 +254,7 @@ def _living(session: str, sessions: Sessions) -> Any:
 
 
 def jobs_of(request: OpRequest, sessions: Sessions) -> set[str]:
-    """All jobs that a request touches, whatever it says of itself."""
+    """Return all jobs that a request affects, not only the one it declares."""
     launch = request.args.get("launch")
     named = [request.job, request.args.get("job"), launch.get("job") if isinstance(launch, dict) else ""]
     session = request.args.get("session")

@@ -1,8 +1,7 @@
-"""Who may steer this node: the highest fence ever seen, and the live lease on it.
+"""The node's lease: the highest fence seen so far, and the controller that holds it.
 
-Both outlive the agent. The time left is counted on the monotonic clock, so a stepped clock neither
-ends nor prolongs a lease; only over a restart the wall clock must do, and then a lease lasts at
-most as long as it was granted for.
+Both survive an agent restart. The time left is counted on the monotonic clock, so a clock step neither ends
+nor extends a lease. Only a restart relies on the wall clock, and then the time left is capped at the TTL.
 """
 
 import contextlib
@@ -21,14 +20,14 @@ TTL_S_MAX = 120.0
 
 
 class _Stored(msgspec.Struct, frozen=True):
-    fence: Annotated[int, msgspec.Meta(ge=0)]  # never left out: a forgotten fence lets an old controller in
+    fence: Annotated[int, msgspec.Meta(ge=0)]  # required: a lost fence would let an old controller in
     holder: str = ""
     ttl_s: float = 0.0
     until_unix_s: float = 0.0
 
 
 class Lease:
-    """Raises `ConfigError` on an unreadable file: forgetting a fence would let an old controller in."""
+    """The stored lease. Raises `ConfigError` if unreadable: a lost fence would let an old controller in."""
 
     def __init__(
         self,
@@ -59,10 +58,10 @@ class Lease:
         return bool(self.holder) and self.left_s > 0
 
     def ask(self, request: LeaseRequest) -> LeaseReply:
-        """Grants, renews or gives back. Raises `OSError`; then nothing changed.
+        """Grant, renew or release the lease. Raises `OSError`, in which case nothing changed.
 
-        Only a new fence must be on the disk. A renewal that is not only ends sooner over a restart, and
-        whoever steers now can also finish on a node whose disk is full.
+        Only a new fence must reach the disk. An unsaved renewal merely expires sooner after a restart, so the
+        current holder can finish its work on a node whose disk is full.
         """
         same = request.holder == self.holder and request.fence == self.fence
         free = not self.live or self.holder == request.holder
@@ -77,13 +76,13 @@ class Lease:
         return self._reply(granted=True)
 
     def check(self, holder: str, fence: int) -> None:
-        """Raises `Refused` unless `holder` steers this node with `fence` now."""
+        """Raise `Refused` unless `holder` currently holds the lease with `fence`."""
         if fence < self.fence:
             raise Refused(
                 "fenced",
                 f"fence {fence} is older than {self.fence} of {self.holder}; another controller took over",
             )
-        if self.live and holder != self.holder:  # its own newer fence comes with its next renewal
+        if self.live and holder != self.holder:  # the holder's newer fence arrives with its next renewal
             raise Refused(
                 "fenced",
                 f"{self.holder} holds the lease with fence {self.fence} for {self.left_s:.0f} s more",

@@ -1,8 +1,8 @@
-"""What a maintenance does on a cordoned node that nobody uses.
+"""Maintenance operations on an idle, cordoned node.
 
-node.clear  tells detection that people are at work, until the first load or the cordon's end
-node.renew  runs the site's command, as a reset runs its own
-node.load   runs a load, and tells what the devices said before and after it; the controller judges
+node.clear  notifies detection that work has begun; it lasts until the first load or the cordon's end
+node.renew  runs the site's maintenance command, in the same way as a reset command
+node.load   runs a load and reports the devices' readings before and after it; the controller judges them
 """
 
 import asyncio
@@ -24,16 +24,16 @@ from gridagent.telemetry.spool import Spool
 from gridagent.wire import LoadReport, OpRequest, plain
 
 KINDS = ("node.clear", "node.renew", "node.load")
-#: A device that is there tells of itself more often than this.
+#: A device that is present reports more often than this.
 HEARD_S = 75.0
 
 
 class _Load(msgspec.Struct):
-    seconds: Annotated[float, msgspec.Meta(ge=0)]  #: 0: the readings alone
+    seconds: Annotated[float, msgspec.Meta(ge=0)]  #: 0: only take the readings
 
 
 class Upkeep:
-    """The effect of all `KINDS`."""
+    """The `Effect` of all `KINDS`."""
 
     def __init__(
         self,
@@ -48,11 +48,11 @@ class Upkeep:
         self._cordons, self._samples, self._spool = cordons, samples, spool
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`, as a reset does."""
+        """Raise `Refused` unless the node is idle, as for a reset."""
         self._alone.check_idle(self._command(request))
 
     async def run(self, request: OpRequest) -> Any:
-        """Raises `OpFailed` where a command had to be killed."""
+        """Run the operation. Raises `OpFailed` if a command had to be killed."""
         if request.kind == "node.clear":
             self._mark.touch()
             self._spool.append("note", {"action": "maintenance_begin", "text": f"asked for by {request.who}"})
@@ -63,13 +63,13 @@ class Upkeep:
         before = await self._read_anew()
         if not arguments(request, _Load).seconds:
             return plain(LoadReport(0, "", before, before))
-        ran = await self._alone.carry_out(
+        report = await self._alone.carry_out(
             self._command(request), request.deadline_s - 2 * HEARD_S, watched=True
         )
-        return plain(LoadReport(ran.status or 0, ran.text, before, await self._read_anew()))
+        return plain(LoadReport(report.status or 0, report.text, before, await self._read_anew()))
 
     def sweep(self) -> None:
-        """A node that is open again is watched again, whoever has opened it."""
+        """End the maintenance once the node is uncordoned, by anyone, so that monitoring resumes."""
         if not self._cordons.state.owner:
             self._end()
 
@@ -85,16 +85,16 @@ class Upkeep:
                 raise Refused("no-command", unwritten("renew", '["/usr/local/sbin/update-firmware"]'))
             return config.renew
         seconds = math.ceil(arguments(request, _Load).seconds) if request.kind == "node.load" else 0
-        own = [sys.executable, "-m", "gridagent.ops.burn_in", "{seconds}", str(config.gpus)]
-        return [word.replace("{seconds}", str(seconds)) for word in config.load or own]
+        burn_in = [sys.executable, "-m", "gridagent.ops.burn_in", "{seconds}", str(config.gpus)]
+        return [word.replace("{seconds}", str(seconds)) for word in config.load or burn_in]
 
     async def _read_anew(self) -> dict[str, dict[str, float]]:
-        """Every value as it is from now on, as far as it comes: what firmware keeps is read seldom."""
+        """Wait up to `HEARD_S` for fresh readings of all values; firmware values are polled rarely."""
         since_s = time.monotonic()
         while True:
-            told = self._samples.since(since_s)
-            gpus = sum(name.startswith("gpu:") for name in told)
-            whole = gpus >= self._config.gpus and told == self._samples.since(since_s - HEARD_S)
-            if whole or time.monotonic() > since_s + HEARD_S:
-                return told
+            values = self._samples.since(since_s)
+            gpus = sum(name.startswith("gpu:") for name in values)
+            complete = gpus >= self._config.gpus and values == self._samples.since(since_s - HEARD_S)
+            if complete or time.monotonic() > since_s + HEARD_S:
+                return values
             await asyncio.sleep(0.1)

@@ -1,6 +1,6 @@
-"""The operations of this node as its journal tells them. A record is on the disk before its effect.
+"""The journal of this node's operations. Each is on disk before it takes effect.
 
-How a rank was started is not among what is written: a command line may hold what nobody should read.
+Launch specs are not recorded, because a command line may contain secrets.
 """
 
 import hashlib
@@ -15,19 +15,19 @@ from gridagent.wire import OpRequest, OpStatus, plain
 
 
 class Entry(msgspec.Struct):
-    """One accepted operation and how far it came."""
+    """One accepted operation and its status."""
 
     request: OpRequest
     status: OpStatus
-    sha256: str  #: of the request's args as they were given
+    sha256: str  #: of the request's original args
     t_end_unix_s: float = 0.0
 
 
 class OpLog:
-    """Opens the journal and reads it. Raises `JournalError`, and `ConfigError` if somebody changed it.
+    """Opens and replays the journal. Raises `JournalError`, or `ConfigError` if it was altered.
 
-    An operation that was accepted and never ended is `interrupted`: the agent died in it, and
-    whether its effect took place must be found out by looking.
+    An operation that was accepted but never ended is `interrupted`: the agent died during it, and only
+    inspection can show whether it took effect.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -52,7 +52,7 @@ class OpLog:
                 )
 
     def accept(self, request: OpRequest, actor: str) -> Entry:
-        """Raises `Refused` (disk-full, journal); then nothing was accepted."""
+        """Record a new operation. Raises `Refused` (disk-full, journal), in which case it is not accepted."""
         written = {
             "event": "accepted",
             "request": plain(_written(request)),
@@ -62,7 +62,7 @@ class OpLog:
         return self._replay({**written, "request": plain(request)}, t_unix_s)
 
     def end(self, entry: Entry, actor: str, *, error: str = "", value: Any = None) -> None:
-        """Records how an operation ended. Without space the end is remembered until the agent ends."""
+        """Record how an operation ended. If the write fails, the result is kept in memory only."""
         data = {
             "event": "failed" if error else "done",
             "id": entry.request.id,
@@ -77,11 +77,11 @@ class OpLog:
         self._replay(data, t_unix_s)
 
     def note(self, actor: str, data: dict[str, Any]) -> None:
-        """Records something that is no operation: a freeze, a revocation list. Raises `Refused`."""
+        """Record an event that is not an operation, e.g. a freeze or a revocation list. Raises `Refused`."""
         self._append(actor, data, kind="audit")
 
     def close(self) -> None:
-        """Gives the journal back."""
+        """Close the journal and release its lock."""
         self._journal.close()
 
     def _append(self, actor: str, data: dict[str, Any], kind: str = "step") -> float:
@@ -93,7 +93,7 @@ class OpLog:
             raise Refused("journal", f"nothing was done: {error}") from None
 
     def _replay(self, data: dict[str, Any], t_unix_s: float) -> Entry:
-        """One record's meaning, when it is written and when it is read again."""
+        """Apply one record to `entries`, both when it is written and when it is read back."""
         if data["event"] == "accepted":
             request = msgspec.convert(data["request"], OpRequest)
             status = OpStatus(
@@ -114,15 +114,15 @@ _canonical = msgspec.json.Encoder(order="deterministic").encode
 
 
 def args_digest(request: OpRequest) -> str:
-    """SHA-256 over the args' JSON, keys in order."""
+    """Return the SHA-256 of the args as JSON with sorted keys."""
     return hashlib.sha256(_canonical(request.args)).hexdigest()
 
 
 def _written(request: OpRequest) -> OpRequest:
-    """The request as the journal has it: a launch by its job, its rank and its digest."""
+    """Return the request as journaled, with its launch spec reduced to job, rank and digest."""
     launch = request.args.get("launch")
     if not isinstance(launch, dict):
         return request
-    told = {"job": launch.get("job"), "rank": launch.get("rank")}
-    told["sha256"] = hashlib.sha256(_canonical(launch)).hexdigest()
-    return msgspec.structs.replace(request, args={**request.args, "launch": told})
+    summary = {"job": launch.get("job"), "rank": launch.get("rank")}
+    summary["sha256"] = hashlib.sha256(_canonical(launch)).hexdigest()
+    return msgspec.structs.replace(request, args={**request.args, "launch": summary})

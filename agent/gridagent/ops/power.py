@@ -1,4 +1,4 @@
-"""gpu.cap: lowers a GPU's power limit, or puts back what it was. That is on the disk before it changes."""
+"""gpu.cap: lower a GPU's power limit or restore it. The original limit is saved to disk first."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from gridagent.wire import OpRequest, PowerCap
 
 
 class PowerCaps:
-    """Those of this boot, by UUID: a driver forgets them with it. Raises `ConfigError` on a damaged file."""
+    """This boot's power caps by UUID; a reboot clears them. Raises `ConfigError` if the file is damaged."""
 
     def __init__(self, path: Path, boot: str) -> None:
         self._path, self._boot = path, boot
@@ -34,47 +34,47 @@ class PowerCaps:
             ) from None
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`."""
+        """Raise `Refused` for invalid args."""
         arguments(request, PowerCap)
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns the limit in force. A restore leaves one alone that somebody else has set since ours."""
-        wanted = arguments(request, PowerCap)
-        ours = self.caps.get(wanted.uuid)
-        if not (ours or wanted.limit_w):
+        """Return the resulting limit. A restore keeps a limit that somebody else has set since the cap."""
+        cap = arguments(request, PowerCap)
+        existing = self.caps.get(cap.uuid)
+        if not (existing or cap.limit_w):
             return {}
-        now_w = await _limit_w(wanted)
-        before_w = ours.before_w if ours and ours.limit_w == now_w else now_w
-        if wanted.limit_w >= before_w:
-            raise OpFailed(f"{wanted.device} has a limit of {before_w:g} W: a cap lies below that")
-        if not wanted.limit_w:
-            now_w = now_w if now_w == before_w else await _limit_w(wanted, before_w)
-            self._keep(wanted.uuid, None)
+        now_w = await _limit_w(cap)
+        before_w = existing.before_w if existing and existing.limit_w == now_w else now_w
+        if cap.limit_w >= before_w:
+            raise OpFailed(f"{cap.device} has a limit of {before_w:g} W: a cap lies below that")
+        if not cap.limit_w:
+            now_w = now_w if now_w == before_w else await _limit_w(cap, before_w)
+            self._keep(cap.uuid, None)
             return {"limit_w": now_w}
-        self._keep(wanted.uuid, replace(wanted, before_w=before_w))
+        self._keep(cap.uuid, replace(cap, before_w=before_w))
         try:
-            now_w = await _limit_w(wanted, wanted.limit_w)
+            now_w = await _limit_w(cap, cap.limit_w)
         except OpFailed:
-            self._keep(wanted.uuid, ours)
+            self._keep(cap.uuid, existing)
             raise
-        self._keep(wanted.uuid, replace(wanted, limit_w=now_w, before_w=before_w))
+        self._keep(cap.uuid, replace(cap, limit_w=now_w, before_w=before_w))
         return {"limit_w": now_w}
 
     def _keep(self, uuid: str, cap: PowerCap | None) -> None:
-        caps = {name: its for name, its in {**self.caps, uuid: cap}.items() if its}
+        caps = {name: entry for name, entry in {**self.caps, uuid: cap}.items() if entry}
         write_file(self._path, msgspec.json.encode({self._boot: caps}), 0o600)
         self.caps = caps
 
 
 async def _limit_w(gpu: PowerCap, new_w: float = 0.0) -> float:
-    """In a process of its own: NVML hangs with the GPU."""
-    words = ["-m", "gridagent.ops.power_child", gpu.device.removeprefix("gpu:"), gpu.uuid, str(new_w)]
-    child = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=PIPE, stderr=PIPE)
+    """Set the limit if `new_w` is given and return it. Runs in a child process: NVML hangs with the GPU."""
+    argv = ["-m", "gridagent.ops.power_child", gpu.device.removeprefix("gpu:"), gpu.uuid, str(new_w)]
+    child = await asyncio.create_subprocess_exec(sys.executable, *argv, stdout=PIPE, stderr=PIPE)
     try:
-        out, said = await child.communicate()
+        out, err = await child.communicate()
     finally:
         with contextlib.suppress(ProcessLookupError):
             child.kill()
     if child.returncode:
-        raise OpFailed(f"{gpu.device}: {said.decode(errors='replace').strip()[-300:]}")
+        raise OpFailed(f"{gpu.device}: {err.decode(errors='replace').strip()[-300:]}")
     return float(out)

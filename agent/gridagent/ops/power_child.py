@@ -1,4 +1,4 @@
-"""`python -m gridagent.ops.power_child INDEX UUID WATTS`: sets a power limit (0: none), and prints it."""
+"""`python -m gridagent.ops.power_child INDEX UUID WATTS`: set a power limit (0: keep it) and print it."""
 
 import sys
 
@@ -6,7 +6,7 @@ import pynvml as nvml
 
 
 def main(index: int, uuid: str, limit_mw: int) -> str:
-    """Returns what has failed."""
+    """Return the error text, or "" on success."""
     try:
         nvml.nvmlInit()
         gpu = nvml.nvmlDeviceGetHandleByIndex(index)

@@ -1,9 +1,9 @@
-"""node.reset: the site's own command resets a GPU of this node, or reboots it. It cannot be taken back.
+"""node.reset: reset a GPU or reboot the node with the site's own command. This cannot be undone.
 
-Never while a process of a job, or a spare, is here, and only on a cordoned node. It is asked for of one boot:
-after another one has begun, nothing is left to be done. An agent that ended in the middle of a reboot and
-finds another boot knows that it took place; of a GPU it does not know, and says so. The command outlives its
-agent: it holds a lock, and while it does no later agent reads the GPUs or begins another one.
+The node must be cordoned and have no rank or spare. A request names one boot and is obsolete once the node
+has rebooted. If the agent died during a reboot, a new boot ID shows that it took place; an interrupted GPU
+reset is reported as unknown. The command outlives the agent and holds a lock, which keeps a later agent from
+reading the GPUs or starting another command.
 """
 
 import asyncio
@@ -38,31 +38,31 @@ from gridagent.wire import OpRequest, ResetReport, plain
 KIND = "node.reset"
 OUTPUT_BYTES_MAX = 4096
 POLL_S = 0.05
-#: Longer than a source waits for its library; then it lets go of all GPUs.
+#: Longer than a source waits for its library, after which it releases all GPUs anyway.
 LET_GO_S = 40.0
-#: More of what it prints is dropped.
+#: Output beyond this is dropped.
 MEMORY_BYTES_MAX = 1 << 20
 NOT_BEGUN = 127
-#: So long a command that outlived its agent keeps the sources from the GPUs.
+#: The longest that an earlier agent's command keeps the sources from reading the GPUs.
 OUTLIVED_S = 1800.0
 
 _STILL = "the command of an earlier reset or reboot still runs, which an agent before this one began"
-#: States of a rank's process in which it, or its job, has something here.
+#: Rank states in which the process or its job still uses this node.
 _LIVES = ("training", "standing", "frozen")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
-#: What a driver calls a GPU, and no command takes for an option.
+#: A driver's name for a GPU, which no command can mistake for an option.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9:._-]{0,99}")
 
 
 class _Reset(msgspec.Struct):
     boot: str
     device: str = ""
-    uuid: str = ""  #: the GPU that is meant, as far as it was known: `device` is but a number
+    uuid: str = ""  #: the intended GPU, if known: `device` is only an index
     pci: str = ""
 
 
 class ResetNode:
-    """`gpus`: the sources that have GPUs open and let go of them meanwhile."""
+    """node.reset. `gpus` are the sources that keep GPUs open and must release them during the command."""
 
     def __init__(
         self,
@@ -82,16 +82,16 @@ class ResetNode:
         self._evidence, self._gpus = evidence, gpus
 
     def take_up(self, log: OpLog) -> None:
-        """Ends the reboots in which an agent before this one was: it is another boot, so they are done."""
+        """Mark an earlier agent's interrupted reboots as done if the boot ID has changed."""
         for entry in log.entries.values():
             args = entry.request.args
-            asked = (entry.request.kind, entry.status.state) == (KIND, "interrupted")
-            if asked and not args.get("device") and args["boot"] != self._boot:
+            interrupted = (entry.request.kind, entry.status.state) == (KIND, "interrupted")
+            if interrupted and not args.get("device") and args["boot"] != self._boot:
                 report = ResetReport(text="the node has booted since", t_unix_s=time.time())
                 log.end(entry, "agent", value=plain(report))
 
     async def outlived(self) -> None:
-        """Keeps the sources from the GPUs while a command still runs that an agent before this one began."""
+        """Pause the GPU sources while a command that an earlier agent started is still running."""
         if not _is_held(self._lock):
             return
         end_s = time.monotonic() + OUTLIVED_S
@@ -105,7 +105,7 @@ class ResetNode:
         self._spool.append("note", {"text": f"the command of an earlier reset {ended}: GPUs are read again"})
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`: no-command, not-idle, starting, busy, bad-request for another boot or GPU."""
+        """Raise `Refused`: no-command, not-idle, starting, busy, or bad-request for another boot or GPU."""
         args = arguments(request, _Reset)
         command = self._command(args)
         if args.boot != self._boot:
@@ -113,7 +113,7 @@ class ResetNode:
         self.check_idle(command)
 
     def check_idle(self, command: Sequence[str]) -> None:
-        """Raises `Refused` unless this command, which wants the node to itself, can run now."""
+        """Raise `Refused` unless this command, which needs the node to itself, can run now."""
         if not self._cordons.state.owner:
             raise Refused("not-idle", "this node is not cordoned: new work may come to it at any moment")
         if not self._sessions.complete:
@@ -137,7 +137,7 @@ class ResetNode:
             raise Refused("not-idle", f"a spare is {spare.state} here: end its process {spare.pid} first")
 
     def _command(self, args: _Reset) -> list[str]:
-        """The words to run. Raises `Refused`."""
+        """Return the command line to run. Raises `Refused`."""
         if not args.device:
             if not self._config.reboot:
                 raise Refused("no-command", unwritten("reboot", '["systemctl", "reboot"]'))
@@ -149,23 +149,23 @@ class ResetNode:
         if match is None:
             raise Refused("bad-request", f"{args.device[:64]!a} is no GPU: gpu:N")
         names = self._samples.about(args.device) | {"index": match[1]}
-        for name, meant in (("uuid", args.uuid), ("pci", args.pci)):
-            if meant and names[name] != meant:
+        for name, expected in (("uuid", args.uuid), ("pci", args.pci)):
+            if expected and names[name] != expected:
                 text = f"{args.device} is {names[name] or 'a GPU of which nothing was told'} here now"
-                raise Refused("bad-request", f"{text}, meant was {meant[:64]!a}: plan again")
+                raise Refused("bad-request", f"{text}, meant was {expected[:64]!a}: plan again")
         return [self._filled(word, names, args.device) for word in self._config.reset_gpu]
 
     def _filled(self, word: str, names: dict[str, str], device: str) -> str:
         for name in ("uuid", "pci", "index"):
-            if (place := f"{{{name}}}") in word:
+            if (placeholder := f"{{{name}}}") in word:
                 if not _NAME.fullmatch(names[name]):
                     text = f"no source has told the {name} of {device}, which reset_gpu in agent.toml names"
                     raise Refused("no-command", f"{text}: {{index}} is its number")
-                word = word.replace(place, names[name])
+                word = word.replace(placeholder, names[name])
         return word
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns `ResetReport`. Raises `OpFailed` where it was killed: what it has done is not known."""
+        """Return a `ResetReport`. Raises `OpFailed` if the command was killed, so its effect is unknown."""
         args = arguments(request, _Reset)
         try:
             command = self._command(args)
@@ -182,13 +182,16 @@ class ResetNode:
         *,
         watched: bool = False,
     ) -> ResetReport:
-        """Raises as `run`. `note` comes into the stream before. `watched`: sources keep the GPUs open."""
+        """Run a command that needs the node to itself. Raises `OpFailed` if it had to be killed.
+
+        `note` is appended to the stream first. With `watched`, the sources keep the GPUs open.
+        """
         end_s = time.monotonic() + deadline_s
         async with contextlib.AsyncExitStack() as stack:
             try:
                 for source in [] if watched else self._gpus:
                     await stack.enter_async_context(source.let_go(min(LET_GO_S, deadline_s / 2)))
-                self._refuse_processes()  # one may have come meanwhile
+                self._refuse_processes()  # one may have started meanwhile
             except (Refused, TimeoutError) as error:
                 return _not_begun(error)
             if note:
@@ -202,7 +205,7 @@ def _not_begun(error: Exception) -> ResetReport:
 
 
 def unwritten(key: str, example: str) -> str:
-    """That agent.toml lacks a command."""
+    """Return the message for a command that agent.toml lacks."""
     return (
         f"this node has no command for that: write {key} = {example} into its agent.toml, restart its agent"
     )
@@ -210,7 +213,7 @@ def unwritten(key: str, example: str) -> str:
 
 @contextlib.contextmanager
 def _held(path: Path) -> Iterator[int]:
-    """The lock, for this process and for those that get the descriptor. Raises `BlockingIOError`."""
+    """Hold the lock, shared with any child that inherits the descriptor. Raises `BlockingIOError`."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -228,8 +231,10 @@ def _is_held(path: Path) -> bool:
 
 
 async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tuple[int, str]:
-    """Exit status and output; `NOT_BEGUN` where it cannot be started. Raises `OpFailed` if it had to be
-    killed. It goes on to its end whatever becomes of this agent, and prints into memory of its own."""
+    """Run the command and return its exit status (`NOT_BEGUN` if it cannot start) and output.
+
+    It writes to a memfd and keeps running if the agent dies. Raises `OpFailed` if it had to be killed.
+    """
     with open(memfd_create("output"), "rb", buffering=0) as output, _held(lock) as held:
         fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
         try:
@@ -252,12 +257,12 @@ async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tu
                 first = first or os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
                 os.ftruncate(output.fileno(), 0)
         first = first or os.pread(output.fileno(), OUTPUT_BYTES_MAX, 0)
-    said = redacted_text(first.decode(errors="replace")).strip()
+    printed = redacted_text(first.decode(errors="replace")).strip()
     if child.returncode is None:
         with contextlib.suppress(OSError):
             os.killpg(child.pid, signal.SIGKILL)
         text = (
             f"{command[0]} did not end within {limit_s:.0f} s and was killed: what it has done is not known"
         )
-        raise OpFailed(f"{text}. It said: {said or 'nothing'}")
-    return child.returncode, said
+        raise OpFailed(f"{text}. It said: {printed or 'nothing'}")
+    return child.returncode, printed

@@ -1,4 +1,4 @@
-"""Snapshots on their way: from a rank to its buddy, the disk and the remote store, and back to a rank."""
+"""Move snapshots from a rank to its buddy, the disk and the remote store, and back to a rank."""
 
 import asyncio
 import contextlib
@@ -22,9 +22,9 @@ from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
 
 _PIECE_BYTES = 1 << 20
-#: A buddy has so long, and a second for each so many bytes: less than its rank waits.
+#: Timeout for sending to a buddy: a base plus a second per `_PATIENCE_BYTES`; less than the rank waits.
 _PATIENCE_S, _PATIENCE_BYTES, _CONNECT_S = 8.0, 50e6, 3.0
-#: A remote store that does not list in this time is left out.
+#: A remote store that takes longer to list is skipped.
 _LIST_S = 5.0
 
 
@@ -34,7 +34,7 @@ class _Of(msgspec.Struct):
 
 class _Expect(_Of):
     senders: list[str]
-    tiers: list[str] = []  #: that must be usable
+    tiers: list[str] = []  #: these must be usable
 
 
 class _Fetch(msgspec.Struct):
@@ -43,7 +43,7 @@ class _Fetch(msgspec.Struct):
     url: str
 
 
-#: Kind -> what its args must be.
+#: Operation kind -> the type of its args.
 KINDS: dict[str, type[msgspec.Struct]] = {
     "snapshot.list": _Of,
     "snapshot.expect": _Expect,
@@ -53,7 +53,7 @@ KINDS: dict[str, type[msgspec.Struct]] = {
 
 
 class Snapshots:
-    """The effect of all `KINDS`; it also answers ranks, and other nodes."""
+    """The `Effect` of all `KINDS`. Also handles snapshot requests from ranks and other nodes."""
 
     def __init__(
         self, shelf: SnapshotStore, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path
@@ -61,14 +61,14 @@ class Snapshots:
         self.shelf = shelf
         self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
-        self._unstored: dict[tuple[str, int, str], str] = {}  #: why the last one is not there
+        self._unstored: dict[tuple[str, int, str], str] = {}  #: why the last store failed
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` for wrong args."""
+        """Raise `Refused` for invalid args."""
         arguments(request, KINDS[request.kind])
 
     async def run(self, request: OpRequest) -> Any:
-        """list: the `Snapshot`s that this node can reach. fetch: one of them goes to where it is wanted."""
+        """Run the operation: list returns the reachable `Snapshot`s, fetch copies one to the given node."""
         match arguments(request, KINDS[request.kind]):
             case _Expect(series, senders, tiers):
                 for tier in tiers:
@@ -85,11 +85,13 @@ class Snapshots:
             case _Of(series) if request.kind == "snapshot.free":
                 self.shelf.free(series)
             case _Of(series):
-                return [plain(its) for tier in self.shelf.roots for its in await self._listed(tier, series)]
+                return [
+                    plain(stored) for tier in self.shelf.roots for stored in await self._listed(tier, series)
+                ]
         return {}
 
     async def asked(self, session: Session, ask: Ask) -> Any:
-        """shelf: the folder in memory. snapshot: a rank has written one there. Raises `OpFailed`."""
+        """Return the memory folder (`shelf`) or store a rank's new `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
                 return str(self.shelf.folder("memory", msgspec.convert(ask.args, _Of).series))
@@ -101,7 +103,7 @@ class Snapshots:
     async def take(
         self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
     ) -> None:
-        """Another node sends one. Raises `Refused` unless an operator has said that it would; `OSError`."""
+        """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
         if sender not in self.shelf.senders(snapshot.series):
             raise Refused(
                 "forbidden", f"{self._node} expects no snapshots of {sender}: replicate the job anew"
@@ -115,12 +117,16 @@ class Snapshots:
         self.shelf.thin(snapshot, MEMORY_KEPT)
 
     def sweep(self, sessions: Sessions) -> None:
-        """Gives back what jobs that are over have left."""
+        """Delete what ended jobs have left."""
         if not self.shelf.series:
             return
-        told = {(its.series, r.state) for r in sessions.ranks() if (its := r.protection.replication)}
-        written = {series for series, state in told if state in ("training", "standing")}
-        for series in {series for series, state in told if state == "finished"} - written:
+        states = {
+            (replication.series, r.state)
+            for r in sessions.ranks()
+            if (replication := r.protection.replication)
+        }
+        written = {series for series, state in states if state in ("training", "standing")}
+        for series in {series for series, state in states if state == "finished"} - written:
             self.shelf.free(series)
         with contextlib.suppress(OSError):
             self.shelf.sweep(written)
@@ -148,11 +154,11 @@ class Snapshots:
             with path.open("rb") as file:
                 await self._send(file, taken, replication.buddy, f"{url}/v1/snapshot/kept", timeout_s)
         for tier in tiers:
-            if why := self._unstored.get((taken.series, taken.rank, tier)):
-                raise OpFailed(why)
+            if reason := self._unstored.get((taken.series, taken.rank, tier)):
+                raise OpFailed(reason)
 
     def _store(self, job: str, path: Path, snapshot: Snapshot, keep: int) -> None:
-        """Beside training, one at a time: an open file holds its memory."""
+        """Copy a snapshot to its tier in the background, one at a time: an open file pins its memory."""
         key = (snapshot.series, snapshot.rank, snapshot.tier)
         what = (
             f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"

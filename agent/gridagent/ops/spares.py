@@ -1,4 +1,4 @@
-"""spare.park and spare.end: processes that wait for a rank. They outlive the agent."""
+"""spare.park and spare.end: start and kill processes that wait for a rank. They outlive the agent."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ class _Park(msgspec.Struct):
 
 
 class SparePark:
-    """Starts `count` spares, shares `gpus` out among them, and is done once all have reported."""
+    """Starts `count` spares, divides `gpus` among them, and waits until all have connected."""
 
     def __init__(self, home: Home, sessions: Sessions) -> None:
         self._home = home
@@ -36,11 +36,11 @@ class SparePark:
         self._children: list[subprocess.Popen[bytes]] = []
 
     def reap(self) -> None:
-        """Collects spares that have ended, so that none stays as a zombie."""
+        """Reap spares that have exited, so that none remains a zombie."""
         self._children = [child for child in self._children if child.poll() is None]
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused` for a count that is out of bounds or does not divide the devices."""
+        """Raise `Refused` if the count is out of bounds or does not divide the number of GPUs."""
         args = arguments(request, _Park)
         if not 1 <= args.count <= COUNT_MAX:
             raise Refused("bad-request", f"spare.park: count must lie between 1 and {COUNT_MAX}")
@@ -50,7 +50,7 @@ class SparePark:
             )
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns {"sessions", "pids"}. Raises `OpFailed` with the spare's last words if one ends early."""
+        """Return {"sessions", "pids"}. Raises `OpFailed` with the tail of its log if a spare exits early."""
         args = arguments(request, _Park)
         share = len(args.gpus) // args.count
         started = [
@@ -59,7 +59,7 @@ class SparePark:
         try:
             sessions = [await self._reported(child, log, gpus) for child, log, gpus in started]
         except BaseException:
-            for child, _, _ in started:  # all or none: nobody would know of the others
+            for child, _, _ in started:  # all or none: the caller would not learn of the others
                 child.kill()
             raise
         return {"sessions": sessions, "pids": [child.pid for child, _, _ in started]}
@@ -87,27 +87,27 @@ class SparePark:
     async def _reported(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
         while (session := self._sessions.parked_by(child.pid)) is None:
             if child.poll() is not None:
-                words = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").strip()
-                raise OpFailed(f"a spare ended with status {child.returncode} before it was parked: {words}")
+                tail = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").strip()
+                raise OpFailed(f"a spare ended with status {child.returncode} before it was parked: {tail}")
             await asyncio.sleep(POLL_S)
         session.gpus = gpus
         return session.id
 
 
 class SpareEnd:
-    """Only one that nobody has given a rank, or has given one in vain."""
+    """Kills a spare that was never assigned a rank, or whose assignment failed."""
 
     def __init__(self, sessions: Sessions) -> None:
         self._sessions = sessions
 
     def check(self, request: OpRequest) -> None:
-        """Raises `Refused`."""
+        """Raise `Refused` unless the spare is idle."""
         spare = session_of(request, self._sessions)
         if spare.following or not spare.connected or spare.state not in ("parked", "spent"):
             raise Refused("not-idle", f"session {spare.id} is no idle spare: it is {spare.state}")
 
     async def run(self, request: OpRequest) -> Any:
-        """Returns once it is gone."""
+        """Kill the spare and wait until it is gone."""
         spare = session_of(request, self._sessions)
         os.kill(spare.pid, signal.SIGKILL)
         while not spare.ended:

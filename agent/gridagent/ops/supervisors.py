@@ -30,12 +30,12 @@ class SupervisorEnd:
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` while the supervisor may have a rank here."""
         supervisor = self._find(request)
-        here = {rank.job for rank in self._sessions.ranks() if rank.state not in ("finished", "lost")}
-        if supervisor and (supervisor.job in here or not self._sessions.complete):
+        live_jobs = {rank.job for rank in self._sessions.ranks() if rank.state not in ("finished", "lost")}
+        if supervisor and (supervisor.job in live_jobs or not self._sessions.complete):
             raise Refused("not-idle", f"a rank of {supervisor.job} may still run here: move it away first")
 
     async def run(self, request: OpRequest) -> Any:
-        """Return once it is gone."""
+        """Send SIGTERM and wait until the supervisor is gone."""
         if supervisor := self._find(request):
             os.kill(supervisor.pid, signal.SIGTERM)
             while Path(f"/proc/{supervisor.pid}").exists():  # until Slurm has collected its status
@@ -44,4 +44,6 @@ class SupervisorEnd:
 
     def _find(self, request: OpRequest) -> SupervisorStatus | None:
         pid = arguments(request, _End).pid
-        return next((its for its in supervisors_in(self._folder) if its.pid == pid), None)
+        return next(
+            (supervisor for supervisor in supervisors_in(self._folder) if supervisor.pid == pid), None
+        )
