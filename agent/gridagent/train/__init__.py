@@ -1,4 +1,4 @@
-"""gridctl inside the training process. See `gridagent.train.session` for the five lines it takes."""
+"""gridctl's library for the training process. `gridagent.train.session` has a five-line example."""
 
 import os
 

@@ -1,7 +1,7 @@
 """The training process's end of the Unix socket to its node's agent.
 
-One thread reads and reconnects; every command runs in a thread of its own, so that a long one never
-keeps the next from being heard. An agent that is gone costs the training nothing.
+One thread reads and reconnects. Each command runs in its own thread, so that a long one never blocks
+the next. Training is not affected if the agent is gone.
 """
 
 import contextlib
@@ -19,13 +19,13 @@ from gridagent.train.collectives.sockets import TELLTALES
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S = 0.25
-#: A stopped agent holds a sender up for so long at most, and once only.
+#: A stopped agent blocks a sender for at most this long, and only once.
 _SEND_S = 1.0
 _PENDING_STEPS_MAX = 100_000
 
 
 class LinkError(Exception):
-    """The agent is not there, or refused; the text is the agent's."""
+    """The agent is unreachable or refused the request; a refusal carries the agent's message."""
 
 
 class Link:
@@ -41,7 +41,7 @@ class Link:
         self._asks: dict[int, tuple[threading.Event, list[wire.Answer]]] = {}
         self._next_id = 0
         self._closed = False
-        #: With the epoch of each. Where no agent comes for a long time, the newest.
+        #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
         self._steps: deque[tuple[int, wire.StepEntry]] = deque(maxlen=_PENDING_STEPS_MAX)
         self._commands: list[threading.Thread] = []
         self.connected = threading.Event()
@@ -51,25 +51,25 @@ class Link:
         self._thread.start()
 
     def step(self, epoch: int, entry: wire.StepEntry) -> None:
-        """Remembers one step that was finished in `epoch`; sent with the next flush."""
+        """Queue a step that finished in generation `epoch` for the next flush."""
         self._steps.append((epoch, entry))
 
     def send(self, message: wire.Message) -> bool:
-        """Sends one message; False if the agent is not there just now."""
+        """Send one message. Return False if the agent is not connected."""
         with self._send_lock:
             sock = self._sock
             if sock is None:
                 return False
             try:
                 sock.sendall(framing.frame(message))
-            except OSError:  # perhaps in the middle of a frame: no other may follow it there
+            except OSError:  # the frame may be half written, so no other may follow on this socket
                 with contextlib.suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
                 return False
             return True
 
     def ask(self, kind: str, args: dict[str, Any], timeout_s: float) -> Any:
-        """Has the agent do something and returns its answer. Raises `LinkError`."""
+        """Send a request to the agent and return its answer. Raises `LinkError`."""
         event: threading.Event = threading.Event()
         answers: list[wire.Answer] = []
         with self._send_lock:
@@ -88,27 +88,27 @@ class Link:
         return answers[0].value
 
     def flush(self) -> None:
-        """Sends the steps that have not been sent."""
-        with self._flush_lock:  # the training thread flushes too, where it stops
+        """Send the queued steps."""
+        with self._flush_lock:  # the training thread also flushes when it stops
             hello = self._hello()
             # One by one: a step may end at this very moment, and each must go exactly once.
             steps = [self._steps.popleft() for _ in range(len(self._steps))]
             while steps:
                 epoch = steps[0][0]
-                entries = [entry for its, entry in steps if its == epoch]
+                entries = [entry for entry_epoch, entry in steps if entry_epoch == epoch]
                 if not self.send(wire.Progress(job=hello.job, rank=hello.rank, epoch=epoch, entries=entries)):
                     self._steps.extendleft(reversed(steps))
                     return
                 steps = steps[len(entries) :]
 
     def settle(self, timeout_s: float) -> None:
-        """Lets commands that run now come to their reply."""
+        """Wait up to `timeout_s` for running commands to reply."""
         end_s = time.monotonic() + timeout_s
         for thread in self._commands:
             thread.join(max(0.0, end_s - time.monotonic()))
 
     def close(self, farewell: wire.Farewell) -> None:
-        """Says good-bye and ends the thread."""
+        """Flush, send `farewell` and stop the thread."""
         self.flush()
         self.send(farewell)
         self._closed = True
@@ -127,14 +127,14 @@ class Link:
             try:
                 sock.settimeout(_SEND_S)
                 sock.connect(self._path)
-                with self._send_lock:  # what changes while the hello is made is sent after it, not lost
+                with self._send_lock:  # a change during the hello is sent after it, not lost
                     sock.sendall(framing.frame(self._hello()))
                     self._sock = sock
                 wait_s = 0.05
                 self._serve(sock)
             except OSError:
-                pass  # nobody is there
-            except Exception:  # else the agent would hear nothing more of a rank that trains on
+                pass  # no agent is listening
+            except Exception:  # otherwise the rank would keep training and never report again
                 _log.exception("the connection to the agent is made anew")
             finally:
                 sock.close()
@@ -152,7 +152,7 @@ class Link:
             self._fail_asks()
 
     def _fail_asks(self) -> None:
-        """What this connection was asked for is answered by nobody any more."""
+        """Fail the requests that are pending on the lost connection."""
         for number, (event, answers) in list(self._asks.items()):
             answers.append(wire.Answer(id=number, ok=False, error="this node's agent ended meanwhile"))
             event.set()
@@ -197,7 +197,7 @@ class Link:
             if handler is None:
                 raise LinkError(f"this process cannot {command.kind} in its present state")
             value = handler(command.args)
-        except Exception as error:  # whatever goes wrong belongs to whoever asked, not to the training
+        except Exception as error:  # errors go to the requester and must not disturb training
             text = str(error) or type(error).__name__
             self.send(wire.Reply(id=command.id, ok=False, error=text))
             return

@@ -1,4 +1,4 @@
-"""`python -m gridagent.train.auto SCRIPT ARGS`: what `gridagent exec --auto` runs a rank as."""
+"""`python -m gridagent.train.auto SCRIPT ARGS`: a rank's entry point under `gridagent exec --auto`."""
 
 import os
 import runpy

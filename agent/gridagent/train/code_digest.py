@@ -1,6 +1,6 @@
-"""Which code this process runs, as two digests: what two processes must have in common beside the state.
+"""Digests of gridagent's code and of the script's, which must match between two processes.
 
-A digest is over contents and module names, so it is the same wherever the files lie.
+A digest covers contents and module names, so it does not depend on where the files are stored.
 """
 
 import contextlib
@@ -11,17 +11,17 @@ from collections.abc import Iterable
 from pathlib import Path
 from types import ModuleType
 
-#: Of whom only the version counts, or nothing: gridagent has its own digest, torch generates modules, and
-#: `__mp_main__` is whatever started this process.
+#: Left out of the script's digest; at most their version counts. gridagent has its own digest, torch
+#: generates modules, and `__mp_main__` is whatever started this process.
 _NOT_THE_SCRIPTS = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__"}
 _STDLIB = Path(os.__file__).parent
 
 
 def _digest(contents: Iterable[tuple[str, bytes]]) -> str:
-    whole = hashlib.sha256()
+    digest = hashlib.sha256()
     for name, content in sorted(contents):
-        whole.update(f"{name} {hashlib.sha256(content).hexdigest()}\n".encode())
-    return whole.hexdigest()[:16]
+        digest.update(f"{name} {hashlib.sha256(content).hexdigest()}\n".encode())
+    return digest.hexdigest()[:16]
 
 
 def _content(path: Path) -> bytes:
@@ -37,26 +37,26 @@ def _agent_code() -> str:
     return _digest((path.relative_to(here.parent).as_posix(), _content(path)) for path in paths)
 
 
-#: What two processes of one hand-over say to each other: gridagent.train and its messages, as they were when
-#: this process imported them. An installation that is changed later does not change a process that runs.
+#: Digest of the code that handover peers must share: gridagent.train and its messages. Taken at import,
+#: because a later change to the installation does not affect a running process.
 AGENT_CODE = _agent_code()
 
 
 def script_digest(folder: str) -> str:
-    """Over the script and what it has imported, but for the standard library and what is installed.
+    """Return the digest of the script and its imports, except the standard library and installed packages.
 
-    `folder` is where a relative path of the script starts. What cannot be read counts as empty.
+    A relative script path is resolved against `folder`. An unreadable file counts as empty.
     """
     paths = {name: path for name, module in list(sys.modules.items()) if (path := _source(name, module))}
     return _digest((name, _content(Path(folder, path))) for name, path in paths.items())
 
 
 def _source(name: str, module: ModuleType) -> str:
-    """The file of a module that belongs to the script, else ""."""
+    """Return the module's file if it belongs to the script, else ""."""
     if name.partition(".")[0] in _NOT_THE_SCRIPTS:
         return ""
     file = None
-    with contextlib.suppress(Exception):  # a module may be any object, and answer with anything
+    with contextlib.suppress(Exception):  # a module may be any object, and raise anything
         file = module.__file__
     if not isinstance(file, str):
         return ""

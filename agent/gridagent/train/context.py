@@ -1,4 +1,4 @@
-"""What this training process is: alone, a live rank with an agent, or a spare on its way to a rank."""
+"""Process-wide state of a training process: standalone, a live rank with an agent, or a spare."""
 
 import os
 import threading
@@ -16,7 +16,7 @@ from gridagent.train.collectives.group import GroupRegistry
 
 @dataclass
 class Context:
-    """One a process. `park` fills the spare's part before the user's script starts."""
+    """One per process. `park` fills in the spare's fields before the user's script starts."""
 
     registry: GroupRegistry = field(default_factory=GroupRegistry)
     session_id: str = field(default_factory=lambda: uuid.uuid4().hex[:16])
@@ -26,12 +26,12 @@ class Context:
     failed: str = ""  #: why a spare's script ended before it was warm
     session: Any = None  #: the one `Session` of the process
     script: str = ""  #: digest of the script; "" before there is a session
-    #: Digests of the variables that the script finds, see `gridagent.environment`.
+    #: Digests of the script's environment variables, see `gridagent.environment`.
     environment: dict[str, str] | None = field(default_factory=lambda: told(started_with()))
     seat: wire.Seat = field(default_factory=lambda: seat_of(os.environ))
 
     def say_hello(self) -> wire.Hello:
-        """The first frame of every connection to the agent."""
+        """Return the first frame of every connection to the agent."""
         if self.session is not None:
             hello: wire.Hello = self.session.hello()
             return hello
@@ -47,16 +47,16 @@ class Context:
         )
 
     def read_script(self) -> None:
-        """Takes the digest of the script, and of what it has imported, as the files are now."""
+        """Compute the digest of the script and its imports from the files as they are now."""
         self.script = script_digest(self.spare.launch.cwd if self.spare else "")
 
     def take_over(self, launch: Mapping[str, str]) -> None:
-        """The script will find these variables of its rank beside those of this process."""
+        """Update the environment digests with the rank's variables, which the script will also see."""
         own = started_with()
         self.environment = None if own is None else told({**own, **launch})
 
     def facts(self) -> dict[str, str]:
-        """What a spare must have in common with the rank that it takes: code, and what decides numerics."""
+        """Return what a spare must share with the rank it takes over: code digests and numeric settings."""
         return {
             **numeric_facts(),
             "agent_code": AGENT_CODE,
@@ -64,7 +64,7 @@ class Context:
         }
 
     def connect(self) -> Link | None:
-        """The link to this node's agent; None without one."""
+        """Return the link to this node's agent, starting it on first use; None without an agent."""
         path = os.environ.get("GRIDAGENT_SOCKET")
         if self.link is None and path:
             self.link = Link(path, self.say_hello)
@@ -73,7 +73,7 @@ class Context:
 
 
 def numeric_facts() -> dict[str, str]:
-    """What decides a result's last bit; a spare whose facts differ cannot promise bit identity."""
+    """Return the settings that affect numerics. A spare with other values cannot promise bit identity."""
     import torch
 
     facts = {

@@ -1,8 +1,8 @@
-"""What a hand-over says when it cannot be."""
+"""Errors of handovers and sessions."""
 
 
 class HandoverError(Exception):
-    """A hand-over cannot be prepared or has ended; nothing changed unless the text says so."""
+    """A handover cannot be prepared or has ended. Nothing changed unless the message says so."""
 
 
 class SessionError(RuntimeError):

@@ -1,4 +1,4 @@
-"""How a process of a job ends when its script has not come to its end."""
+"""End a training process before its script has finished."""
 
 import atexit
 import contextlib
@@ -18,13 +18,13 @@ __all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
 
 def say(text: str) -> None:
-    """Print one line into the job's log. Not by `logging`, which frameworks silence on most ranks."""
+    """Print one line to the job's log. Avoids `logging`, which frameworks silence on most ranks."""
     with contextlib.suppress(OSError, ValueError):  # a closed or full log must not stop a handover
         print(f"gridagent: {text}", file=sys.stderr, flush=True)
 
 
 def end_process(runtime: Runtime, reason: str, status: int) -> None:
-    """Ends this process at once, without the script's own clean-up: it must have no more effects."""
+    """Exit at once, skipping the script's own clean-up, which must have no more side effects."""
     if CONTEXT.link is not None:
         CONTEXT.link.close(wire.Farewell(reason=reason, step=runtime.step, epoch=runtime.epoch))
     with contextlib.suppress(Exception):
@@ -36,19 +36,19 @@ def end_process(runtime: Runtime, reason: str, status: int) -> None:
 
 
 def close_at_exit(close: Callable[[], object]) -> None:
-    """Call `close` when the script ends without an error, so that its end is not taken for a death."""
+    """Call `close` when the script ends without an error, so that the exit is not mistaken for a crash."""
     if CONTEXT.link is None:
         return
-    leave, report, pid = sys.exit, sys.excepthook, os.getpid()
+    real_exit, real_excepthook, pid = sys.exit, sys.excepthook, os.getpid()
     failures: list[Any] = []  # atexit is not given the status
 
     def leaving(status: Any = None) -> Any:
         failures.append(status)
-        leave(status)
+        real_exit(status)
 
     def reporting(*error: Any) -> None:
         failures.append(error)
-        report(*error)
+        real_excepthook(*error)
 
     def ending() -> None:
         if not any(failures) and os.getpid() == pid and CONTEXT.session and CONTEXT.session.is_owner:
@@ -59,11 +59,11 @@ def close_at_exit(close: Callable[[], object]) -> None:
 
 
 def end_soon(runtime: Runtime, reason: str) -> None:
-    """Ends it with status 0, once whoever has asked for something has had the answer."""
+    """Exit with status 0 after a short delay, so that the pending reply is sent first."""
     threading.Timer(0.2, end_process, args=(runtime, reason, 0)).start()
 
 
 def requeue(runtime: Runtime, why: str) -> None:
-    """Says why, and ends with `EXIT_REQUEUE`."""
+    """Print the reason and exit with `EXIT_REQUEUE`."""
     say(f"rank {runtime.rank}, step {runtime.step}: {why}; ending so that the scheduler can requeue the job")
     end_process(runtime, "failed", EXIT_REQUEUE)

@@ -1,4 +1,4 @@
-"""What a session tells its agent whenever its role or its protection changes."""
+"""The status that a session sends to its agent whenever its role or its protection changes."""
 
 import os
 
@@ -11,7 +11,7 @@ def hello_of(parts: Parts, portion: int) -> wire.Hello:
     """Return the first frame to the agent, also after a reconnect."""
     runtime = parts.runtime
     attempts, follower = parts.attempts, parts.shadows.follower
-    stands = attempts.void or (attempts.broken and runtime.stop_at >= 0)  # or it applies a step on the way
+    blocked = attempts.void or (attempts.broken and runtime.stop_at >= 0)  # or is applying a last step
     return wire.Hello(
         role="rank" if runtime.is_owner or runtime.frozen or runtime.resuming else "spare",
         session=CONTEXT.session_id,
@@ -23,8 +23,8 @@ def hello_of(parts: Parts, portion: int) -> wire.Hello:
         step=runtime.step,
         facts=CONTEXT.facts(),
         environment=CONTEXT.environment,
-        state="frozen" if runtime.frozen else "standing" if stands else "training",
-        ward=attempts.memory.ward if stands else -1,
+        state="frozen" if runtime.frozen else "standing" if blocked else "training",
+        ward=attempts.memory.ward if blocked else -1,
         protection=wire.Protection(
             attempts=attempts.on,
             buddy=attempts.memory.buddy,

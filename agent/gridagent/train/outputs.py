@@ -23,7 +23,7 @@ import torch
 
 from gridagent.memfd import memfd_create
 
-#: These write what their caller tells them to. Other libraries write caches, which they read back.
+#: These write on behalf of their caller. Other libraries write caches, which they read back.
 _ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
@@ -48,7 +48,7 @@ class Protected(enum.Enum):
 
 
 class Outputs:
-    """One for a process."""
+    """Diverts the script's file writes. One per process."""
 
     def __init__(self) -> None:
         self.held = False
@@ -85,7 +85,7 @@ class Outputs:
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
-        """Within, files that are opened are the real ones."""
+        """Suspend the diversion: files opened within the block are the real ones."""
         held, self.held = self.held, False
         try:
             yield
@@ -93,7 +93,7 @@ class Outputs:
             self.held = held
 
     def _is_scripts(self, file: Any) -> bool:
-        """Is the script about to write to a regular file?"""
+        """Return whether the script is about to write to a regular file."""
         if not self.held or not isinstance(file, str | bytes | os.PathLike):
             return False
         return (os.path.isfile(file) or not os.path.exists(file)) and _called_by_script(sys._getframe(2))
@@ -121,18 +121,18 @@ class Outputs:
             real(obj, f, *args, **kwargs)
 
     def _move(self, real: Callable[..., Any], source: Any, *args: Any, **kwargs: Any) -> None:
-        # The draft of an atomic write has gone to memory.
+        # The temporary file of an atomic write was diverted to memory.
         if not (self.held and os.path.abspath(os.fsdecode(source)) in (path for _, path in self._files)):
             real(source, *args, **kwargs)
 
     def _remove(self, real: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        """A script may clear its output folder as it starts, and rotate its checkpoints."""
+        """Skip the script's deletions: it may clear its output folder at start-up, or rotate checkpoints."""
         if not (self.held and self._protected is not Protected.NONE and _called_by_script(sys._getframe(1))):
             real(*args, **kwargs)
 
 
 def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str], int]) -> None:
-    """Point those of the files that are still open at the descriptor that `target` opens for their path."""
+    """Point each file that is still open at the descriptor that `target` opens for its path."""
     for reference, path in files:
         if (file := reference()) is not None and not file.closed:
             try:
@@ -158,5 +158,5 @@ def _called_by_script(frame: FrameType | None) -> bool:
 
 
 OUTPUTS = Outputs()
-# A loader's workers outlive the warm-up, and nobody would release them.
+# A loader's workers outlive the warm-up, and nothing would call `release` in them.
 os.register_at_fork(after_in_child=lambda: setattr(OUTPUTS, "held", False))

@@ -1,8 +1,8 @@
 """A parked spare: torch imported, no rank yet. `specialise` makes it run a rank's script.
 
-It waits for its node's agent, takes the rank's launch as it was registered by `gridagent exec`, and
-runs the script in this very process, against stand-in groups, until it is warm. From the script's
-`end_step` it then either takes the rank over or ends.
+It waits for its node's agent, takes the rank's launch as registered by `gridagent exec`, and runs the
+script in this process, against fake process groups, until it is warm. It then blocks in the script's
+`end_step` until it takes the rank over or exits.
 """
 
 import gc
@@ -34,13 +34,13 @@ _SETTLE_S = 2.0
 
 
 def main() -> int:
-    """Parks until the agent says what to become. Returns the exit status of the script that it became."""
+    """Wait until the agent assigns a rank, then run that rank's script and return its exit status."""
     link = CONTEXT.connect()
     if link is None:
         print("gridagent park: GRIDAGENT_SOCKET is not set; start it with `gridagent park`", file=sys.stderr)
         return 2
     numeric_facts()
-    orders: queue.SimpleQueue[wire.Specialise | None] = queue.SimpleQueue()
+    requests: queue.SimpleQueue[wire.Specialise | None] = queue.SimpleQueue()
     recordings = Receiver()
 
     def specialise(args: dict[str, Any]) -> Any:
@@ -50,7 +50,7 @@ def main() -> int:
             )
         CONTEXT.spare = msgspec.convert(args, wire.Specialise)
         CONTEXT.registry.recording.load(recordings.take(CONTEXT.spare.handover))
-        orders.put(CONTEXT.spare)
+        requests.put(CONTEXT.spare)
         CONTEXT.warm.wait(_WARM_TIMEOUT_S)
         if CONTEXT.failed or CONTEXT.session is None:
             raise LinkError(f"the script ended before it was warm: {CONTEXT.failed or 'it made no Session'}")
@@ -69,21 +69,21 @@ def main() -> int:
 
     link.handlers |= {"specialise": specialise, "retire": retire}
     link.handlers |= {"startup": recordings.receive, "meet": recordings.meet}
-    # The first optimizer imports half of torch, which takes seconds: not while a job stands.
+    # The first optimizer imports half of torch, which takes seconds: do it now, not while a job is stalled.
     torch.optim.SGD([torch.zeros(1)]).step()
     importlib.import_module("torch.distributed.checkpoint")
     gc.freeze()
-    order = orders.get()
-    if order is None:
+    request = requests.get()
+    if request is None:
         return 0
     try:
-        return become(order)
+        return become(request)
     finally:
-        link.settle(_SETTLE_S)  # whoever asked hears why the script ended
+        link.settle(_SETTLE_S)  # let the pending reply report why the script ended
 
 
 def become(order: wire.Specialise) -> int:
-    """Runs the rank's script against stand-in groups. Returns its exit status."""
+    """Run the rank's script against fake process groups and return its exit status."""
     launch = order.launch
     CONTEXT.take_over(launch.env)
     for name in OF_THE_JOB:
@@ -125,14 +125,14 @@ def become(order: wire.Specialise) -> int:
 
 
 def _run(launch: wire.LaunchSpec) -> None:
-    """Runs `python [-m] script args` in this process, as `__main__`."""
+    """Run `python [-m] script args` in this process, as `__main__`."""
     if not (words := script_of(launch.argv)):
         raise LinkError(f"a spare can run `python SCRIPT ...` or `python -m MODULE ...`, not {launch.argv!r}")
     run_script(words)
 
 
 def _buckets(text: str) -> list[list[int]] | None:
-    """The layout of one DDP ("5 4,3 2 1 0"); several cannot be told apart by their broadcasts."""
+    """Parse one DDP's bucket layout ("5 4,3 2 1 0"). Several cannot be told apart by their broadcasts."""
     if not text or ";" in text:
         return None
     return [[int(index) for index in bucket.split()] for bucket in text.split(",")]

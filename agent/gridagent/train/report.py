@@ -1,4 +1,4 @@
-"""What a session reports of itself for a plan: its state's size and layout, and what blocks a swap."""
+"""A session's report for a plan: the size and layout of its state, and what blocks a swap."""
 
 import os
 import statistics
@@ -33,8 +33,8 @@ def describe(
     try:
         found = [*runtime.state.blockers(void=parts.attempts.void), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-        if strange := CONTEXT.registry.strangers():
-            text = f"{strange}: a spare cannot join it. Make it with gloo or nccl, or with none named"
+        if foreign := CONTEXT.registry.strangers():
+            text = f"{foreign}: a spare cannot join it. Make it with gloo or nccl, or with none named"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if parts.attempts.void and (why := objection(runtime, parts.attempts)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
@@ -46,7 +46,7 @@ def describe(
             sizes[entry.category] += entry.nbytes
     except StateError as error:
         blockers.append(wire.Blocker(code="state-cannot-move", text=str(error), fatal=True))
-    except Exception as error:  # of a registered object's own state_dict
+    except Exception as error:  # from a registered object's own state_dict
         text = f"a registered object cannot say its state: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
     script = parts.script.report(runtime.step, stalled=parts.attempts.void) if runtime.is_owner else Report()

@@ -1,4 +1,4 @@
-"""What the parts of a session share: the rank's place and step, and the training thread's mailbox."""
+"""State shared by the parts of a session: rank, step, and the training thread's mailbox."""
 
 import os
 import queue
@@ -17,11 +17,11 @@ from gridagent.train.state.inventory import RankState
 
 
 class Runtime:
-    """It knows none of the parts.
+    """The shared state. It holds no reference to the parts.
 
     Args:
         hello: returns the status that the agent gets whenever it changes.
-        own: called with the generation that has started with this process in it.
+        own: called with a new generation's number once it has started with this process in it.
     """
 
     def __init__(self, state: RankState, hello: Callable[[], wire.Hello], own: Callable[[int], None]) -> None:
@@ -34,19 +34,19 @@ class Runtime:
         self.link: Link | None = None
         spare = CONTEXT.spare
         self.resuming = os.environ.get("GRIDAGENT_RESUME") == "1" and not spare  #: it waits for a checkpoint
-        self.first_epoch = 0  #: in which all processes of the job have begun together
+        self.first_epoch = 0  #: the generation in which all processes of the job started together
         self.epoch = spare.epoch if spare else 0
         self.step = spare.step if spare else 0
         self.micro = 0
         self.is_owner = not (spare or self.resuming)
         self.takeovers = 0
-        self.repeats_effects = False  #: the dead process had done what follows the step that ended last
+        self.repeats_effects = False  #: the dead process had already run the code after the last step
         self.frozen = False  #: this process gave its rank away and waits to be released
         self.aborted = False  #: the training thread is blocked in an aborted step
-        self.absent: list[int] = []  #: ranks without which the job has gone on
+        self.absent: list[int] = []  #: ranks that the job continues without
         self.boundary_s = time.perf_counter()  #: when the running step began
-        self.stores: list[Any] = []  #: the live epoch's store, and its server where we host it
-        # The training thread's mailbox. `attention` is the one thing that end_step looks at.
+        self.stores: list[Any] = []  #: the live generation's store, and its server if we host it
+        # The training thread's mailbox. `end_step` checks only `attention`.
         self.attention = False
         self.stop_at = -1
         self.standing = False  #: the training thread waits at the boundary, or in an aborted step
@@ -55,7 +55,7 @@ class Runtime:
         self.boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
 
     def go_on(self) -> None:
-        """Lifts the stop: the training thread leaves the boundary, or never comes to it."""
+        """Cancel the stop: the training thread leaves the boundary, or does not block there."""
         with self.lock:
             self.stop_at = -1
             if self.standing or not self.is_owner or self.frozen:
@@ -63,7 +63,7 @@ class Runtime:
                 self.jobs.put(None)
 
     def stand(self, standing: bool) -> None:
-        """The training thread stands in a void step, or goes on from there."""
+        """Mark the training thread as blocked in an aborted step, or as running."""
         with self.lock:
             self.standing = standing
             while standing and not self.boundary_jobs.empty():
@@ -71,19 +71,19 @@ class Runtime:
         self.greet()
 
     def leave(self) -> None:
-        """Lets the training thread go from where it stands, unless it has been told to already."""
+        """Unblock the training thread, unless that has been done already."""
         with self.lock:
             if self.standing:
                 self.standing = False
                 self.jobs.put(None)
 
     def obey(self) -> None:
-        """The training thread carries out what the hand-over posts, until it is told to go on."""
+        """Run the jobs that the handover posts, in the training thread, until it is unblocked."""
         while (job := self.jobs.get()) is not None:
             job()
 
     def at_boundary(self, work: Callable[[], Any], timeout_s: float = 60.0) -> Any:
-        """Runs `work` in the training thread at the next boundary; at once where it stands in a void step."""
+        """Run `work` in the training thread at the next boundary, or at once if its step was aborted."""
         done: queue.SimpleQueue[tuple[bool, Any]] = queue.SimpleQueue()
 
         def job() -> None:
@@ -93,8 +93,8 @@ class Runtime:
                 done.put((False, error))
 
         with self.lock:
-            void = self.standing and self.aborted
-            if void or not self.is_owner or self.frozen:
+            aborted = self.standing and self.aborted
+            if aborted or not self.is_owner or self.frozen:
                 self.jobs.put(job)
             else:
                 self.boundary_jobs.put(job)
@@ -108,14 +108,14 @@ class Runtime:
         return value
 
     def take_over(self, step: int) -> None:
-        """Everything of the rank is in place: from here on this process is the rank."""
+        """Continue as the rank from `step`. Call it once all of the rank's state is in place."""
         self.step = step
         self.takeovers += 1
         self.boundary_s = time.perf_counter()
 
     def greet(self) -> None:
-        """Tells the agent that something in `hello` has changed. From any thread."""
+        """Send the agent the current `hello`. May be called from any thread."""
         if (link := self.link) is not None:
-            with self._greeting:  # else an older word might come last
-                link.flush()  # first: the agent takes the step from what it hears last
+            with self._greeting:  # otherwise an older hello might arrive last
+                link.flush()  # first, because the agent takes the step from the last message
                 link.send(self.hello())

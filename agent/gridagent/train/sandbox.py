@@ -1,7 +1,7 @@
-"""A scratch process that tries a checkpoint: VAULT OFFER TENANT. Prints one line: `Vitals`, or what failed.
+"""Test a checkpoint in a scratch process. Takes SERVER OFFER TENANT; prints one line: `Vitals` or the error.
 
-It reads and hashes all that any rank has stored. Then it runs the job's script as rank 0 against stand-in
-groups, as a spare does, and resumes as far as the probe. It knows no agent, and ends with its stdin.
+It reads and hashes what every rank has stored. Then it runs the job's script as rank 0 against fake process
+groups, as a spare does, and resumes up to the probe. It has no agent, and exits when its stdin closes.
 """
 
 import os
@@ -21,9 +21,9 @@ from gridagent.train.context import CONTEXT
 
 
 def main(vault: str, offer: str, tenant: str) -> None:
-    """Never returns."""
+    """Test the checkpoint, print the result and exit. Never returns."""
     verdict, lifeline = os.dup(1), os.dup(0)
-    os.dup2(2, 1)  # the script's own words
+    os.dup2(2, 1)  # the script's own output goes to stderr
 
     def end(found: wire.Vitals | str) -> None:
         os.write(
@@ -59,7 +59,9 @@ def main(vault: str, offer: str, tenant: str) -> None:
 
 def _read(line: Line, offer: str, tenant: str) -> tuple[wire.Vitals, wire.LaunchSpec]:
     reader = VaultReader(line, offer, tenant)
-    stored = ((rank, i) for rank, its in enumerate(reader.manifests) for i in its.items if i.at >= 0)
+    stored = (
+        (rank, i) for rank, manifest in enumerate(reader.manifests) for i in manifest.items if i.at >= 0
+    )
     found = vitals(entry_of(item, reader.tensor(rank, item)) for rank, item in stored)
     launch = msgspec.json.decode(line.call("launch", [offer, 0], bytes), type=wire.LaunchSpec | None)
     if launch is None:

@@ -1,14 +1,14 @@
-"""The training session: what a training script sees of gridctl, five lines.
+"""The training session: gridctl's API for a training script. It takes five lines.
 
     from gridagent.train import Session
     session = Session(model=model, optimizer=optimizer, loader=loader)
     for epoch in session.epochs(10):
         for batch in session.batches(loader):
             ...                                    # zero_grad, forward, backward, optimizer.step()
-            session.end_step(loss=loss)            # the step boundary: here a rank may change its node
+            session.end_step(loss=loss)            # the step boundary: a rank may move to another node here
 
-Where `with session.attempt():` encloses what each batch causes, a step that a dead peer spoils is not lost:
-it is repeated once the rank has a new process (see `gridagent.train.step.attempt`).
+If `with session.attempt():` encloses the work of each batch, a step aborted by a peer's death is not lost:
+it is repeated once that rank has a new process (see `gridagent.train.step.attempt`).
 
 With nothing to do `end_step` costs a few microseconds. Without an agent everything runs as before.
 """
@@ -54,7 +54,7 @@ from gridagent.train.supervisors import REPORTER
 
 _log = logging.getLogger("gridagent.train")
 _DRAIN_S = 5.0
-#: How long the end of a session waits for commands that run, e.g. for a cut that its end aborts.
+#: How long closing a session waits for running commands, e.g. for a cutover that the close aborts.
 _SETTLE_S = 2.0
 #: Steps by which a warm-up may be prolonged.
 _WARMUP_MORE = 3
@@ -63,9 +63,12 @@ _WARMUP_MORE = 3
 class Session:
     """One rank's membership in the job. Objects given by name are the rank's state.
 
-    Give everything that training changes: model(s), optimizer(s), LR scheduler, grad scaler, EMA,
-    loader, generators, and dicts of your own. `loader` is the name for the data loader.
-    Raises `SessionError` without a process group of ours, `StateError` for an object of no known kind.
+    Pass everything that training changes: model(s), optimizer(s), LR scheduler, grad scaler, EMA,
+    loader, generators, and dicts of your own. Pass the data loader as `loader`.
+
+    Raises:
+        SessionError: there is no process group, or it is not one of gridagent's.
+        StateError: an object is of no known kind.
     """
 
     def __init__(self, **objects: Any) -> None:
@@ -85,8 +88,8 @@ class Session:
         self._warmup_left = CONTEXT.spare.warmup_steps if CONTEXT.spare else 0
         self._warming_up = CONTEXT.spare is not None
         self._callbacks: list[Callable[[], None]] = []
-        self.starting: Callable[[], None] = lambda: None  #: an adapter's part in becoming the owner
-        self.unverified: Callable[[], list[str]] = list  #: what an adapter cannot vouch for
+        self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
+        self.unverified: Callable[[], list[str]] = list  #: what a framework adapter cannot verify
         self._proof: dict[str, str] | None = None
         self._taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
@@ -112,14 +115,14 @@ class Session:
         CONTEXT.registry.methods.clear()
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
-        CONTEXT.session = self  # from here on the link's thread asks it
+        CONTEXT.session = self  # from here on the link's thread calls into the session
         self._connect(unserved)
         close_at_exit(self.close)
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
 
     def _unserved(self) -> str:
-        """Why the script is to train without handover, whatever agent there is; "" if it is not."""
+        """Return why the script must train without handover even if there is an agent, else ""."""
         return ""
 
     def _connect(self, unserved: str) -> None:
@@ -142,8 +145,12 @@ class Session:
                 "checkpoint": self.saver.order,
                 **self.handovers.handlers,
             }
-            if its := self.resuming:
-                self.runtime.link.handlers |= {"load": its.load, "probe": its.probe, "resume": its.resume}
+            if resuming := self.resuming:
+                self.runtime.link.handlers |= {
+                    "load": resuming.load,
+                    "probe": resuming.probe,
+                    "resume": resuming.resume,
+                }
             if CONTEXT.spare is None:
                 self.runtime.link.send(self.hello())
             REPORTER.start(
@@ -178,60 +185,63 @@ class Session:
 
     @property
     def is_owner(self) -> bool:
-        """Does this process hold its rank? A spare that warms up does not."""
+        """Whether this process holds its rank. A spare that is warming up does not."""
         return self.runtime.is_owner
 
     @property
     def takeovers(self) -> int:
-        """Rises when this process takes a rank over: iterators made before are stale."""
+        """How often this process has taken a rank over. Iterators made before a takeover are stale."""
         return self.runtime.takeovers
 
     @property
     def attention(self) -> bool:
-        """Does a request wait for the end of the step?"""
+        """Whether a request is waiting for the end of the step."""
         return self.runtime.attention
 
     @property
     def standing(self) -> bool:
-        """Is the training thread blocked, at a boundary or in an aborted step?"""
+        """Whether the training thread is blocked, at a boundary or in an aborted step."""
         return self.runtime.standing
 
     @property
     def stores(self) -> list[Any]:
-        """The live generation's store, and its server where this process hosts it."""
+        """The live generation's store, and its server if this process hosts it."""
         return self.runtime.stores
 
     @property
     def resuming(self) -> Resuming | None:
-        """What loads a checkpoint, while this process waits for one."""
+        """The checkpoint loader while this process waits for a checkpoint, else None."""
         return self._resuming if self.runtime.resuming else None
 
     def on_takeover(self, callback: Callable[[], None]) -> None:
-        """`callback` runs when this process has taken its rank over: open logs, writers, trackers there."""
+        """Call `callback` when this process has taken its rank over. Open logs, writers, trackers there."""
         self._callbacks.append(callback)
 
     def attempt(self, *, end_step: bool = False) -> Attempts:
-        """Encloses all that one batch causes; `end_step()` is the last line within the last batch of a step.
+        """Return a context manager for all the work of one batch.
 
-        If a peer dies, the step is void: the block is left, and `batches` gives its batches out once more.
-        With `end_step=True` the end of the block is the end of the step.
+        Call `end_step()` as the last line of the block, in the last batch of a step. If a peer dies, the
+        step is aborted: the block is left, and `batches` yields the step's batches again.
+
+        Args:
+            end_step: end the step at the end of the block.
         """
         self.attempts.ends_step = self.end_step if end_step else None
         return self.attempts
 
     def epochs(self, stop: int, *, start: int = 0) -> Iterator[int]:
-        """Counts epochs as `range(start, stop)` does, and goes on in the rank's after a take-over."""
+        """Yield epochs like `range(start, stop)`. After a takeover, continue in the rank's epoch."""
         self.state.trees.setdefault("session.epochs", self.loops)
         return self.loops.epochs(start, stop)
 
     def steps(self, stop: int) -> Iterator[int]:
-        """Gives `step` until it is `stop`: the rank's after a take-over, that of an aborted step again."""
+        """Yield `step` until it is `stop`. Continues at the rank's after a takeover; repeats aborted ones."""
         return self.loops.steps(lambda: self.runtime.step, stop)
 
     def batches(self, loader: Any) -> Iterator[Any]:
-        """Iterates over `loader`, and goes on at the right batch after this process took a rank over.
+        """Iterate over `loader`, and continue at the right batch after a takeover.
 
-        Gives the batches of a void step out once more.
+        The batches of an aborted step are yielded again.
         """
         feed = self.feeds.open(loader)
         try:
@@ -247,32 +257,35 @@ class Session:
             self.feeds.close(feed)
 
     def shares(self, batch: Any, loader_of: Callable[[int], Any]) -> Iterator[Any]:
-        """Lets a DDP job go on without a dead rank where no spare is left: forward and backward run for each.
+        """Let a DDP job continue without a dead rank when no spare is left.
 
-        Gives `batch`; once the job has shrunk, on one rank the dead one's before it. `loader_of(rank)`
-        makes a loader as that rank has made its own.
+        Yields `batch`. Once the job has shrunk, one rank first yields the dead rank's batch. Run forward
+        and backward for each.
+
+        Args:
+            loader_of: given a rank, builds a loader the way that rank built its own.
         """
         self.sharing.loader_of = loader_of
         return self.sharing.of(batch)
 
     def portion(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
-        """This rank's part of a step's micro-batches, which all ranks give alike, each with its weight.
+        """Yield this rank's share of a step's micro-batches, each with its weight. All ranks pass the same.
 
         Run forward and `(loss * weight).backward()` for each: the gradient is that of the mean over all,
-        however `gridctl degrade shares` has dealt them out. Raises `SessionError` without DDP.
+        however `gridctl degrade shares` has distributed them. Raises `SessionError` without DDP.
         """
         return self.portioning.of(micro_batches)
 
     @property
     def ranks(self) -> list[int]:
-        """Those whose work this process does: its own, and a dead one's once the job has shrunk."""
-        return [self.rank, *([its.rank] if (its := self.sharing.adopted) else [])]
+        """The ranks whose batches this process computes: its own, and a dead one once the job has shrunk."""
+        return [self.rank, *([adopted.rank] if (adopted := self.sharing.adopted) else [])]
 
     def end_step(self, loss: Any = None, grad_norm: Any = None) -> None:
-        """The boundary after one optimizer step. Call it on every rank.
+        """Mark the boundary after an optimizer step. Call it on every rank.
 
         `loss` and `grad_norm` (floats or tensors of one element) are reported to the console; a CUDA
-        tensor costs a synchronisation, so give None on most steps where that matters.
+        tensor costs a synchronisation, so pass None on most steps if that matters.
         """
         if self.attempts.used:
             self.attempts.end_step()
@@ -318,23 +331,23 @@ class Session:
             self.saver.ended(_number(loss), step_s)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
-        """Tells console and history that a checkpoint of the steps done so far is written; one rank does.
+        """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
 
-        Nothing is read or verified, and nothing waits. While the agent is away, the word is lost.
+        Nothing is read or verified, and the call does not wait. The report is lost if the agent is down.
         """
         if self.runtime.link is not None and self.runtime.is_owner:
-            told = {
+            args = {
                 "step": self.runtime.step,
                 "path": os.fsencode(path).decode(errors="replace"),
                 "bytes": size_bytes,
             }
-            self.runtime.link.send(wire.Ask(id=0, kind="saved", args=told))
+            self.runtime.link.send(wire.Ask(id=0, kind="saved", args=args))
 
     def close(self) -> dict[str, str]:
-        """Ends the session after the last step. Returns the digests of the final state, by category.
+        """End the session after the last step and return the digests of the final state, by category.
 
-        They also go to the agent, as the proof of what this run ended with. Empty where the state
-        holds what cannot be digested. A script that ends without an error need not call it.
+        The digests also go to the agent, as proof of the run's result. They are empty if part of the state
+        cannot be digested. A script that ends without an error need not call this.
         """
         if self._proof is not None:
             return self._proof
@@ -365,7 +378,7 @@ class Session:
     # ----------------------------------------------------------------------- the step boundary
 
     def _at_boundary(self) -> None:
-        """Slow path of `end_step`: requests of the agent, and the hand-over's boundary."""
+        """Serve the agent's requests and stop at a handover's boundary: the slow path of `end_step`."""
         with self.runtime.lock:
             self.runtime.standing = 0 <= self.runtime.stop_at <= self.runtime.step
             self.runtime.attention = self.runtime.stop_at >= 0
@@ -378,7 +391,7 @@ class Session:
             CONTEXT.registry.open_gate()
 
     def drain(self) -> None:
-        """Closes the groups to side threads and waits until no collective is in flight."""
+        """Close the groups to side threads and wait until no collective is in flight."""
         registry = CONTEXT.registry
         registry.close_gate()
         deadline_s = time.monotonic() + _DRAIN_S
@@ -390,59 +403,59 @@ class Session:
                 return
             time.sleep(0.0002)
 
-    # ----------------------------------------------------------------------- a spare's life
+    # ----------------------------------------------------------------------- warm-up and takeover
 
     def _warm_up(self) -> None:
         self._warmup_left -= 1
         if self._warmup_left > 0:
             return
-        told = self.feeds.rehearse()  # in any case, also where the buckets never come
-        if self._warmup_left > -_WARMUP_MORE and not (told and self._rebuilt()):
+        rehearsed = self.feeds.rehearse()  # always, even if the buckets are never rebuilt
+        if self._warmup_left > -_WARMUP_MORE and not (rehearsed and self._rebuilt()):
             return
         self._warming_up = False
         show_buckets(self.state)
         self.state.poison()
         CONTEXT.warm.set()
-        self.runtime.obey()  # returns when this process has taken its rank, else the process ends
+        self.runtime.obey()  # returns once this process has taken its rank over; otherwise the process exits
 
     def _rebuilt(self) -> bool:
-        """Does DDP tell its rebuilt buckets by now? With a static graph that takes a step more."""
+        """Return whether DDP reports the job's rebuilt buckets yet. A static graph needs one more step."""
         for module in self._ddp:
-            if module._has_rebuilt_buckets and module.logger:  # else it would tell a forward pass later
+            if module._has_rebuilt_buckets and module.logger:  # else DDP reports them a forward pass later
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
     def _own(self, epoch: int) -> None:
-        """The new epoch runs and this process is in it."""
+        """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.epoch = epoch
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.shadows.follower = True, None
             self.runtime.greet()
             say(f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}")
             self.starting()
-            if not self.runtime.repeats_effects:  # else as the next step begins
+            if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():
                 for callback in self._callbacks:
                     self._call_back(callback)
-        elif not self.attempts.void:  # else it does as it leaves that step
+        elif not self.attempts.void:  # otherwise the hello is sent on leaving the aborted step
             self.runtime.greet()
 
     def _call_back(self, callback: Callable[[], None]) -> None:
-        """The rank is this process's by now: what a script's own callback raises must not end the job."""
+        """Run a script's callback. This process owns the rank by now, so an error must not end the job."""
         try:
             callback()
         except Exception:
             _log.exception("a take-over callback of rank %s failed; training goes on without it", self.rank)
 
-    # ----------------------------------------------------------------------- what it says of itself
+    # ----------------------------------------------------------------------- reports
 
     def hello(self) -> wire.Hello:
-        """The first frame to the agent, also after a reconnect."""
+        """Return the first frame to the agent, also after a reconnect."""
         return hello_of(self._parts, self.portioning.uneven)
 
     def report(self) -> wire.SessionReport:
-        """What the pre-flight compares. Runs in the training thread, at a boundary."""
+        """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
         return describe(
             self._parts,
             self.portioning,
@@ -457,7 +470,7 @@ class Session:
         return self.report()
 
     def buckets(self) -> str:
-        """DDP's bucket layout after its rebuild: "5 4,3 2 1 0", one part a bucket; several DDPs by ";"."""
+        """Return DDP's rebuilt bucket layout, e.g. "5 4,3 2 1 0". "," separates buckets, ";" DDP modules."""
         layouts = []
         for module in self._ddp:
             data = module._get_ddp_logging_data()

@@ -1,8 +1,8 @@
 """Report to the rank's supervisor (`launcher/supervisor.py`) from whichever process has the rank.
 
-Every process knows all supervisors: the first ranks exchange them in the job's store, and each later epoch's
-store passes them on. So a spare finds its supervisor also when the rank's last node is dead. All of it runs
-in a thread beside training, never in a pause.
+Every process knows all supervisors: the first ranks exchange them in the job's store, and each later
+generation's store passes them on. So a spare finds its supervisor even if the rank's last node is dead.
+All of this runs in a background thread, never during a pause.
 """
 
 import atexit
@@ -28,7 +28,7 @@ _ROUNDS_MAX = 64
 
 
 class Reporter:
-    """This process's side of the supervisors. Does nothing in a job that has none."""
+    """Sends this process's notices to the supervisors. Does nothing in a job that has none."""
 
     def __init__(self) -> None:
         self._runtime: Runtime | None = None
@@ -43,7 +43,7 @@ class Reporter:
     def start(
         self, runtime: Runtime, ranks: Callable[[], list[int]], recoverable: Callable[[], bool]
     ) -> None:
-        """Begin to report on the `ranks` whose work this process does."""
+        """Start reporting on the `ranks` whose batches this process computes."""
         supervised = SUPERVISED if CONTEXT.spare else CONTACT
         if supervised not in os.environ:
             return
@@ -66,7 +66,7 @@ class Reporter:
         runtime, launchers = self._runtime, len({contact.node_rank for contact in self._contacts})
         for rank in self._ranks() if runtime and runtime.is_owner and launchers else []:
             if runtime and _is_moved(runtime, rank) and rank not in self._sent:  # its supervisor is gone
-                with contextlib.suppress(RuntimeError):  # and so is the store: nobody waits in it
+                with contextlib.suppress(RuntimeError):  # the store is gone too, so no launcher is waiting
                     _pass_exit_barrier(self._contacts[rank], launchers)
 
     def _stop(self) -> None:
@@ -79,7 +79,7 @@ class Reporter:
                 self._look(self._runtime)
 
     def _look(self, runtime: Runtime, status: int | None = None) -> None:
-        # The store may be gone with a dead rank, or with the process group; the next epoch has a new one.
+        # The store may be gone with a dead rank or the process group; the next generation has a new one.
         with contextlib.suppress(RuntimeError, ValueError):
             if self._shared_epoch != (epoch := runtime.epoch) and self._exchange(runtime):
                 self._shared_epoch = epoch
@@ -99,7 +99,7 @@ class Reporter:
                 self._stopped.wait(_BEAT_S)
 
     def _exchange(self, runtime: Runtime) -> bool:
-        """Read the supervisors from the epoch's store, or leave them there. Never waits for a key."""
+        """Read the supervisors from the generation's store, or publish them there. Never waits for a key."""
         store = distributed_c10d._get_default_store()
         keys = [f"{_KEY}/{rank}" for rank in range(runtime.world_size)]
         if self._contacts:
@@ -107,9 +107,9 @@ class Reporter:
                 store.set(_KEY, msgspec.json.encode(self._contacts).decode())
         elif runtime.stores and store.check([_KEY]):
             self._contacts = msgspec.json.decode(store.get(_KEY), type=list[Contact])
-        # After a step all have written: before, a store that outlives torchrun's restarts has old entries.
+        # Wait for the first step: until then, a store that outlives torchrun's restarts has stale entries.
         elif not runtime.stores and runtime.step > 0 and store.check(keys):
-            self._contacts = [msgspec.json.decode(its, type=Contact) for its in store.multi_get(keys)]
+            self._contacts = [msgspec.json.decode(value, type=Contact) for value in store.multi_get(keys)]
         return bool(self._contacts)
 
 
@@ -120,14 +120,14 @@ def _is_moved(runtime: Runtime, rank: int) -> bool:
 def _pass_exit_barrier(contact: Contact, launchers: int) -> None:
     """Check in at torchrun's exit barrier for a launcher that is gone: the others would wait 300 s for it.
 
-    The keys are torchrun's own. Where a release names them otherwise, nothing is written and they do wait.
+    The keys are torchrun's own. If a release renames them, nothing is written and the others do wait.
     """
     if contact.store is None:
         return
     store: Store = TCPStore(*contact.store, timeout=timedelta(seconds=TIMEOUT_S), wait_for_workers=False)
     run_id = os.environ.get("TORCHELASTIC_RUN_ID", "")
     prefixes = [*(f"torch.rendezvous.{run_id}.{at}" for at in reversed(range(_ROUNDS_MAX))), run_id]
-    prefix = next((its for its in prefixes if store.check([f"{its}/torchelastic/role_info/0"])), None)
+    prefix = next((name for name in prefixes if store.check([f"{name}/torchelastic/role_info/0"])), None)
     if prefix is None or store.add(f"{prefix}/gridagent/gone/{contact.node_rank}", 1) > 1:
         return
     if store.add(f"{prefix}/{_EXIT_BARRIER}/num_members", 1) == launchers:
