@@ -1,7 +1,7 @@
-"""The sealed channels of one process in one hand-over: the star to the chair, and source to target.
+"""A process's encrypted channels in one handover: the star around the coordinator, and source to target.
 
-The chair listens, every other member calls it; a target listens, its source calls it. Keys come from
-a meeting that the two nodes' agents carry over mutual TLS.
+Every other member connects to the coordinator, and each source to its target. Keys come from an exchange
+(`meet`) that the two nodes' agents relay over mutual TLS.
 """
 
 import contextlib
@@ -41,19 +41,19 @@ class Channels:
         self._given_up = False
         self._listener: Listener | None = None
         self._met: dict[bytes, str] = {}  #: public key -> purpose and party
-        self._star: dict[str, EncryptedSocket] = {}  #: party (or "chair") -> channel
-        self._states: dict[int, EncryptedSocket] = {}  #: by rank: a deputy may speak for several
+        self._star: dict[str, EncryptedSocket] = {}  #: party (or `CHAIR`) -> channel
+        self._states: dict[int, EncryptedSocket] = {}  #: by rank: a donor replica may act for several
         self._changed = threading.Condition()
 
     def listen(self) -> Listener:
-        """Starts to accept met peers, once."""
+        """Start accepting peers that have exchanged keys. Idempotent."""
         if self._listener is None:
             self._listener = Listener(node_address(), self._handover)
             threading.Thread(target=self._accept, name="gridagent-accept", daemon=True).start()
         return self._listener
 
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
-        """Another member wants a channel to us. Raises `HandoverError` if it has no part in this."""
+        """Answer a member's key exchange. Raises `HandoverError` if it is not part of this handover."""
         party = f"{request.role}:{request.rank}"
         known = any((m.role, m.rank) == (request.role, request.rank) for m in self._members)
         if not known or request.purpose not in ("star", "state", "shadow", "startup"):
@@ -64,9 +64,9 @@ class Channels:
         return wire.MeetReply(public_key=public, host=listener.host, port=listener.port)
 
     def call(self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = CHAIR) -> None:
-        """Meets `peer` through the agents and connects. Raises `LinkError`, `SealedError`.
+        """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `SealedError`.
 
-        `name`: how `heard`, `lost` and `send` call this channel to the chair, where a process has several.
+        `name` identifies the channel in `heard`, `lost` and `send` if there are several to the coordinator.
         """
         pair = KeyPair()
         request = wire.MeetRequest(
@@ -83,13 +83,13 @@ class Channels:
         self._add(purpose, name if purpose == "star" else f"{me.role}:{me.rank}", channel)
 
     def wait_star(self, count: int, timeout_s: float) -> int:
-        """Waits until `count` members have reached us; returns how many have."""
+        """Wait until `count` members have connected, and return how many have."""
         with self._changed:
             self._changed.wait_for(lambda: len(self._star) >= count, timeout=timeout_s)
             return len(self._star)
 
     def state(self, rank: int, timeout_s: float) -> EncryptedSocket:
-        """The channel between source and target, bounded by `timeout_s`. Raises `SealedError`."""
+        """Return the channel between source and target, waiting up to `timeout_s`. Raises `SealedError`."""
         with self._changed:
             self._changed.wait_for(lambda: rank in self._states or self._given_up, timeout=timeout_s)
             if rank not in self._states:
@@ -98,18 +98,18 @@ class Channels:
             return self._states[rank]
 
     def send(self, party: str, body: dict[str, Any]) -> None:
-        """Sends to a party, if it is connected (a member's is the chair). Raises `SealedError`."""
+        """Send to a party if it is connected; a member sends to the coordinator. Raises `SealedError`."""
         channel = self._star.get(party)
         if channel is not None:
             channel.send(msgspec.msgpack.encode(body))
 
     def close_state(self) -> None:
-        """Breaks the transfer off, so that the other end notices at once."""
+        """Close the transfer channels, so that the other end notices at once."""
         for channel in list(self._states.values()):
             channel.close()
 
     def stop_listening(self) -> None:
-        """Nobody else is expected."""
+        """Stop accepting connections."""
         self._open = False
         if self._listener is not None:
             self._listener.close()

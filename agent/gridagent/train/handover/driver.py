@@ -1,7 +1,7 @@
-"""One hand-over in one process: feeds events to the machines of protocol.py and does what they say.
+"""Run one handover in one process: feed events to the machines of `protocol.py` and apply their effects.
 
-The member's machine runs in every process of the hand-over, the chair's beside it in one. Whatever
-touches the rank's state runs in the training thread, which stands at the boundary meanwhile.
+The member's state machine runs in every process of the handover, the coordinator's in one of them. Whatever
+touches the rank's state runs in the training thread, which is blocked at the boundary meanwhile.
 """
 
 import contextlib
@@ -61,7 +61,7 @@ from gridagent.train.transport.encrypted import PeerGoneError, SealedError
 from gridagent.train.transport.fault_injection import Damage, of_environment
 from gridagent.train.transport.transfer import TransferError, TransferReport
 
-#: A channel that ends is told so much later than its end: by then whoever ended it has said why.
+#: Delay before a closed channel is reported, so that the side that closed it can report the cause first.
 _SYMPTOM_S = 0.5
 
 
@@ -74,7 +74,7 @@ class Ending(Protocol):
 
 
 class Driver:
-    """One hand-over in this process."""
+    """One handover in this process."""
 
     def __init__(
         self,
@@ -93,10 +93,10 @@ class Driver:
         self._expires_s = time.monotonic() + ttl_s
         self._events: queue.Queue[tuple[str, Any]] = queue.Queue()
         self._member: Member | None = None
-        self._deputies: dict[str, Member] = {}  #: party -> the machine of a dead rank that we speak for
+        self._deputies: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
         self._adopters = {member.adopts: member.rank for member in members if member.adopts >= 0}
         self._state_source: StateSource | None = None
-        self._boundary = -1  #: where all stand, if the job stands in a spoilt step
+        self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
         self._chair: Chair | None = None
         self._channels = Channels(handover, members, self._expires_s, self._heard, self._lost)
         self._next = NextEpoch()
@@ -113,18 +113,18 @@ class Driver:
     # --------------------------------------------------------------------------------- preparation
 
     def open_chair(self) -> wire.ChairOffer:
-        """Listens for the members and hosts the next epoch's store."""
+        """As coordinator, listen for the members and host the next generation's store."""
         folder = os.environ.get("GRIDAGENT_HANDOVERS") or "."
         self._records = RecordFile(folder, self.handover)
         self._channels.listen()
         return self._next.host()
 
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
-        """Another member wants a channel to us."""
+        """Answer another member's key exchange."""
         return self._channels.meet(request)
 
     def join(self, order: wire.HandoverJoin) -> wire.Joined:
-        """Meets the chair (a source also its target) and builds the next epoch's groups. Blocks."""
+        """Connect to the coordinator (a source also to its target) and build the next groups. Blocks."""
         members = tuple(Party(m.role, m.rank) for m in order.members)
         plan = Plan(
             self.handover, self._epoch_from, members,
@@ -142,8 +142,8 @@ class Driver:
         if order.me.session != order.chair.session:
             self._channels.call(link, order.chair, "star", order.me)
             self._next.reach(order.store)
-        for deputy in deputies(order.me, order.members):
-            self._become_deputy(order, plan, deputy)
+        for dead_source in deputies(order.me, order.members):
+            self._become_deputy(order, plan, dead_source)
         store = self._next.store(order.epoch_to)
         if order.standing and me.role == "target":
             tell_shadow(self._runtime, self._parts.shadows.follower, store)
@@ -165,7 +165,7 @@ class Driver:
         return self._state_source.found
 
     def _become_deputy(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
-        """This process also speaks for a rank that died: over a channel of its own, as any source does."""
+        """Also act as the source for a dead rank, over separate channels like any other source."""
         party = Party(me.role, me.rank)
         assert CONTEXT.link is not None
         self._deputies[party.id] = Member(plan, party)
@@ -174,7 +174,7 @@ class Driver:
         self._channels.call(CONTEXT.link, _target_of(me.rank, order.members), "state", me)
 
     def _trouble(self) -> str:
-        """Why the join cannot come to its end."""
+        """Return why the join cannot complete, or ""."""
         if not self.live or time.monotonic() > self._expires_s:
             return "it was dropped meanwhile"
         return f"{', '.join(self._gone)} left it" if self._gone else ""
@@ -182,7 +182,7 @@ class Driver:
     # --------------------------------------------------------------------------------------- events
 
     def post(self, machine: str, event: Any) -> None:
-        """Queues an event for "member", "chair", or a party that we speak for."""
+        """Queue an event for "member", "chair" (the coordinator), or a dead party that we act for."""
         self._events.put((machine, event))
 
     def reached(self, step: int) -> None:
@@ -190,14 +190,14 @@ class Driver:
             self.post(
                 "member", Refuse("process groups were made or destroyed after the hand-over was prepared")
             )
-        leaves = self._member is not None and self._member.me.role == "source"
-        if leaves and not self._parts.attempts.void and (why := self._parts.script.objection(step)):
+        is_source = self._member is not None and self._member.me.role == "source"
+        if is_source and not self._parts.attempts.void and (why := self._parts.script.objection(step)):
             self.post("member", Refuse(why))
         for name in ("member", *self._deputies):
             self.post(name, ReachedBoundary(step))
 
     def cut(self, order: wire.HandoverCut) -> wire.CutReport:
-        """Chair: runs the transaction to its end and reports. Blocks, within the deadlines."""
+        """As coordinator, run the cutover to its end and return the report. Blocks, within the deadlines."""
         if self._member is None or self._records is None:
             raise HandoverError(
                 f"hand-over {self.handover}: this process is not its chair, or has not joined"
@@ -209,12 +209,12 @@ class Driver:
                 order.arm_deadline_s, order.cut_deadline_s, order.resume_deadline_s, order.lead_steps,
             )  # fmt: skip
             others = len(plan.members) - 1 - len(self._deputies)
-            if (came := self._channels.wait_star(others, order.arm_deadline_s)) < others:
-                raise HandoverError(f"only {came} of {others} members reached the chair")
+            if (connected := self._channels.wait_star(others, order.arm_deadline_s)) < others:
+                raise HandoverError(f"only {connected} of {others} members reached the chair")
             self._chair = Chair(plan)
             now = self._boundary - plan.lead_steps if self._boundary >= 0 else self._runtime.step
             self.post("chair", Start(now))
-            for party in self._gone:  # before there was a chair to hear it
+            for party in self._gone:  # lost before the coordinator's machine existed
                 self.post("chair", Lost(party))
         bound_s = order.arm_deadline_s + order.cut_deadline_s + 2 * order.resume_deadline_s
         if not self._done.wait(bound_s):
@@ -223,7 +223,7 @@ class Driver:
         return self._log.report(self.handover, self._report, self._session_of)
 
     def cancel(self, reason: str) -> None:
-        """Drops the hand-over before it is decided; afterwards nothing happens."""
+        """Cancel the handover. Has no effect once the outcome is decided."""
         member = self._member
         if self._chair is not None:
             self.post("chair", Cancel(reason))
@@ -248,7 +248,7 @@ class Driver:
         self.post(self._at(party), Lost(party))
 
     def _at(self, channel: str) -> str:
-        """The machine that hears what comes over a channel: our own ones to the chair, else the chair."""
+        """Return the machine that receives from `channel`: the member that opened it, or the coordinator."""
         return "member" if channel == CHAIR else channel if channel in self._deputies else "chair"
 
     def _run(self) -> None:
@@ -269,8 +269,8 @@ class Driver:
         return self._chair is None and (self._member is None or self._member.phase == Phase.IDLE)
 
     def _due_s(self) -> float:
-        everybody = (self._member, *self._deputies.values(), self._chair)
-        machines = [machine for machine in everybody if machine is not None]
+        candidates = (self._member, *self._deputies.values(), self._chair)
+        machines = [machine for machine in candidates if machine is not None]
         dues = [due_s for machine in machines if (due_s := machine.deadline()) is not None]
         return min(dues) if dues else self._expires_s if self._idle() else time.monotonic() + 1.0
 
@@ -291,8 +291,8 @@ class Driver:
             return
         phase = machine.phase
         if isinstance(machine, Member) and isinstance(event, Received):
-            # The order matters: first the flag, so that a thread that ends its step from here on
-            # comes to the lock; then, under the lock, the step that it is in.
+            # The order matters: set the flag first, so that a thread that ends its step from now on
+            # takes the lock. Then read its step under the lock.
             self._runtime.attention = True
             with self._runtime.lock:
                 effects = machine.on(Received(event.msg, CHAIR, self._begun()), time.monotonic())
@@ -300,7 +300,7 @@ class Driver:
                     if isinstance(effect, StopAt):
                         self._runtime.stop_at = effect.boundary
             if self._boundary >= 0 and self._runtime.standing and self._runtime.step == self._runtime.stop_at:
-                self.post(name, ReachedBoundary(self._runtime.step))  # it stood there before it was told to
+                self.post(name, ReachedBoundary(self._runtime.step))  # it was blocked there already
         else:
             effects = machine.on(event, time.monotonic())
         if machine.phase != phase:
@@ -311,10 +311,10 @@ class Driver:
     def _begun(self) -> int:
         if not self._runtime.is_owner:
             return -1
-        return self._runtime.step - 1 if self._boundary >= 0 else self._runtime.step  # a spoilt step is none
+        return self._runtime.step - 1 if self._boundary >= 0 else self._runtime.step  # aborted: not begun
 
     def _entered(self, name: str, phase: Phase) -> None:
-        """A machine changed its phase: noted for the report, the agent's spool and the crash matrix."""
+        """Record a machine's new phase for the report, the agent's spool and the crash matrix."""
         now_s = self._log.entered(name, phase)
         party = {"chair": CHAIR, "member": self._me}.get(name, name)
         if CONTEXT.link is not None:
@@ -340,7 +340,7 @@ class Driver:
                 self._report = report
                 self._done.set()
             case Freeze() | ContinueOld() | ContinueReturned() if name in self._deputies:
-                pass  # a matter of processes that are the rank; the survivor in this one is told as well
+                pass  # a dead rank has no process; the survivor in this one gets its own effects
             case Freeze():
                 self._freeze()
             case Discard():
@@ -351,7 +351,7 @@ class Driver:
                 self._steer(name, effect)
 
     def _steer(self, name: str, effect: Effect) -> None:
-        """Effects that the training thread carries out."""
+        """Pass an effect on to the training thread."""
         runtime = self._runtime
         match effect:
             case StartCapture():
@@ -373,7 +373,7 @@ class Driver:
         assert self._records is not None
         try:
             self._records.append(to_wire(entry))
-        except OSError as error:  # nobody may be told what is not on disk; see the machine's docstring
+        except OSError as error:  # a decision must be on disk before it is sent; see `protocol.py`
             requeue(self._runtime, f"the record of hand-over {self.handover} cannot be written: {error}")
         self.post("chair", Recorded(entry))
 
@@ -411,7 +411,7 @@ class Driver:
         with contextlib.suppress(SealedError):
             self._channels.send(CHAIR, {"metrics": metrics})
 
-    # The next ones run in the training thread.
+    # The following methods run in the training thread.
 
     def _capture(self, name: str) -> None:
         assert self._member is not None
@@ -421,13 +421,13 @@ class Driver:
             channel = self._channels.state(source.me.rank, source.plan.cut_deadline_s)
             report = self._state_source.give(channel, source.me.rank, source.boundary)
         except SealedError:
-            # The target has closed the channel, or is gone. It says what it found, or the chair misses it:
-            # this end knows only the symptom, and must not be heard before the cause.
+            # The target closed the channel or died. It reports the cause, or the coordinator notices its
+            # loss. This end knows only the symptom, which must not be reported before the cause.
             self._channels.close_state()
             return
         except Exception as error:  # any defect here aborts the swap; training must not notice
             self.post(name, CaptureFailed(f"capture: {error}"))
-            self._channels.close_state()  # after it: the target would tell of this end's silence first
+            self._channels.close_state()  # only now, or the target would report the closed channel first
             return
         self._tell_metrics(name, report)
         self.post(name, CaptureDone(json.dumps(report.digests, sort_keys=True)))
@@ -437,13 +437,13 @@ class Driver:
         assert self._state_source is not None
         runtime, plan = self._runtime, self._member.plan
         try:
-            # It is told to restore before the source has come to the boundary.
+            # The restore starts before the source has reached the boundary.
             channel = self._channels.state(runtime.rank, plan.arm_deadline_s + plan.cut_deadline_s)
             report = self._state_source.take(channel, self._member.boundary)
         except TransferError as error:
             self._drop_transfer(tuple(error.found))
             return
-        except PeerGoneError as error:  # a symptom: whoever knows the cause is heard first
+        except PeerGoneError as error:  # only a symptom: let the cause be reported first
             threading.Timer(_SYMPTOM_S, self._drop_transfer, ((f"restore: {error}",),)).start()
             return
         except Exception as error:  # also what the script's own loader raises: it aborts the swap
@@ -469,7 +469,7 @@ class Driver:
         self._runtime.own(epoch)
 
     def _return(self, epoch: int) -> None:
-        """The old members go on, over the old groups, as a new epoch."""
+        """Continue with the old members and the old groups, as a new generation."""
         self._next.turn_back()
         self._parts.sharing.shrink({}, -1)
         self._runtime.frozen = False
@@ -478,7 +478,7 @@ class Driver:
     # ------------------------------------------------------------------------------------ the end
 
     def drop(self) -> None:
-        """Forgets what was prepared; training goes on as if nothing had been."""
+        """Discard what was prepared. Training continues unaffected."""
         self._close()
         self._next.forget()
         if self._state_source and self._state_source.heir and self._idle():

@@ -1,4 +1,4 @@
-"""Phases, events and effects of the hand-over's two machines (`protocol.py`)."""
+"""Phases, events and effects of the handover's two state machines (`protocol.py`)."""
 
 from dataclasses import dataclass
 from enum import IntEnum
@@ -6,26 +6,26 @@ from typing import Final, TypeAlias
 
 from gridagent.train.handover.messages import Entry, Message, Report
 
-CHAIR: Final = "chair"  #: address of the chair's machine; members are addressed by their party id
+CHAIR: Final = "chair"  #: address of the coordinator's machine; members are addressed by their party id
 
 
 class Phase(IntEnum):
-    """Where a machine stands. The numbers are part of journals and of the crash matrix: never renumber."""
+    """A machine's phase. The numbers are part of journals and of the crash matrix: never renumber."""
 
-    IDLE = 0  #: nothing said yet
-    ARMED = 1  #: chair: waits for votes. member: has voted; stops before S
-    STANDING = 2  #: member: at S without having heard Go; may still leave
+    IDLE = 0  #: no message yet
+    ARMED = 1  #: coordinator: waits for votes. member: has voted; stops before S
+    STANDING = 2  #: member: blocked at S and has not received Go; may still leave
     GO = 3  #: all armed. member: on its way to S. target: restores
-    PREPARED = 4  #: member: said AtBoundary (target: Restored). chair: every rank stands at S
-    DECIDED = 5  #: chair: the outcome record is being written
+    PREPARED = 4  #: member: sent AtBoundary (target: Restored). coordinator: every rank is blocked at S
+    DECIDED = 5  #: coordinator: the outcome record is being written
     COMMITTED = 6  #: the commit record is durable; e+1 gathers, sources are frozen
     READY = 7  #: member: gathered in e+1, waits for Run
-    ENDING = 8  #: chair: the ending record is being written
+    ENDING = 8  #: coordinator: the ending record is being written
     RUNNING = 9  #: final: e+1 trains (a source stays frozen until it is released)
     ABORTED = 10  #: final: e trains on at S
     RETURNED = 11  #: final: e+2, the old members, trains on at S
-    DEAD = 12  #: final: nobody can go on; the process ends so that its scheduler requeues it
-    LEFT = 13  #: final, member only: went on alone in e (target: dropped its state) before it was bound
+    DEAD = 12  #: final: training cannot continue; the process exits so that its scheduler requeues it
+    LEFT = 13  #: final, member only: continued alone in e (target: dropped its state) before it was bound
 
 
 # --------------------------------------------------------------------------------------------------
@@ -34,16 +34,16 @@ class Phase(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Chair: begin. `step_now`: the step that the chair's training thread is in or about to begin."""
+    """Coordinator: begin. `step_now` is the step that its training thread is in or about to begin."""
 
     step_now: int
 
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """A message came in: at the chair from `party`, at a member from the chair.
+    """A message arrived: at the coordinator from `party`, at a member from the coordinator.
 
-    `begun` (members with a rank): the last step that the training thread was let into. The driver must
+    `begun` (members with a rank): the last step that the training thread has entered. The driver must
     read it, deliver this event and carry out `StopAt` under the lock that the thread takes at a boundary.
     """
 
@@ -54,21 +54,21 @@ class Received:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """The channel broke or the process behind it died: `party` at the chair, the chair at a member."""
+    """A channel broke or its process died: `party` at the coordinator, the coordinator at a member."""
 
     party: str = CHAIR
 
 
 @dataclass(frozen=True, slots=True)
 class Recorded:
-    """Chair: `entry` is durable. A write that fails is never reported: the chair's process must end."""
+    """Coordinator: `entry` is durable. A failed write is never reported: the process must exit."""
 
     entry: Entry
 
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """Chair: the operator wants an abort. Ignored once an outcome was decided."""
+    """Coordinator: the operator requests an abort. Ignored once an outcome was decided."""
 
     reason: str
 
@@ -115,19 +115,19 @@ class RestoreFailed:
 
 @dataclass(frozen=True, slots=True)
 class GatherDone:
-    """Member of e+1: all answered over the new groups, and with the same (epoch, S, digests)."""
+    """Member of e+1: all answered over the new groups, with the same (generation, S)."""
 
 
 @dataclass(frozen=True, slots=True)
 class GatherFailed:
-    """Member of e+1: the gather broke, or somebody answered otherwise."""
+    """Member of e+1: the gather failed, or a member answered differently."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Member: its process is in no state for a hand-over (groups changed, collectives in flight)."""
+    """Member: its process cannot take part in a handover (groups changed, collectives in flight)."""
 
     why: str
 
@@ -154,7 +154,7 @@ MemberEvent: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Send `msg` to `party`; a member only ever sends to the chair. To a lost party: nothing happens."""
+    """Send `msg` to `party`; a member sends only to the coordinator. A no-op for a lost party."""
 
     msg: Message
     party: str = CHAIR
@@ -162,14 +162,14 @@ class Send:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Chair: append `entry` and flush it to disk, then deliver `Recorded(entry)`."""
+    """Coordinator: append `entry` and flush it to disk, then deliver `Recorded(entry)`."""
 
     entry: Entry
 
 
 @dataclass(frozen=True, slots=True)
 class Finished:
-    """Chair: the hand-over has ended; all messages were handed out before this."""
+    """Coordinator: the handover has ended. All `Send` effects come before this one."""
 
     report: Report
 
@@ -193,28 +193,28 @@ class StartRestore:
 
 @dataclass(frozen=True, slots=True)
 class StartGather:
-    """Gather (epoch, S, digests) over the groups of `epoch`; e's groups stay until ContinueNew."""
+    """Gather (generation, S) over the groups of `epoch`; e's groups stay until ContinueNew."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class ContinueOld:
-    """Lift the stop: `boundary` and all later steps are done in epoch e."""
+    """Cancel the stop: `boundary` and all later steps run in generation e."""
 
     boundary: int
 
 
 @dataclass(frozen=True, slots=True)
 class ContinueNew:
-    """Do the boundary step in e+1; e's groups may go."""
+    """Run the boundary step in e+1; e's groups may be released."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class ContinueReturned:
-    """Do the boundary step in e+2: the old members over e's groups."""
+    """Run the boundary step in e+2: the old members over e's groups."""
 
     epoch: int
 

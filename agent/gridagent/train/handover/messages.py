@@ -1,7 +1,7 @@
-"""What chair and members of a hand-over say to each other, and what the chair writes down.
+"""Messages between the coordinator and the members of a handover, and the coordinator's records.
 
 Messages and records are frozen data; `to_wire` and `from_wire` turn them into JSON-ready dicts and
-back. Who says what when is the matter of `protocol.py`.
+back. `protocol.py` decides who sends what and when.
 """
 
 from collections.abc import Callable, Iterable
@@ -12,18 +12,18 @@ from typing import Any, Final, TypeAlias
 SURVIVOR: Final = "survivor"
 SOURCE: Final = "source"
 TARGET: Final = "target"
-NO_EPOCH: Final = -1  #: epoch of a report when nobody can train on
+NO_EPOCH: Final = -1  #: a report's generation when training cannot continue
 
 Owners: TypeAlias = tuple[tuple[int, str], ...]  # (rank, party id) of every moved rank, by rank
 
 
 class TransactionError(Exception):
-    """A plan, message or record that makes no sense, or a party that is not in the plan."""
+    """An invalid plan, message or record, or a party that is not in the plan."""
 
 
 @dataclass(frozen=True, slots=True)
 class Party:
-    """One process of a hand-over."""
+    """One process of a handover."""
 
     role: str
     rank: int
@@ -36,7 +36,7 @@ class Party:
 
 @dataclass(frozen=True)
 class Plan:
-    """What is handed over, by whom, and the bounds (meaning: `wire.HandoverCut`). Raises TransactionError."""
+    """The members and deadlines of a handover (see `wire.HandoverCut`). Raises `TransactionError`."""
 
     handover: str
     epoch_from: int
@@ -64,53 +64,53 @@ class Plan:
         return {p.id: p.role for p in self.members}
 
     def ids(self, *roles: str) -> frozenset[str]:
-        """Party ids that have one of `roles`."""
+        """Return the ids of the parties that have one of `roles`."""
         return frozenset(i for i, role in self.roles.items() if role in roles)
 
     @cached_property
     def old(self) -> frozenset[str]:
-        """Members of epoch e (and of e+2 after Return)."""
+        """Members of generation e (and of e+2 after Return)."""
         return self.ids(SURVIVOR, SOURCE)
 
     @cached_property
     def new(self) -> frozenset[str]:
-        """Members of epoch e+1."""
+        """Members of generation e+1."""
         return self.ids(SURVIVOR, TARGET)
 
     def owners(self, role: str) -> Owners:
-        """Owner record that gives every moved rank to its `role` (source or target)."""
+        """Return the owner record that gives every moved rank to its `role` (source or target)."""
         return tuple((rank, Party(role, rank).id) for rank in self._ranks(SOURCE))
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """Base of all messages; those of another hand-over are ignored."""
+    """Base of all messages. Those of another handover are ignored."""
 
     handover: str
 
 
 @dataclass(frozen=True, slots=True)
 class Arm(Message):
-    """Chair: stop before step `boundary`, and say whether that is still possible."""
+    """Coordinator: stop before step `boundary`, and reply whether that is still possible."""
 
-    boundary: int  #: S: steps < S in epoch e, steps >= S in e+1
+    boundary: int  #: S: steps < S run in generation e, steps >= S in e+1
 
 
 @dataclass(frozen=True, slots=True)
 class Go(Message):
-    """Chair: all have armed. Stand at S, then say AtBoundary."""
+    """Coordinator: all have armed. Block at S, then send AtBoundary."""
 
 
 @dataclass(frozen=True, slots=True)
 class Abort(Message):
-    """Chair: nothing changes hands; go on in epoch e."""
+    """Coordinator: no rank moves; continue in generation e."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Commit(Message):
-    """Chair: the owner record is durable; the sources have given their ranks away."""
+    """Coordinator: the owner record is durable; the sources have given their ranks away."""
 
     epoch: int  #: e+1
     owners: Owners
@@ -118,38 +118,38 @@ class Commit(Message):
 
 @dataclass(frozen=True, slots=True)
 class Run(Message):
-    """Chair: all have gathered; do step S in e+1."""
+    """Coordinator: all have gathered; run step S in e+1."""
 
 
 @dataclass(frozen=True, slots=True)
 class Return(Message):
-    """Chair: back to the old members, as epoch e+2; nobody has stepped."""
+    """Coordinator: go back to the old members, as generation e+2; no rank has run step S."""
 
     epoch: int  #: e+2
 
 
 @dataclass(frozen=True, slots=True)
 class Dead(Message):
-    """Committed, but a rank has nobody left to train it: end, so that the scheduler requeues the job."""
+    """Committed, but a rank has no process left: exit, so that the scheduler requeues the job."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
 class Armed(Message):
-    """Member: the stop before S stands (a target: ready to restore)."""
+    """Member: it will stop before S (a target: it is ready to restore)."""
 
 
 @dataclass(frozen=True, slots=True)
 class TooLate(Message):
-    """The member objects: it has begun S, has left, or its process is in no state for a hand-over."""
+    """The member refuses: it has begun S, has left, or its process cannot take part in a handover."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class AtBoundary(Message):
-    """Member: stands before step `boundary` and is bound to the chair's word from here on."""
+    """Member: it is blocked before step `boundary`, and bound by the coordinator's decision from now on."""
 
     boundary: int
 
@@ -170,7 +170,7 @@ class Restored(Message):
 
 @dataclass(frozen=True, slots=True)
 class Failed(Message):
-    """Source or target: the state did not get across whole."""
+    """Source or target: the state was not transferred intact."""
 
     found: tuple[str, ...]  #: what capture or verification found, one line each
 
@@ -191,17 +191,17 @@ class NotReady(Message):
 
 @dataclass(frozen=True, slots=True)
 class Entry(Message):
-    """One durable record of the chair. The first of each slot counts: abort|commit, then run|return|dead."""
+    """A coordinator's durable record. The first of each slot counts: abort|commit, then run|return|dead."""
 
     kind: str
-    epoch: int  #: the epoch that trains on by this record
+    epoch: int  #: the generation that continues training according to this record
     boundary: int
     reason: str
     found: tuple[str, ...]
     owners: Owners
 
 
-_SPEAKS: Final[dict[type[Message], tuple[str, ...]]] = {  # who may say what to the chair
+_SPEAKS: Final[dict[type[Message], tuple[str, ...]]] = {  # the roles that may send it to the coordinator
     Armed: (SURVIVOR, SOURCE, TARGET),
     TooLate: (SURVIVOR, SOURCE, TARGET),
     AtBoundary: (SURVIVOR, SOURCE),
@@ -217,7 +217,7 @@ _KINDS: Final[dict[str, type[Message]]] = {
 
 
 def speakers(msg: Message) -> tuple[str, ...]:
-    """Roles of the members that may say `msg` to the chair."""
+    """Return the roles that may send `msg` to the coordinator."""
     return _SPEAKS.get(type(msg), ())
 
 
@@ -254,7 +254,7 @@ _READ: Final[dict[Any, Callable[[Any], Any]]] = {
 
 
 def to_wire(msg: Message) -> dict[str, Any]:
-    """A message or record as a JSON-ready dict: its fields and "type"."""
+    """Return a message or record as a JSON-ready dict: its fields and "type"."""
     wire: dict[str, Any] = {"type": type(msg).__name__}
     for field in fields(msg):
         value = getattr(msg, field.name)
@@ -265,7 +265,7 @@ def to_wire(msg: Message) -> dict[str, Any]:
 
 
 def from_wire(wire: Any) -> Message:
-    """The message or record that `to_wire` wrote. Raises TransactionError on anything else."""
+    """Parse a message or record that `to_wire` wrote. Raises `TransactionError` on anything else."""
     kind = _KINDS.get(str(wire.get("type"))) if isinstance(wire, dict) else None
     if kind is None:
         raise TransactionError("hand-over message of unknown type: the peer speaks another version")
@@ -284,22 +284,22 @@ def from_wire(wire: Any) -> Message:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """How a hand-over ended."""
+    """How a handover ended."""
 
     outcome: str  #: "commit", "abort", "returned" or "dead"
-    epoch: int  #: the epoch that trains on; NO_EPOCH when dead
+    epoch: int  #: the generation that continues training; NO_EPOCH when dead
     boundary: int  #: S, -1 if none was set
-    reason: str = ""  #: why not commit
+    reason: str = ""  #: why the outcome is not "commit"
     found: tuple[str, ...] = ()
     owners: Owners = ()  #: who owns the moved ranks now
 
 
 def fold_records(entries: Iterable[Entry], epoch_from: int) -> Report:
-    """What the chair's records alone say; the first of each slot counts.
+    """Derive the outcome from the coordinator's records alone. The first record of each slot counts.
 
-    No record: nobody was ever told to commit, so epoch e is the only one. A commit without an ending:
-    nobody was told Run, so no step >= S was done in any epoch and the job starts from its checkpoint.
-    Raises TransactionError when an ending stands without a commit.
+    With no record, Commit was never sent, so e is the only generation. With a commit but no ending, Run
+    was never sent, so no step >= S ran in any generation and the job restarts from its checkpoint.
+    Raises `TransactionError` for an ending without a commit.
     """
     outcome: Entry | None = None
     ending: Entry | None = None

@@ -14,7 +14,7 @@ from gridagent.train.step.shrink import Shares
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Whatever holds some of the rank's state, or may object to its move."""
+    """Everything that holds some of the rank's state or may refuse its move."""
 
     runtime: Runtime
     feeds: Feeds

@@ -1,22 +1,21 @@
-"""The hand-over of ranks as a pure state machine: events and the time in, effects out.
+"""The handover of ranks as a pure state machine: events and the time in, effects out.
 
-Nothing here reads a clock, touches a file or a socket, or starts a thread; `requests.py` carries out
-what these machines say. Two machines: one `Chair` (the arbiter, in the process of one survivor) and
-one `Member` in every process of the hand-over, the chair's process included. Their words are in
-`events.py` (phases, events, effects) and
-`messages.py` (plan, messages, records).
+Nothing here reads a clock, touches a file or a socket, or starts a thread; `driver.py` carries out the
+effects. There are two machines: one coordinator (`Chair`, in the process of one survivor), and one
+`Member` in every process of the handover, the coordinator's included. `events.py` defines their phases,
+events and effects, and `messages.py` the plan, messages and records.
 
 The rules:
 
 * All must have armed before Go, and Go and Abort exclude each other.
-* A member that has said AtBoundary is *prepared*: only the chair's word lets it train again.
-  Before that it may leave (go on alone in the old epoch), and after leaving it never says AtBoundary.
+* A member that has sent AtBoundary is *prepared*: only the coordinator's decision lets it train again.
+  Before that it may leave (continue alone in the old generation), and then never sends AtBoundary.
 * Outcome (abort or commit) and, after a commit, ending (run, return or dead) are write-once records
-  that are durable before anybody is told.
-* After Commit a source trains again only in epoch e+2 (Return).
+  that are durable before any member is notified.
+* After Commit a source trains again only in generation e+2 (Return).
 
-A member's hard deadlines are the chair's own bound plus one `resume_deadline_s` of slack, so a member
-ends itself only if its chair is gone or stalled. Every attribute of a machine is immutable: a shallow
+A member's hard deadlines are the coordinator's plus one `resume_deadline_s` of slack, so a member exits on
+its own only if its coordinator is gone or stalled. Every attribute of a machine is immutable: a shallow
 copy is a snapshot (tests/support/protocol/model.py explores all interleavings that way).
 """
 
@@ -82,17 +81,17 @@ from gridagent.train.handover.messages import (
 )
 
 # --------------------------------------------------------------------------------------------------
-# The chair
+# The coordinator
 
 
 class Chair:
-    """The arbiter of one hand-over. All times are seconds of one monotonic clock, given with each event."""
+    """The coordinator of one handover. Times are seconds on one monotonic clock, passed with each event."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.phase = Phase.IDLE
         self.boundary = -1
-        self.reason = ""  # the first trouble, which is why there is no commit or no run
+        self.reason = ""  # the first failure, which prevented the commit or the run
         self.found: tuple[str, ...] = ()
         self._armed: frozenset[str] = frozenset()
         self._standing: frozenset[str] = frozenset()
@@ -106,11 +105,11 @@ class Chair:
         self._cut_due_s: float | None = None
 
     def deadline(self) -> float | None:
-        """When Tick must be delivered next; None: nothing to wait for."""
+        """Return when the next Tick is due, or None if there is no deadline."""
         return self._due_s
 
     def on(self, event: ChairEvent, now_s: float) -> list[Effect]:
-        """Take one event. Raises TransactionError for a party that is not in the plan."""
+        """Handle one event. Raises `TransactionError` for a party that is not in the plan."""
         if isinstance(event, Received | Lost) and event.party not in self.plan.roles:
             raise TransactionError(f"hand-over {self.plan.handover}: no party {event.party!r}")
         if self.phase >= Phase.RUNNING:
@@ -184,9 +183,9 @@ class Chair:
     def _compare(self) -> list[Effect]:
         captured, restored = self._captured, self._restored
         ranks = {rank for rank, _ in captured} & {rank for rank, _ in restored}
-        spoilt = sorted(ranks & {rank for rank, _ in captured ^ restored})
-        if spoilt:
-            found = tuple(f"rank {rank}: restored state differs from the captured one" for rank in spoilt)
+        mismatched = sorted(ranks & {rank for rank, _ in captured ^ restored})
+        if mismatched:
+            found = tuple(f"rank {rank}: restored state differs from the captured one" for rank in mismatched)
             return self._trouble(found[0], found)
         moved = {rank for rank, _ in self.plan.owners(TARGET)}
         return self._write("commit") if ranks == moved else []
@@ -194,15 +193,15 @@ class Chair:
     def _lose(self, party: str) -> list[Effect]:
         self._lost |= {party}
         if self.plan.roles[party] == SOURCE and (self.phase >= Phase.DECIDED or self._gave(party)):
-            return []  # its rank is given away: what is lost is only the way back
+            return []  # its rank is given away: only the rollback is no longer possible
         return self._trouble(f"{party} is gone")
 
     def _gave(self, party: str) -> bool:
-        """Has this source captured it all? Then its death stops nothing: the target has it, or fails."""
+        """Return whether this source has sent all its state. If so, its death does not stop the handover."""
         return any(f"{SOURCE}:{rank}" == party for rank, _ in self._captured)
 
     def _trouble(self, why: str, found: tuple[str, ...] = ()) -> list[Effect]:
-        """Anything that stands in the way: before the outcome it aborts, after a commit it returns."""
+        """Handle a failure: abort before the outcome is decided, roll back (Return) after a commit."""
         if self._writing is not None and self._writing.kind != "commit":
             return []
         if not self.reason:
@@ -261,7 +260,7 @@ class Chair:
 
 
 class Member:
-    """One process of a hand-over. Once its phase is final it takes no event any more."""
+    """One process of a handover. It ignores all events once its phase is final."""
 
     def __init__(self, plan: Plan, me: Party) -> None:
         if plan.roles.get(me.id) != me.role:
@@ -271,15 +270,15 @@ class Member:
         self.phase = Phase.IDLE
         self.boundary = -1
         self._moved = False  # source: captured, target: restored (or failed to)
-        self._alone = False  # the channel to the chair is gone
+        self._alone = False  # the channel to the coordinator is gone
         self._due_s: float | None = None
 
     def deadline(self) -> float | None:
-        """When Tick must be delivered next; None: nothing to wait for."""
+        """Return when the next Tick is due, or None if there is no deadline."""
         return self._due_s
 
     def on(self, event: MemberEvent, now_s: float) -> list[Effect]:
-        """Take one event."""
+        """Handle one event."""
         if self.phase >= Phase.RUNNING:
             return []
         match event:
@@ -346,13 +345,13 @@ class Member:
         return [armed] if self.me.role == TARGET else [StopAt(boundary), armed]
 
     def _go(self, now_s: float) -> list[Effect]:
-        standing = self.phase == Phase.STANDING
+        blocked = self.phase == Phase.STANDING
         self.phase = Phase.GO
         if self.me.role == TARGET:
             plan = self.plan
             self._due_s = now_s + plan.arm_deadline_s + plan.cut_deadline_s + plan.resume_deadline_s
             return [StartRestore()]
-        return self._prepare(now_s) if standing else []
+        return self._prepare(now_s) if blocked else []
 
     def _reached(self, step: int, now_s: float) -> list[Effect]:
         if self.phase not in (Phase.ARMED, Phase.GO) or step < self.boundary:
@@ -365,11 +364,11 @@ class Member:
         return []
 
     def _prepare(self, now_s: float) -> list[Effect]:
-        """From here on only the chair's word lets this process train again."""
+        """Enter PREPARED. From now on only the coordinator's decision lets this process train again."""
         self.phase = Phase.PREPARED
         self._due_s = now_s + self.plan.cut_deadline_s + self.plan.resume_deadline_s
-        standing = Send(AtBoundary(self.plan.handover, self.boundary))
-        return [standing, StartCapture()] if self.me.role == SOURCE else [standing]
+        at_boundary = Send(AtBoundary(self.plan.handover, self.boundary))
+        return [at_boundary, StartCapture()] if self.me.role == SOURCE else [at_boundary]
 
     def _state_moved(self, event: MemberEvent) -> list[Effect]:
         expected = Phase.GO if self.me.role == TARGET else Phase.PREPARED
@@ -390,7 +389,7 @@ class Member:
         raise TransactionError(f"hand-over {handover}: {event!r} at {self.me.id}")
 
     def _bound(self) -> bool:
-        """Is it only the chair that may let this process go on? A target owns nothing before Commit."""
+        """Return whether only the coordinator can unblock this member. Targets own nothing before Commit."""
         return self.phase >= (Phase.COMMITTED if self.me.role == TARGET else Phase.PREPARED)
 
     def _lose_chair(self) -> list[Effect]:
@@ -408,8 +407,8 @@ class Member:
     def _late(self) -> list[Effect]:
         if not self._bound():
             return self._leave(f"deadline passed in phase {self.phase.name}")
-        heard = "the channel to the chair is gone" if self._alone else "the chair said nothing"
-        why = f"{heard} and the hard deadline of phase {self.phase.name} passed"
+        cause = "the channel to the chair is gone" if self._alone else "the chair said nothing"
+        why = f"{cause} and the hard deadline of phase {self.phase.name} passed"
         self._final(Phase.DEAD)
         return [Die(why)]
 

@@ -1,8 +1,8 @@
-"""The chair's records of one hand-over: a small file whose space is taken before anything starts.
+"""The coordinator's records of one handover, in a small preallocated file.
 
-Decision and owner must be on disk before anybody is told. A disk that fills up in the middle of a
-pause must not stand in the way, so the space is allocated when the hand-over is opened; a disk that
-is full then refuses the hand-over.
+The decision and the owners must be on disk before any member is notified. A disk that fills up during
+the pause must not prevent that, so the space is allocated when the handover is opened. If the disk is
+full then, the handover is refused.
 """
 
 import json
@@ -18,7 +18,7 @@ _SPACE_BYTES = 64 << 10
 class RecordFile:
     """`FOLDER/HANDOVER.jsonl`: lines of JSON, then zeros up to its fixed size.
 
-    Raises `OSError` that names the file, of which nothing is left then.
+    Raises `OSError` with the file's name, and leaves no file behind in that case.
     """
 
     def __init__(self, folder: str | Path, handover: str) -> None:
@@ -37,7 +37,7 @@ class RecordFile:
         sync_folder(path.parent)
 
     def append(self, record: dict[str, Any]) -> None:
-        """Writes one record and flushes it to disk. Raises `OSError`."""
+        """Write one record and flush it to disk. Raises `OSError`."""
         line = json.dumps(record, sort_keys=True).encode() + b"\n"
         if self._offset + len(line) >= _SPACE_BYTES:
             raise OSError("a hand-over's records outgrew their file")

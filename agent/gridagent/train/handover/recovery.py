@@ -1,11 +1,10 @@
-"""A hand-over in a job that stands: what differs from one in a job that trains.
+"""What a handover does differently in a stalled job.
 
-A rank died, or a connection broke, and all who live are blocked in the aborted step (`step/attempt.py`).
-For a dead rank one of them, the deputy, speaks: it has the rank's parameters and optimizer in its own
-replica and the small rest in its memory (`replication/reconstruct.py`). In the transaction a deputy is the
-source; that it shares a process with a survivor changes nothing there.
-The boundary is the step in which all stand, or
-come to stand here.
+A rank died or a connection broke, and all live ranks are blocked in the aborted step (`step/attempt.py`).
+One of them, the donor replica, acts for a dead rank: it has the rank's parameters and optimizer in its own
+replica, and the remaining small state in memory (`replication/reconstruct.py`). In the protocol the donor is
+an ordinary source, although it shares a process with a survivor. The boundary is the step at which all ranks
+are blocked, once `align` has brought them there.
 """
 
 from collections.abc import Callable
@@ -21,13 +20,13 @@ from gridagent.train.step.attempt import Attempts
 
 
 def deputies(me: wire.Member, members: list[wire.Member]) -> list[wire.Member]:
-    """The sources that this process speaks for, besides what it is itself."""
-    spoken_for = [member for member in members if member.role == "source" and member.session == me.session]
-    return spoken_for if me.role == "survivor" else []
+    """Return the dead sources that this process acts for, besides its own role."""
+    sources = [member for member in members if member.role == "source" and member.session == me.session]
+    return sources if me.role == "survivor" else []
 
 
 def standing_ranks(members: list[wire.Member]) -> list[int]:
-    """The ranks that have a process: survivors, and sources that speak for themselves."""
+    """Return the ranks that have a live process: survivors, and sources that need no donor replica."""
     survivors = {member.session for member in members if member.role == "survivor"}
     return [
         member.rank
@@ -37,31 +36,33 @@ def standing_ranks(members: list[wire.Member]) -> list[int]:
 
 
 def tell_shadow(runtime: Runtime, follower: Follower | None, store: Store) -> None:
-    """A target's part in `align`: its rank may have been the only one to hear that a vote had succeeded."""
+    """Publish the standby's last vote for `align`: its rank may be the only one that saw it succeed."""
     store.set(f"shadow/{runtime.rank}", str(follower.voted if follower else -1))
 
 
 def align(
     runtime: Runtime, attempts: Attempts, store: Store, members: list[wire.Member], trouble: Callable[[], str]
 ) -> int:
-    """All who live come to stand before one step; returns it, once all have said where they are.
+    """Bring all live ranks to the same boundary, and return its step once all have reported theirs.
 
-    Whoever has applied a step had the gradients of all: then all have entered its vote, and those that do
-    not know yet that it succeeded apply it too. Raises `HandoverError` where that does not hold, and as
-    soon as `trouble` returns a reason.
+    A rank that applied a step had the gradients of all ranks. So all have entered that step's vote, and
+    those that did not see it succeed apply the step too. Raises `HandoverError` if that does not hold, and
+    as soon as `trouble` returns a reason.
     """
     ranks = standing_ranks(members)
-    shadows = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
+    standby_keys = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
     if not attempts.void and not runtime.standing:
         raise HandoverError(f"rank {runtime.rank} does not stand: nothing is to be recovered here")
     step, entered = runtime.step, attempts.void and attempts.entered
     store.set(f"stand/{runtime.rank}", f"{step} {int(entered)}")
-    await_keys(store, [*shadows, *(f"stand/{rank}" for rank in ranks)], trouble)
-    told = {rank: store.get(f"stand/{rank}").decode().split() for rank in ranks}
-    boundary = max([*(int(at) for at, _ in told.values()), *(int(store.get(key)) for key in shadows)])
-    behind = {rank: at for rank, (at, entered) in told.items() if int(at) < boundary}
+    await_keys(store, [*standby_keys, *(f"stand/{rank}" for rank in ranks)], trouble)
+    positions = {rank: store.get(f"stand/{rank}").decode().split() for rank in ranks}
+    boundary = max(
+        [*(int(at) for at, _ in positions.values()), *(int(store.get(key)) for key in standby_keys)]
+    )
+    behind = {rank: at for rank, (at, entered) in positions.items() if int(at) < boundary}
     for rank in behind:
-        at, had_entered = told[rank]
+        at, had_entered = positions[rank]
         if int(at) < boundary - 1 or had_entered != "1":
             raise HandoverError(
                 f"rank {rank} stands before step {at} and another one before step {boundary}: no vote can"

@@ -1,4 +1,4 @@
-"""The store of the next epoch: the chair hosts it, a nonce proves it, and the roll is called at it."""
+"""The next generation's store: the coordinator hosts it, a nonce identifies it, and members check in."""
 
 import os
 import time
@@ -15,7 +15,7 @@ _LOOK_S = 0.005
 
 
 def host_store() -> tuple[TCPStore, wire.ChairOffer]:
-    """Hosts a store on a port that the kernel chooses; it ends with its last reference."""
+    """Host a store on a port that the kernel chooses. It closes with its last reference."""
     store = TCPStore(node_address(), 0, is_master=True, wait_for_workers=False)
     nonce = os.urandom(16).hex()
     store.set(_NONCE, nonce)
@@ -23,7 +23,7 @@ def host_store() -> tuple[TCPStore, wire.ChairOffer]:
 
 
 def connect_store(offer: wire.ChairOffer) -> TCPStore:
-    """Raises `HandoverError` if another server answers there, `RuntimeError` if none does."""
+    """Connect to the store. Raises `HandoverError` if another server answers, `RuntimeError` if none does."""
     store = TCPStore(offer.store_host, offer.store_port, is_master=False, wait_for_workers=False)
     if store.get(_NONCE) != offer.nonce.encode():
         raise HandoverError(f"the store at {offer.store_host}:{offer.store_port} is not this hand-over's")
@@ -31,7 +31,7 @@ def connect_store(offer: wire.ChairOffer) -> TCPStore:
 
 
 def call_roll(store: Store, me: str, parties: Iterable[str], trouble: Callable[[], str]) -> None:
-    """Waits until all `parties` are here: to build groups, once begun, cannot be called off.
+    """Check in and wait for all `parties`, because building groups cannot be cancelled once it has begun.
 
     Raises `HandoverError` as soon as `trouble` returns a reason, `RuntimeError` if the store is gone.
     """
@@ -40,7 +40,7 @@ def call_roll(store: Store, me: str, parties: Iterable[str], trouble: Callable[[
 
 
 def await_keys(store: Store, keys: list[str], trouble: Callable[[], str]) -> None:
-    """Waits until all `keys` are set.
+    """Wait until all `keys` are set.
 
     Raises `HandoverError` as soon as `trouble` returns a reason, `RuntimeError` if the store is gone.
     """
@@ -48,4 +48,4 @@ def await_keys(store: Store, keys: list[str], trouble: Callable[[], str]) -> Non
     while not store.check(keys):
         if why := trouble():
             raise HandoverError(why)
-        time.sleep(min(_LOOK_S, (time.monotonic() - began_s) / 4))  # most waits are short, and ranks stand
+        time.sleep(min(_LOOK_S, (time.monotonic() - began_s) / 4))  # most waits are short; ranks are blocked

@@ -1,4 +1,4 @@
-"""What this process's agent may ask of it about hand-overs; each is carried out by a `Driver`."""
+"""Handle the agent's handover commands. A `Driver` runs each handover."""
 
 import codecs
 import threading
@@ -19,14 +19,14 @@ from gridagent.train.handover.parts import Parts
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.transport.encrypted import KeyPair
 
-#: A source hears of the commit within this time after the others run, unless it is not frozen at all.
+#: A source receives Commit within this time after the others resume, or it is not frozen at all.
 _COMMIT_S = 10.0
 
 
 def refuse_other(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
-    """Raises `HandoverError` unless `spare` was specialised for the hand-over that wants it to end.
+    """Raise `HandoverError` unless `spare` was specialised for the handover that wants to retire it.
 
-    A spare has no rank yet while it warms up for one hand-over, and another that lost it must not end it.
+    A spare has no rank while it warms up for one handover, and another that lost it must not retire it.
     """
     handover = str(args.get("handover", ""))
     if spare is None:
@@ -36,14 +36,14 @@ def refuse_other(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
 
 
 class Handovers:
-    """What the agent may ask of this process about hand-overs. At most one is live at a time."""
+    """Handlers of the agent's handover commands. At most one handover is live at a time."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts, self._runtime = parts, parts.runtime
         self._driver: Driver | None = None
-        KeyPair()  # the first time these cost 20 ms: not while a job stands
+        KeyPair()  # the first calls cost 20 ms: make them now, not while a job is stalled
         known_hashes()
-        codecs.lookup("idna")  # what connecting to an address imports
+        codecs.lookup("idna")  # imported on the first connection to an address
         self._changed = threading.Condition()
         self.handlers: dict[str, Callable[[dict[str, Any]], Any]] = {
             "open": self._open,
@@ -59,7 +59,7 @@ class Handovers:
     # Called by the training thread.
 
     def reached(self, step: int) -> None:
-        """The training thread stands before `step`."""
+        """Report that the training thread is blocked before `step`."""
         driver = self._driver
         if driver is None or not driver.live:  # dropped in this very moment
             self._runtime.go_on()
@@ -67,24 +67,24 @@ class Handovers:
             driver.reached(step)
 
     def refuse(self, why: str) -> None:
-        """The process is in no state for a hand-over."""
+        """Report that this process cannot take part in the handover."""
         if self._driver is not None:
             self._driver.post("member", Refuse(why))
 
     # Called by the driver's thread.
 
     def left(self, bound_s: float) -> None:
-        """The new epoch runs, and this process, which gave its rank away, has no way back.
+        """Schedule the exit of a source once the new generation runs and no rollback is possible.
 
-        A controller releases it after the watch. Where none does, it ends by itself after `bound_s`: it
-        holds nothing that anybody needs.
+        The controller releases it after watching the next steps. Otherwise it exits by itself after
+        `bound_s`, since it holds nothing that is still needed.
         """
         timer = threading.Timer(bound_s, self._unreleased, args=(bound_s,))
         timer.daemon = True
         timer.start()
 
     def stay(self) -> None:
-        """A take-over was dropped before it touched this standby: it serves the next, while a job stands."""
+        """Keep a standby that a dropped takeover left untouched for the next, while the job is stalled."""
         timer = threading.Timer(hold_s(), self._unneeded, args=(self._driver,))
         timer.daemon = True
         timer.start()
@@ -121,9 +121,11 @@ class Handovers:
             return self._driver
 
     def _open(self, args: dict[str, Any]) -> Any:
-        order = msgspec.convert(args, wire.HandoverOpen)
-        self._check_epoch(order.epoch_from)
-        driver = Driver(self._parts, self, order.handover, order.epoch_from, order.members, order.ttl_s)
+        request = msgspec.convert(args, wire.HandoverOpen)
+        self._check_epoch(request.epoch_from)
+        driver = Driver(
+            self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
+        )
         offer = driver.open_chair()
         try:
             self._start(driver)
@@ -139,21 +141,23 @@ class Handovers:
         return wire.plain(self._get(request.handover, wait_s=MEET_TIMEOUT_S).meet(request))
 
     def _join(self, args: dict[str, Any]) -> Any:
-        order = msgspec.convert(args, wire.HandoverJoin)
-        self._check_epoch(order.epoch_from)
-        if order.me.session != order.chair.session:
-            driver = Driver(self._parts, self, order.handover, order.epoch_from, order.members, order.ttl_s)
+        request = msgspec.convert(args, wire.HandoverJoin)
+        self._check_epoch(request.epoch_from)
+        if request.me.session != request.chair.session:
+            driver = Driver(
+                self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
+            )
             self._start(driver)
         else:
-            driver = self._get(order.handover)
+            driver = self._get(request.handover)
         try:
-            found = driver.join(order)
+            found = driver.join(request)
         except Exception as error:  # also of the script's own loader
             driver.drop()
-            raise HandoverError(f"cannot join hand-over {order.handover}: {error}") from error
+            raise HandoverError(f"cannot join hand-over {request.handover}: {error}") from error
         modules = self._runtime.state.modules.values()
-        made_up = CONTEXT.registry.recording.unverified(modules) if order.me.role == "target" else []
-        return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *made_up]))
+        unverified = CONTEXT.registry.recording.unverified(modules) if request.me.role == "target" else []
+        return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *unverified]))
 
     def _check_epoch(self, epoch: int) -> None:
         if self._parts.shadows.follower is not None:  # other ranks may have moved since it warmed up
@@ -166,15 +170,15 @@ class Handovers:
             raise HandoverError("this process has given its rank away and is frozen")
 
     def _cut(self, args: dict[str, Any]) -> Any:
-        order = msgspec.convert(args, wire.HandoverCut)
-        return wire.plain(self._get(order.handover).cut(order))
+        request = msgspec.convert(args, wire.HandoverCut)
+        return wire.plain(self._get(request.handover).cut(request))
 
     def _abort(self, args: dict[str, Any]) -> Any:
         self._get(str(args["handover"])).cancel(str(args.get("reason", "aborted")))
         return {}
 
     def freeze(self) -> None:
-        """The rank is given away."""
+        """Mark this process as having given its rank away."""
         with self._changed:
             self._runtime.frozen = True
             self._changed.notify_all()
@@ -182,7 +186,7 @@ class Handovers:
     def _release(self, args: dict[str, Any]) -> Any:
         driver = self._driver
         if driver is not None and driver.handover == args.get("handover"):
-            # The others run without asking the old process: it may be told to go before it heard of Commit.
+            # The others resume without waiting for the old process, so the release may arrive before Commit.
             with self._changed:
                 self._changed.wait_for(lambda: self._runtime.frozen, timeout=_COMMIT_S)
         if not self._runtime.frozen:

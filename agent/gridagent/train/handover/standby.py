@@ -1,4 +1,4 @@
-"""How a shadow comes about: a rank and a warm spare meet, and one leads the other."""
+"""Set up a hot standby: a rank (the leader) and a warm spare (the follower) connect."""
 
 import threading
 import time
@@ -23,12 +23,12 @@ _LOOK_S = 0.1
 
 
 class Standbys:
-    """This process's part in one: it leads at most one spare, or follows one rank."""
+    """This process's side of a hot standby: it leads at most one spare, or follows one rank."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
-        self.given_up: list[str] = []  #: sessions of spares; a frozen one cannot say so itself
+        self.given_up: list[str] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
         self.found = wire.Joined()  #: what a follower has compared with its rank as it began
         self._led = ""
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
@@ -36,13 +36,16 @@ class Standbys:
         self._expects = threading.Event()
 
     def begin(self, args: dict[str, Any]) -> Any:
-        """The command `shadow`, to either end. Returns once the shadow is hot. Raises `HandoverError`."""
-        order = msgspec.convert(args, wire.Shadow)
-        source, target = order.members
-        until_s = time.monotonic() + order.ttl_s
-        channels = Channels(order.handover, order.members, until_s, lambda *_: None, lambda _: None)
+        """Handle the command `shadow` at either end; block until the standby is hot.
+
+        Raises `HandoverError`.
+        """
+        request = msgspec.convert(args, wire.Shadow)
+        source, target = request.members
+        until_s = time.monotonic() + request.ttl_s
+        channels = Channels(request.handover, request.members, until_s, lambda *_: None, lambda _: None)
         if CONTEXT.session_id == target.session:
-            return wire.plain(self._follow(order, channels))
+            return wire.plain(self._follow(request, channels))
         assert CONTEXT.link is not None
         channels.call(CONTEXT.link, target, "shadow", source)
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
@@ -51,7 +54,7 @@ class Standbys:
             if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan says so, and can be applied")
             leader: Leader = self._runtime.at_boundary(
-                lambda: self._lead(channel, target.session), order.ttl_s
+                lambda: self._lead(channel, target.session), request.ttl_s
             )
             while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
                 if self._attempts.broken:  # the recovery waits for this run's end
@@ -64,13 +67,13 @@ class Standbys:
         return {}
 
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
-        """The rank wants its channel to us. Raises `HandoverError`."""
+        """Answer the rank's key exchange. Raises `HandoverError`."""
         if not self._expects.wait(MEET_TIMEOUT_S) or self._channels is None:
             raise HandoverError("this process was not told to follow anybody")
         return self._channels.meet(request)
 
     def ended(self) -> None:
-        """A step has ended. In the training thread."""
+        """Pass the end of a step on to the standby. Runs in the training thread."""
         assert self.leader is not None
         self.leader.ended()
         if self.leader.why:
@@ -79,7 +82,7 @@ class Standbys:
             self._runtime.greet()
 
     def close(self) -> None:
-        """Leads nobody any more."""
+        """Stop leading the standby, if there is one."""
         if self.leader is not None:
             self.leader.close()
             self.leader = None
@@ -118,7 +121,7 @@ class Standbys:
         return status
 
     def check_loaders(self, offered: preview.Preview) -> wire.Joined:
-        """In a warm spare: `Feeds.check`, in the training thread."""
+        """Run `Feeds.check` in the training thread of a warm spare."""
 
         def check() -> wire.Joined:
             self._runtime.step = min(

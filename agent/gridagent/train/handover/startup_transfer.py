@@ -15,18 +15,18 @@ _FRAME_BYTES = 1 << 20
 
 
 def send(rank: int, args: dict[str, Any]) -> Any:
-    """Carry out the command `startup` in the process of `rank`, which may speak for a dead peer."""
-    order = msgspec.convert(args, wire.Startup)
-    source, target = order.members
+    """Carry out the command `startup` in the process of `rank`, which may act for a dead peer."""
+    request = msgspec.convert(args, wire.Startup)
+    source, target = request.members
     recording = CONTEXT.registry.recording
     peer, data = recording.peer
     if source.rank == rank or source.rank != peer:
         data = recording.dump()
     assert CONTEXT.link is not None
-    channels = _channels(order)
+    channels = _channels(request)
     try:
         channels.call(CONTEXT.link, target, "startup", source)
-        channel = channels.state(source.rank, order.ttl_s)
+        channel = channels.state(source.rank, request.ttl_s)
         for start in range(0, len(data), _FRAME_BYTES):
             channel.send(data[start : start + _FRAME_BYTES])
         channel.send(b"", last=True)
@@ -45,20 +45,20 @@ class Receiver:
 
     def receive(self, args: dict[str, Any]) -> Any:
         """Carry out the command `startup`. Returns once the recording is here."""
-        order = msgspec.convert(args, wire.Startup)
-        channels, data, last = _channels(order), bytearray(), False
+        request = msgspec.convert(args, wire.Startup)
+        channels, data, last = _channels(request), bytearray(), False
         with self._changed:
-            self._listening[order.handover] = channels
+            self._listening[request.handover] = channels
             self._changed.notify_all()
         try:
-            channel = channels.state(order.members[0].rank, order.ttl_s)
+            channel = channels.state(request.members[0].rank, request.ttl_s)
             while not last:
                 frame, last = channel.receive_frame()
                 data += frame
         finally:
             channels.close()
-            self._listening.pop(order.handover, None)
-        self._received = {order.handover: bytes(data)}
+            self._listening.pop(request.handover, None)
+        self._received = {request.handover: bytes(data)}
         return {}
 
     def meet(self, args: dict[str, Any]) -> Any:

@@ -1,9 +1,9 @@
-"""Where the state of a rank that moves comes from (`wire.Member.state_from`), at both ends of its channel.
+"""Both ends of a moving rank's state transfer, for each value of `wire.Member.state_from`.
 
-""        all of it is streamed: by the rank itself, or by the deputy of a dead one
-shadow    the target has it. Where the rank died between its vote and the end of its step, the target
-          applies that step and gets the small rest from the deputy
-snapshot  the target has it from a file, and so has everybody else: all go back to that step
+""          all state is streamed, by the rank itself or by the donor replica of a dead rank
+"shadow"    the target is a hot standby and has the state. If the rank died between its vote and the end of
+            its step, the target applies that step and gets the remaining small state from the donor replica
+"snapshot"  the target loads it from a file, as does every other rank: all go back to that step
 """
 
 from collections.abc import Callable
@@ -28,7 +28,7 @@ from gridagent.train.transport.transfer import TransferError, TransferReport, re
 
 
 class StateSource:
-    """Of one hand-over in this process. Made as it joins; the rest runs in the training thread.
+    """The state transfer of one handover in this process. Created at the join; runs in the training thread.
 
     Raises `StateError`, `TransferError` and `SealedError`.
     """
@@ -40,22 +40,22 @@ class StateSource:
         self._standing = order.standing
         self.found = wire.Joined()  #: what a target has compared with its source
         _check_between(runtime, parts.attempts, order)
-        #: Read and verified before anybody stops for it.
+        #: Read and verified before the pause.
         self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None
         follower = self._parts.shadows.follower
-        living = {member.session for member in order.members if member.role == "survivor"}
-        #: It is the standby of a dead rank, and perhaps the only one who has its state.
-        self.heir = follower is not None and self._sources[runtime.rank].session in living
+        survivors = {member.session for member in order.members if member.role == "survivor"}
+        #: This process is the standby of a dead rank, and may hold the only copy of its state.
+        self.heir = follower is not None and self._sources[runtime.rank].session in survivors
         if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
             follower.stop()
 
     def offer(self, channel: EncryptedSocket, rank: int, boundary: int) -> None:
-        """The source's part before the pause, for our own rank or for a dead one. In the joining thread."""
+        """As source, send the loader preview of our own or a dead rank. In the joining thread."""
         if not self._sources[rank].state_from:
             preview.offer(channel, self._parts.feeds, lambda: self._preview(rank, boundary))
 
     def prepare(self, channel: Callable[[], EncryptedSocket]) -> None:
-        """The target's part before the pause. In the joining thread."""
+        """As target, position and check the loaders before the pause. In the joining thread."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
             self.found = preview.follow(channel(), self._parts.shadows.check_loaders)
@@ -65,58 +65,60 @@ class StateSource:
         else:
             first, now = self._parts.shadows.found, self._parts.feeds.findings()
             pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
-            self.found = wire.Joined(*(list(dict.fromkeys([*one, *two])) for one, two in pairs))
+            self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
     def _preview(self, rank: int, boundary: int) -> preview.Preview:
-        feeds, keeper = self._parts.feeds, self._parts.attempts.memory.keeper
+        feeds, buddy = self._parts.feeds, self._parts.attempts.memory.keeper
         if rank == self._runtime.rank and not self._standing:
             return preview.of_rank(feeds)
-        if keeper is None:
+        if buddy is None:
             return preview.Preview(last=True)
         if rank == self._runtime.rank:
-            return preview.Preview(keeper.ended.loaders if keeper.ended else {}, last=True)
-        ward = keeper.wards.get(boundary)
-        return preview.Preview(ward.letter.loaders if ward else {}, keeper.probes(boundary), last=True)
+            return preview.Preview(buddy.ended.loaders if buddy.ended else {}, last=True)
+        peer_state = buddy.wards.get(boundary)
+        return preview.Preview(
+            peer_state.letter.loaders if peer_state else {}, buddy.probes(boundary), last=True
+        )
 
     def give(self, channel: EncryptedSocket, rank: int, boundary: int) -> TransferReport:
-        """The source's part, for our own rank or for a dead one."""
+        """As source, send the state of our own rank or of a dead one."""
         runtime = self._runtime
         if not self._sources[rank].state_from:
             entries, rng_entries = self._state(rank, boundary)
             return send_state(channel, self._damage.entries(entries), rng_entries, self._damage.sending)
         partial.send(channel, Head("boundary"))
-        has = partial.receive(channel)
-        if has.digests:
-            # Nobody knows a dead rank's state but by what it has said itself, to its shadow or into its file.
+        reply = partial.receive(channel)
+        if reply.digests:
+            # A dead rank's state is known only by the digests that it sent to its standby or its snapshot.
             leader = self._parts.shadows.leader if rank == runtime.rank else None
-            return TransferReport((leader.said if leader else has).digests, 0, key_id=channel.key_id)
+            return TransferReport((leader.said if leader else reply).digests, 0, key_id=channel.key_id)
         entries, _ = self._state(rank, boundary)
         sums = partial.checksums(entries, boundary)
         if rank != runtime.rank and self._parts.attempts.memory.sharded:
-            if has.kind != "tail":
+            if reply.kind != "tail":
                 raise StateError(
                     f"rank {rank} has no replica, and its shadow has not come to step {boundary}"
                 )
-            # Our shard is another one: what is compared is the small rest.
+            # Our shard differs from the dead rank's, so only the small state is compared.
             entries = [entry for entry in entries if not partial.is_trained(entry)]
             head = Head("rest", about="small")
         else:
-            head = Head("rest", kept=[name for name in sums if sums[name] == has.sums.get(name)])
+            head = Head("rest", kept=[name for name in sums if sums[name] == reply.sums.get(name)])
         kept = set(head.kept)
         sent_bytes = partial.send(channel, head, [entry for entry in entries if entry.name not in kept])
         return TransferReport(partial.proof(entries, sums), sent_bytes, key_id=channel.key_id)
 
     def take(self, channel: EncryptedSocket, boundary: int) -> TransferReport:
-        """The target's part: afterwards this process is the rank."""
+        """As target, receive the state. Afterwards this process is the rank."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
             report = receive_state(channel, runtime.state, self._parts.feeds.reopen)
         else:
-            partial.receive(channel)  # the source has come to the boundary
+            partial.receive(channel)  # the source has reached the boundary
             if self._snapshot:
-                said, came = self._snapshot
-                partial.send(channel, Head("whole", digests=said.digests))
-                parts, boundary = partial.settle(came, partial.residents(runtime.state)), said.step
+                head, loaded = self._snapshot
+                partial.send(channel, Head("whole", digests=head.digests))
+                parts, boundary = partial.settle(loaded, partial.residents(runtime.state)), head.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
                 parts, report = self._of_shadow(channel, boundary)
@@ -130,19 +132,19 @@ class StateSource:
         return report
 
     def go_back(self) -> None:
-        """A survivor's part where all go back to a snapshot, once the new epoch runs: it has no inverse."""
+        """As survivor, go back to the snapshot. Irreversible, so call it once the new generation runs."""
         if self._snapshot is None:
             return
-        runtime, (said, came), self._snapshot = self._runtime, self._snapshot, None
+        runtime, (head, loaded), self._snapshot = self._runtime, self._snapshot, None
         try:
             self._parts.saver.settle()
             self._parts.attempts.abandon()
             self._parts.feeds.rehearse_now()
-            parts = partial.settle(came, partial.residents(runtime.state))
+            parts = partial.settle(loaded, partial.residents(runtime.state))
             partial.install(runtime.state, parts, self._parts.feeds.reopen)
-        except Exception as error:  # of the script's own load_state_dict
-            requeue(runtime, f"it cannot go back to step {said.step}: {error}")
-        runtime.take_over(said.step)
+        except Exception as error:  # from the script's own load_state_dict
+            requeue(runtime, f"it cannot go back to step {head.step}: {error}")
+        runtime.take_over(head.step)
         if self._parts.shadows.leader:
             self._parts.shadows.ended()
 
@@ -160,13 +162,13 @@ class StateSource:
         sums = partial.checksums(live.values(), boundary)
         partial.send(channel, Head("tail" if tail else "behind", sums=sums))
         head = partial.receive(channel)
-        came = partial.settle(partial.land(channel, head), live)
-        parts = {name: live[name] for name in head.kept} | came
-        proof = partial.proof(parts.values(), sums | partial.checksums(came.values(), boundary))
+        received = partial.settle(partial.land(channel, head), live)
+        parts = {name: live[name] for name in head.kept} | received
+        proof = partial.proof(parts.values(), sums | partial.checksums(received.values(), boundary))
         if head.about == "small":
             parts |= {name: entry for name, entry in live.items() if partial.is_trained(entry)}
         partial.check_fit(parts, live)
-        return parts, TransferReport(proof, sum(e.nbytes for e in came.values()), key_id=channel.key_id)
+        return parts, TransferReport(proof, sum(e.nbytes for e in received.values()), key_id=channel.key_id)
 
     def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
         runtime, source = self._runtime, self._sources[rank]
@@ -184,7 +186,7 @@ class StateSource:
 
 
 def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:
-    """Raises `HandoverError` if this rank could not repeat what lies between two steps with the others."""
+    """Raise `HandoverError` if this rank could not repeat the code between two steps with the others."""
     if order.back_to and attempts.blocked_between and not attempts.restarts:
         raise HandoverError(
             f"rank {runtime.rank} is blocked in a collective between two steps, from where it cannot go back"

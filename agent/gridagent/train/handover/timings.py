@@ -1,4 +1,4 @@
-"""What a chair notes while a hand-over runs, and the report that it makes of it."""
+"""The coordinator's timings of a handover, and the report made from them."""
 
 import time
 from collections.abc import Callable
@@ -22,11 +22,11 @@ class CutLog:
         self._key_ids: dict[str, str] = {}
 
     def entered(self, machine: str, phase: Phase) -> float:
-        """The "member" or the "chair" of this process entered a phase; returns the time, unix seconds."""
+        """Record that a state machine of this process entered a phase. Returns the time in Unix seconds."""
         return self._times.setdefault((machine, phase), time.time())
 
     def measured(self, metrics: dict[str, Any]) -> None:
-        """One end of a transfer tells its times; of several, the slowest counts."""
+        """Record the metrics of one end of a transfer. Of several timings, the slowest counts."""
         for part, value in metrics["parts_ms"].items():
             self._parts_ms[part] = max(self._parts_ms.get(part, 0.0), float(value))
         rank = str(metrics["rank"])
@@ -35,10 +35,10 @@ class CutLog:
         self._key_ids[rank] = str(metrics["key_id"])
 
     def report(self, handover: str, ended: Report, session_of: Callable[[str], str]) -> wire.CutReport:
-        """The pause runs from the first time that this process knew of a standing rank to the end."""
+        """Return the report. The pause runs from when this process first knew of a blocked rank."""
         now_s = time.time()
-        standing = ("member", Phase.PREPARED), ("chair", Phase.PREPARED)
-        began_s = min(self._times.get(key, now_s) for key in standing)
+        prepared = ("member", Phase.PREPARED), ("chair", Phase.PREPARED)
+        began_s = min(self._times.get(key, now_s) for key in prepared)
         ended_s = max(self._times.get(("chair", phase), 0.0) for phase in _ENDS)
         parts_ms = dict(self._parts_ms)
         committed_s = self._times.get(("chair", Phase.COMMITTED))
