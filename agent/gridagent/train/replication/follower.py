@@ -1,4 +1,4 @@
-"""The spare's end of a shadow: it steps its own optimizers with a rank's gradients. See `leader.py`."""
+"""The spare's end of a hot standby: it steps its own optimizers with a rank's gradients. See `leader.py`."""
 
 import threading
 from contextlib import suppress
@@ -26,49 +26,49 @@ from gridagent.train.transport.partial import Head
 
 
 class Follower:
-    """Follows in a thread of its own; others touch the rank's state only after `stop`."""
+    """Follows a rank in its own thread. Other threads may touch the rank's state only after `stop`."""
 
     def __init__(
         self, runtime: Runtime, feeds: Feeds, channel: EncryptedSocket, status: wire.Following
     ) -> None:
         self.status = status
-        self.settled = threading.Event()  #: it is hot, or orphaned
-        self.said = Head("ended")  #: by the rank, of the last boundary that came whole
-        self.parts: dict[str, Entry] = {}  #: the state there
-        self.sums: dict[str, str] = {}  #: our own, there
+        self.settled = threading.Event()  #: set once the standby is hot or orphaned
+        self.said = Head("ended")  #: the rank's header for the last boundary that was received in full
+        self.parts: dict[str, Entry] = {}  #: the state at that boundary
+        self.sums: dict[str, str] = {}  #: our own checksums at that boundary
         self._runtime, self._feeds, self._channel = runtime, feeds, channel
-        self._update: tuple[str, dict[str, Entry]] | None = None  #: that waits for its vote
-        self._gradients: dict[str, dict[str, Entry]] = {}  #: optimizer -> where they land
+        self._update: tuple[str, dict[str, Entry]] | None = None  #: gradients that wait for their vote
+        self._gradients: dict[str, dict[str, Entry]] = {}  #: optimizer -> receive buffers
         self._commits = 0  #: since that boundary
         self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
-        #: One update a step has always been all that changed parameters and moments.
+        #: So far, one update per step has been the only change to parameters and moments.
         self._enough = len(runtime.state.optimizers) == 1
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
         channel.settimeout(None)  # a rank may evaluate for an hour
 
     def start(self) -> None:
-        """Begins to follow."""
+        """Start following."""
         self._runtime.greet()
         self._thread.start()
 
     def stop(self) -> None:
-        """Follows no longer; what it is at is finished or left undone, whole."""
+        """Stop following. The message in progress is applied in full or not at all."""
         self._stopped.set()
         self._channel.close()
         self._thread.join()
 
     @property
     def voted(self) -> int:
-        """All steps before this one have had their vote."""
+        """The first step whose vote is not known to have succeeded."""
         return self.said.step + bool(self._commits)
 
     def has(self, boundary: int) -> bool:
-        """Has it all of the rank's state there?"""
+        """Return whether the standby has the rank's whole state at `boundary`."""
         return bool(self.said.digests) and self.said.step == boundary and not self._commits
 
     def catch_up(self, boundary: int) -> bool:
-        """Applies a step whose vote the rank has not outlived. Are parameters and moments right then?"""
+        """Apply a step in whose vote the rank died. Return whether parameters and moments are now right."""
         if self.said.step != boundary - 1:
             return False
         if self._update is not None:
@@ -83,7 +83,7 @@ class Follower:
         try:
             while (head := partial.receive(self._channel)).kind != "farewell":
                 self._take(head)
-        except Exception as error:  # also of the script's own optimizer
+        except Exception as error:  # also from the script's own optimizer
             if not isinstance(error, SealedError):
                 self.said = Head("ended")  # it may have stopped half way
                 with suppress(SealedError):
@@ -91,7 +91,7 @@ class Follower:
             self._channel.close()
             if not self._stopped.is_set():
                 self._tell("orphaned", str(error))
-            if self._stopped.wait(hold_s()):  # as long as a job stands for it
+            if self._stopped.wait(hold_s()):  # as long as a stalled job waits for a replacement
                 return
         end_process(self._runtime, "retired", 0)
 
@@ -99,7 +99,7 @@ class Follower:
         sums: dict[str, str] = {}
         match head.kind:
             case "update":
-                self._update = None  # of a step that was void
+                self._update = None  # left over from an aborted step
                 self._update = (head.about, partial.land(self._channel, head, self._places(head)))
             case "commit":
                 self._commit()
@@ -115,26 +115,26 @@ class Follower:
             self._feeds.follow(self.parts)
 
     def _places(self, head: Head) -> dict[str, Entry]:
-        """Gradients lie as their parameters do, in the same memory step after step."""
+        """Return the gradients' receive buffers: laid out like their parameters, and reused every step."""
         parameters = indexed(self._runtime.state.optimizers[head.about])
         places = self._gradients.setdefault(head.about, {})
         for wanted in head.manifest:
             if wanted.name.isdecimal() and wanted.name not in places:
-                like = torch.empty_like(local(parameters[int(wanted.name)]))
-                places[wanted.name] = Entry(wanted.name, wanted.category, like)
+                buffer = torch.empty_like(local(parameters[int(wanted.name)]))
+                places[wanted.name] = Entry(wanted.name, wanted.category, buffer)
         return places
 
     def _commit(self) -> None:
         assert self._update is not None, "a vote follows its gradients"
-        (name, came), self._update = self._update, None
+        (name, received), self._update = self._update, None
         self._commits += 1
         optimizer = self._runtime.state.optimizers[name]
-        groups, scaled = received_tree("settings", came)
+        groups, scaled = received_tree("settings", received)
         put_back_groups(optimizer, groups)
         parameters = indexed(optimizer)
         before = [parameter.grad for parameter in parameters]  # they may be views of DDP's buckets
         for index, parameter in enumerate(parameters):
-            gradient: Any = came[str(index)].data if str(index) in came else None
+            gradient: Any = received[str(index)].data if str(index) in received else None
             sharded = gradient is not None and is_sharded(parameter)
             parameter.grad = like_parameter(gradient, parameter) if sharded else gradient
         vars(optimizer).update(scaled)
@@ -143,8 +143,8 @@ class Follower:
         finally:
             for key in scaled:
                 delattr(optimizer, key)
-            for parameter, its in zip(parameters, before, strict=True):
-                parameter.grad = its
+            for parameter, grad in zip(parameters, before, strict=True):
+                parameter.grad = grad
 
     def _ended(self, head: Head, came: dict[str, Entry]) -> None:
         live, sums = self._compared

@@ -1,13 +1,13 @@
-"""The rank's end of a shadow: it keeps a spare (`follower.py`) equal to itself while it trains.
+"""The rank's end of a hot standby: keeps a spare (`follower.py`) equal to the rank while it trains.
 
-    update   before the vote: the gradients that an optimizer is about to see. Answered once they are there,
-             so that no rank can apply a step that the shadow could not
-    commit   the vote has succeeded: the shadow steps its own optimizer, beside ours
-    compare  at the boundary, answered by the checksums of its tensors
-    ended    all that differs, and all small state. Answered once its digests are ours
+    update   before the vote: the gradients that an optimizer is about to use. Acknowledged on arrival,
+             so that no rank can apply a step that the standby could not
+    commit   the vote has succeeded: the standby steps its own optimizer, in parallel with ours
+    compare  at the boundary: the standby replies with the checksums of its tensors
+    ended    everything that differs, and all small state. Acknowledged once its digests match ours
 
-So whatever changes a tensor beside the optimizer (an EMA, a clamp, a closure) costs bandwidth, never
-equality. A shadow that fails or lags is given up, and training goes on.
+So a change to a tensor outside the optimizer (an EMA, a clamp, a closure) costs bandwidth, never
+equality. A standby that fails or lags is dropped, and training continues.
 """
 
 import logging
@@ -30,19 +30,19 @@ from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
-#: The first copy is spread over so many steps, but no finer than this.
+#: The first copy is spread over this many steps, with at least this many bytes in each.
 _COPY_STEPS, _COPY_BYTES_MIN = 12, 4 << 20
-#: A shadow that says nothing holds training up once, for so long and a second for each so many bytes.
+#: An unresponsive standby blocks training once: this many seconds, plus one per this many bytes of state.
 _PATIENCE_S, _PATIENCE_BYTES = 10.0, 100e6
 
 
 class Leader:
-    """Lives in the training thread. `settled` is set once the shadow is hot, or given up (`why`)."""
+    """Runs in the training thread. `settled` is set once the standby is hot, or dropped (see `why`)."""
 
     def __init__(self, runtime: Runtime, channel: EncryptedSocket, broken: Callable[[], bool]) -> None:
         self.why = ""
         self.settled = threading.Event()
-        self.said = Head("ended")  #: at the last boundary
+        self.said = Head("ended")  #: the header sent at the last boundary
         self._runtime, self._channel, self._broken = runtime, channel, broken
         self._groups = CONTEXT.registry.created
         self._waiting = _units(runtime.state)
@@ -54,7 +54,7 @@ class Leader:
         self._hooks: list[Any] = []
         for name, optimizer in runtime.state.optimizers.items():
             offer = partial(self._offer, name)
-            offer.__module__ = __name__  # by which a pre-flight knows that it is not the script's
+            offer.__module__ = __name__  # so that the pre-flight does not take it for the script's hook
             first = optimizer.register_step_pre_hook(offer)
             hooks: Any = optimizer._optimizer_step_pre_hooks
             hooks.move_to_end(first.id, last=False)  # before the vote
@@ -62,7 +62,7 @@ class Leader:
             self._hooks += [first, last, optimizer.register_step_post_hook(self._stepped)]
 
     def ended(self) -> None:
-        """A step has ended: the shadow is made equal, as far as it is copied."""
+        """After a step, synchronise the standby's state as far as the first copy has come."""
         with self._giving_up():
             if self._groups != CONTEXT.registry.created:
                 raise StateError("process groups were made or destroyed since it warmed up")
@@ -72,11 +72,11 @@ class Leader:
             ours = parcel.checksums(entries, step)
             theirs = self._answer().sums
             self._copy_next()
-            later = {name for unit in self._waiting.values() for name in unit}
+            uncopied = {name for unit in self._waiting.values() for name in unit}
             kept = {
-                name for name in ours.keys() & theirs.keys() if name in later or ours[name] == theirs[name]
+                name for name in ours.keys() & theirs.keys() if name in uncopied or ours[name] == theirs[name]
             }
-            digests = {} if later else parcel.proof(entries, ours)
+            digests = {} if uncopied else parcel.proof(entries, ours)
             self.said = Head("ended", step, kept=sorted(kept), digests=digests)
             parcel.send(self._channel, self.said, [entry for entry in entries if entry.name not in kept])
             self._answer()
@@ -84,7 +84,7 @@ class Leader:
                 self.settled.set()
 
     def close(self) -> None:
-        """Tells the shadow to end, if it listens. Not from within an optimizer's step."""
+        """Ask the standby to exit, if it is still connected. Do not call within an optimizer's step."""
         with suppress(SealedError):
             parcel.send(self._channel, Head("farewell"))
         self._stop("its rank has ended")
@@ -92,12 +92,12 @@ class Leader:
             hook.remove()
 
     def _copy_next(self) -> None:
-        """The stalest first, the largest gradients last: those of what is copied travel in every step."""
-        room_bytes = self._copy_bytes
-        for parameter in sorted(self._waiting, key=lambda its: self._heat.get(its, (-1, 0))):
-            if room_bytes <= 0:
+        """Pick what to copy next: stalest first, largest gradients last, as those then travel every step."""
+        budget_bytes = self._copy_bytes
+        for parameter in sorted(self._waiting, key=lambda key: self._heat.get(key, (-1, 0))):
+            if budget_bytes <= 0:
                 return
-            room_bytes -= sum(self._waiting.pop(parameter).values())
+            budget_bytes -= sum(self._waiting.pop(parameter).values())
 
     def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._offered = ""
@@ -140,7 +140,7 @@ class Leader:
     def _giving_up(self) -> Iterator[None]:
         try:
             yield
-        except Exception as error:  # also of a registered object's own code: training must not notice
+        except Exception as error:  # also from a registered object's own code: training must not notice
             if not self.why:
                 _log.warning("rank %d has no shadow any more: %s", self._runtime.rank, error)
             self._stop(str(error) or type(error).__name__)
@@ -152,7 +152,7 @@ class Leader:
 
 
 def _units(state: RankState) -> dict[int, dict[str, int]]:
-    """What is copied together, a parameter and what optimizers keep of it: its id -> name -> bytes."""
+    """Return the units of copying, a parameter with its optimizer state: its id -> entry name -> bytes."""
     units: dict[int, dict[str, int]] = {}
     for name, module in state.modules.items():
         for key, parameter in unwrap(module).named_parameters():

@@ -1,4 +1,4 @@
-"""A rank's state at the start of a void step: a dead one's, from a replica's memory of it, or our own."""
+"""Rebuild a rank's state at the start of an aborted step: our own, or a dead peer's from its buddy state."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,19 +17,26 @@ from gridagent.train.step.undo import Kept, Window
 def deputy_state(
     runtime: Runtime, attempts: Attempts, step: int, mark: str = ""
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """The whole state of this rank's ward at the start of `step`, for `transfer.send_state`.
+    """Return the whole state of this buddy's peer at the start of `step`, for `transfer.send_state`.
 
-    Returns (entries, a reader of the random states among them). Call it in the training thread, at the
-    boundary before `step` or in the void step `step`, which can then only be repeated. `mark`: what the dead
-    process wrote down last ("STEP DIGEST"), "" where nobody knows. Raises `StateError`, also if that is of
-    this step and of another state.
+    Call it in the training thread, at the boundary before `step` or in the aborted step `step`, which can
+    then only be repeated.
+
+    Args:
+        mark: the last mark that the dead process wrote ("STEP DIGEST"); "" if unknown.
+
+    Returns:
+        The entries, and a function that returns the RNG entries among them.
+
+    Raises:
+        StateError: the state cannot be rebuilt, or `mark` is of this step and has another digest.
     """
-    window, keeper = attempts.window, attempts.memory.keeper
-    whose = (runtime.rank - attempts.memory.shift) % runtime.world_size
-    ward = keeper.wards.get(step) if keeper is not None else None
-    if keeper is None or ward is None:
+    window, buddy = attempts.window, attempts.memory.keeper
+    owner = (runtime.rank - attempts.memory.shift) % runtime.world_size
+    peer = buddy.wards.get(step) if buddy is not None else None
+    if buddy is None or peer is None:
         raise StateError(
-            f"rank {runtime.rank} holds no memory of rank {whose} for step {step}: the first is sent in the"
+            f"rank {runtime.rank} holds no memory of rank {owner} for step {step}: the first is sent in the"
             " first vote after the start"
         )
     if step != runtime.step:
@@ -37,71 +44,71 @@ def deputy_state(
     try:
         if attempts.void:
             attempts.rewind()
-        put_together = assemble(runtime.state, window, keeper, ward)
-        if digest_at(mark, step) not in ("", ward_digest(window, keeper, ward)):
-            keeper.refuted[step] = (
+        assembled = assemble(runtime.state, window, buddy, peer)
+        if digest_at(mark, step) not in ("", ward_digest(window, buddy, peer)):
+            buddy.refuted[step] = (
                 "what is known of it here is not what it had: after its last vote the script changed"
                 " there what it did not change here"
             )
-            raise StateError(keeper.refuted[step])
-        return put_together
+            raise StateError(buddy.refuted[step])
+        return assembled
     except StateError as error:
-        raise StateError(f"rank {whose} at step {step}: {error}") from None
+        raise StateError(f"rank {owner} at step {step}: {error}") from None
 
 
 def objection(runtime: Runtime, attempts: Attempts) -> str:
-    """Why this rank, which stands, cannot speak for its ward, as far as that is known now; "" if it may."""
-    keeper = attempts.memory.keeper
-    ward = keeper.wards.get(runtime.step) if keeper is not None else None
-    if keeper is None or ward is None:
-        return ""  # it is not asked for
+    """Return why this blocked rank cannot be its peer's donor replica, as far as known now; "" if it can."""
+    buddy = attempts.memory.keeper
+    peer = buddy.wards.get(runtime.step) if buddy is not None else None
+    if buddy is None or peer is None:
+        return ""  # it will not be asked to
     if why := attempts.spoilt() or attempts.window.moved_on():
         return why
     try:
-        _own_parts(runtime.state, attempts.window, keeper, ward)
+        _own_parts(runtime.state, attempts.window, buddy, peer)
     except StateError as error:
         return str(error)
-    return keeper.refuted.get(runtime.step, "")
+    return buddy.refuted.get(runtime.step, "")
 
 
 def digest_at(mark: str, step: int) -> str:
-    """The digest in a mark, if it is of the start of `step`; else ""."""
+    """Return the digest in `mark` if the mark is of the start of `step`, else ""."""
     at, digest, *_ = *mark.split(), "", ""
     return digest if at == str(step) else ""
 
 
 def ward_digest(window: Window, keeper: Buddy, ward: PeerState) -> str:
-    """The fingerprint of what `assemble` makes of a ward."""
-    letter, live = ward.letter, {}
+    """Return the fingerprint of the peer's state that `assemble` builds."""
+    buddy_state, live = ward.letter, {}
     for index in _tail(keeper, ward):
         live[index] = keeper.buffers.live(index)
     trees = [
-        packed(window.ended_trees[name]) if name in ward.alike else letter.trees[name]
+        packed(window.ended_trees[name]) if name in ward.alike else buddy_state.trees[name]
         for name in window.ended_trees
     ]
-    objects = [*letter.extra, *trees, *letter.loaders.values(), window.ended_attributes]
-    return keeper.digest(letter.rng, keeper.buffers.replaced(ward.copy, live), objects)
+    objects = [*buddy_state.extra, *trees, *buddy_state.loaders.values(), window.ended_attributes]
+    return keeper.digest(buddy_state.rng, keeper.buffers.replaced(ward.copy, live), objects)
 
 
 def own_state(
     runtime: Runtime, attempts: Attempts, step: int
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """This rank's own state at the start of the void step `step`, which can then only be repeated.
+    """Return this rank's own state at the start of the aborted step `step`, which can then only be repeated.
 
-    In a void step the live objects do not tell it, even after `rewind`: the loader has given out the
-    window's batches. As `deputy_state`.
+    The live objects do not hold it, even after `rewind`: the loader has already yielded the window's
+    batches. Returns and raises like `deputy_state`.
     """
-    keeper = attempts.memory.keeper
-    if keeper is None or keeper.ended is None or keeper.ended.step != step:
+    buddy = attempts.memory.keeper
+    if buddy is None or buddy.ended is None or buddy.ended.step != step:
         raise StateError(f"rank {runtime.rank} did not keep its state at the start of step {step}")
     attempts.rewind()
-    return of_boundary(runtime.state, attempts.window, keeper, keeper.ended)
+    return of_boundary(runtime.state, attempts.window, buddy, buddy.ended)
 
 
 def of_boundary(
     state: RankState, window: Window, keeper: Buddy, ended: Boundary
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """See `own_state`; `state` has been put back to where the window began."""
+    """Build the result of `own_state`. `state` has been rewound to the start of the window."""
     values = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ended.buffers)}
     entries = _replica(state, window, values)
     for (name, _), kept in zip(keeper.buffers.extra, ended.extra, strict=True):
@@ -118,7 +125,7 @@ def of_boundary(
 def assemble(
     state: RankState, window: Window, keeper: Buddy, ward: PeerState
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """See `deputy_state`; `state` is a replica at the same step, its step before ended as in `window`."""
+    """Build `deputy_state`'s result from a replica at the same step; `window` has its last step's end."""
     buffers, entries = _own_parts(state, window, keeper, ward)
     rng = entries_of(ward.letter.rng)
     return [*_replica(state, window, buffers), *entries, *rng], lambda: rng
@@ -127,13 +134,13 @@ def assemble(
 def _own_parts(
     state: RankState, window: Window, keeper: Buddy, ward: PeerState
 ) -> tuple[dict[str, Tensor], list[Entry]]:
-    """Return the ward's buffers and objects. Raises `StateError` where one cannot be recovered."""
-    letter = ward.letter
-    if letter.unusable:
-        raise StateError(f"the memory of it cannot be used: {letter.unusable}")
-    if keeper.doubtful == letter.step + 1 and not letter.final:
+    """Return the peer's buffers and objects. Raises `StateError` if one cannot be recovered."""
+    buddy_state = ward.letter
+    if buddy_state.unusable:
+        raise StateError(f"the memory of it cannot be used: {buddy_state.unusable}")
+    if keeper.doubtful == buddy_state.step + 1 and not buddy_state.final:
         raise StateError(
-            f"the memory of it cannot be used: in step {letter.step} the script changed random states"
+            f"the memory of it cannot be used: in step {buddy_state.step} the script changed random states"
             " or a loader between the vote and end_step, here at least"
         )
     buffers = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ward.copy)}
@@ -143,23 +150,23 @@ def _own_parts(
             raise StateError(f"{name} is rank-local and changed after the vote: it cannot be recovered")
         buffers[name] = keeper.buffers.live(index)
     entries: list[Entry] = []
-    for (name, _), extra in zip(keeper.buffers.extra, letter.extra, strict=True):
+    for (name, _), extra in zip(keeper.buffers.extra, buddy_state.extra, strict=True):
         entries += _unpacked(name, "buffers", extra)
     entries += _attributes(window)
     for name in state.trees:
         entries += _tree(name, ward, window.ended_trees[name])
     for name in state.loaders:
-        entries += _unpacked(name, "other", letter.loaders[name])
+        entries += _unpacked(name, "other", buddy_state.loaders[name])
     return buffers, entries
 
 
 def _tail(keeper: Buddy, ward: PeerState) -> set[int]:
-    """Return the buffers that have changed since the ward's letter was written."""
+    """Return the buffers that have changed since the peer's buddy state was captured."""
     return set() if ward.letter.final else keeper.tail.union(ward.letter.tail)
 
 
 def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> list[Entry]:
-    """Parameters and optimizer as they are here, with these buffers."""
+    """Return this replica's parameters and optimizer state, with the given buffers."""
     entries: list[Entry] = []
     with window.as_ended():
         for entry in state.inventory(loaders=False):
@@ -171,12 +178,12 @@ def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> li
 
 
 def _attributes(window: Window) -> list[Entry]:
-    """The modules' plain values as they are here: of a dead rank the mark says whether they were the same."""
-    return [e for name, its in window.ended_attributes.items() for e in attribute_entries(name, its)]
+    """Return this replica's plain module attributes. A dead rank's mark shows whether it had the same."""
+    return [e for name, values in window.ended_attributes.items() for e in attribute_entries(name, values)]
 
 
 def _tree(name: str, ward: PeerState, now: Kept) -> list[Entry]:
-    """A registered object of the ward: ours where it is replicated, else what the ward had at the vote."""
+    """Return a registered object of the peer: ours if it is replicated, else the peer's as of the vote."""
     if name in ward.alike:
         return now.entries(name)
     ours = ward.ours.get(name)
@@ -186,7 +193,7 @@ def _tree(name: str, ward: PeerState, now: Kept) -> list[Entry]:
 
 
 def entries_of(packed: bytes) -> list[Entry]:
-    """What `RankState.rng_entries` would have given where this was packed. Raises `StateError`."""
+    """Return the `RankState.rng_entries` of the process that packed these states. Raises `StateError`."""
     try:
         return rng_entries_of(Rng.unpack(packed))
     except msgspec.MsgspecError as error:

@@ -1,7 +1,7 @@
-"""A rank's whole state every K steps, as a file in its node's memory; the agent takes it further.
+"""Write a rank's whole state every K steps to a file in its node's memory; the agent replicates it.
 
-The buddy's copy travels beside the next step's forward and backward pass and is waited for before that step's
-vote. So no job is ever more than K steps beyond a snapshot that outlives a node.
+The copy to the buddy overlaps the next step's forward and backward pass, and that step's vote waits for it.
+So a job is never more than K steps past a snapshot that survives the loss of a node.
 """
 
 import logging
@@ -24,12 +24,12 @@ from gridagent.train.transport.encrypted import FRAME_BYTES_MAX, Buffer
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
-#: An agent that says nothing holds training up for so long, and a second for each so many bytes.
+#: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
 _PATIENCE_S, _PATIENCE_BYTES = 10.0, 50e6
 
 
 class FileFrames:
-    """Frames in a file, each behind its length."""
+    """Length-prefixed frames in a file."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file: Any = file
@@ -47,26 +47,26 @@ class FileFrames:
 
 
 class Snapshots:
-    """Of one session. One that cannot be taken is told, and training goes on."""
+    """A session's snapshots. A failed snapshot is reported, and training continues."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.replication: wire.Replication | None = None
         self._runtime = runtime
         self._folder = Path()
         self._copying: threading.Thread | None = None
-        self.trouble = ""  #: why the last one was not kept as it should be
+        self.trouble = ""  #: why the last snapshot was not stored as configured
 
     def replicate(self, args: dict[str, Any]) -> Any:
-        """The command `replicate`. Raises `LinkError`."""
-        order = msgspec.convert(args, wire.Replication)
-        if order.cadence.memory_steps:
-            self._folder = _folder(order.series)
-        self.replication = order if order.cadence.memory_steps else None
+        """Handle the command `replicate`. Raises `LinkError`."""
+        request = msgspec.convert(args, wire.Replication)
+        if request.cadence.memory_steps:
+            self._folder = _folder(request.series)
+        self.replication = request if request.cadence.memory_steps else None
         self._runtime.greet()
         return {}
 
     def ended(self) -> None:
-        """A step has ended. In the training thread."""
+        """Take a snapshot if one is due after this step. Runs in the training thread."""
         runtime, replication = self._runtime, self.replication
         if replication is None or runtime.step % replication.cadence.memory_steps:
             return
@@ -74,7 +74,7 @@ class Snapshots:
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         draft = self._folder / f"{runtime.rank}.draft"
         try:
-            draft.unlink(missing_ok=True)  # an agent that was late may read that one yet
+            draft.unlink(missing_ok=True)  # a slow agent may still be reading the old file
             with draft.open("xb") as file:
                 size_bytes = write(file, taken, partial.undisturbed(runtime.state))
         except Exception as error:  # memory is full, or a registered object's own code fails
@@ -85,13 +85,13 @@ class Snapshots:
         self._copying.start()
 
     def settle(self) -> None:
-        """Waits until the buddy has the last one, or will not get it."""
+        """Wait until the buddy has the last snapshot, or the copy has failed."""
         if self._copying is not None:
             self._copying.join()
             self._copying = None
 
     def load(self, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
-        """The snapshot that the agent has fetched for this rank, verified. Raises `StateError`."""
+        """Read and verify the snapshot that the agent has fetched for this rank. Raises `StateError`."""
         try:
             path = _folder(wanted.series) / f"{wanted.rank}.wanted"
             with path.open("rb") as file:
@@ -119,31 +119,31 @@ class Snapshots:
 
 
 def write(file: BinaryIO, taken: wire.Snapshot, entries: list[Entry]) -> int:
-    """Returns the bytes of the entries. Raises `OSError`."""
+    """Write a snapshot and return the size of its entries in bytes. Raises `OSError`."""
     head = Head("snapshot", taken.step, _name(taken), digests=digests(entries))
     return partial.send(FileFrames(file), head, entries)
 
 
 def read(file: BinaryIO, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]:
-    """Raises `StateError` for another snapshot, a damaged one, and one of a training that had diverged."""
+    """Read a snapshot. Raises `StateError` if it is the wrong one, damaged, or of a diverged run."""
     try:
         head = partial.receive(FileFrames(file))
-        came = partial.land(FileFrames(file), head)
-        found = digests(list(came.values()))
+        entries = partial.land(FileFrames(file), head)
+        found = digests(list(entries.values()))
     except Exception as error:  # whatever damaged bytes lead to
         raise StateError(f"it is damaged: {error}") from None
     if (head.about, head.step) != (_name(wanted), wanted.step):
         raise StateError(f"it is another one: {head.about[:80]!r}")
     if found != head.digests:
         raise StateError("it has not the digests that it was written with")
-    for entry in filter(partial.is_trained, came.values()):
+    for entry in filter(partial.is_trained, entries.values()):
         if isinstance(entry.data, Tensor) and _diverged(entry.data):
             raise StateError(f"{entry.name} holds NaN or infinity: choose an earlier step")
-    return head, came
+    return head, entries
 
 
 def _diverged(tensor: Tensor) -> bool:
-    """Minus infinity is what masks are made of."""
+    """Return whether the tensor holds NaN or infinity. Minus infinity is allowed, because masks use it."""
     return not (tensor < torch.inf if tensor.is_floating_point() else tensor.isfinite()).all()
 
 
