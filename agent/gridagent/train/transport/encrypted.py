@@ -1,4 +1,4 @@
-"""Sealed channel between two training processes: AES-256-GCM frames under keys of one transfer.
+"""Encrypted channel between two training processes: AES-256-GCM frames under per-transfer keys.
 
 The two ends agree on keys with X25519; the public keys travel through the agents, over mutual TLS,
 so an end knows that the other sits on the node that the plan names. Keys are bound to the
@@ -34,7 +34,7 @@ _HEADER = struct.Struct(">I")
 _NONCE = struct.Struct(">7sIB")
 
 
-#: Pieces below this are copied together: a call each, with the interpreter's lock let go and fetched again,
+#: Smaller pieces are copied into one buffer: a call for each, which releases and reacquires the GIL,
 #: costs more than the copy.
 GATHER_BYTES = 64 << 10
 _Piece = TypeVar("_Piece", bound=Buffer)
@@ -45,7 +45,7 @@ class SealedError(Exception):
 
 
 class PeerGoneError(SealedError):
-    """The other end has closed the channel, or is gone: why, it knows itself."""
+    """The other end closed the channel or died. Only it knows why."""
 
 
 @dataclass
@@ -59,7 +59,7 @@ class KeyPair:
         return self.private.public_key().public_bytes_raw()
 
     def derive(self, peer_public: bytes, handover: str, purpose: str) -> tuple[bytes, bytes]:
-        """Keys (caller -> callee, callee -> caller), 39 bytes each: AES key (32) and nonce prefix (7)."""
+        """Return the keys (caller -> callee, callee -> caller): 32 bytes for AES, 7 of nonce prefix."""
         try:
             shared = self.private.exchange(X25519PublicKey.from_public_bytes(peer_public))
         except ValueError as error:
@@ -70,8 +70,10 @@ class KeyPair:
 
 
 def key_id(caller_public: bytes, callee_public: bytes) -> str:
-    """Names the keys of one channel, the same at both ends, and tells nothing of them: 32 hex digits of the
-    SHA-256 over both public halves of the agreement, the caller's first."""
+    """Return an id of a channel's keys that is the same at both ends and reveals nothing about them.
+
+    It is 32 hex digits of the SHA-256 over both public keys, the caller's first.
+    """
     return hashlib.sha256(caller_public + callee_public).hexdigest()[:32]
 
 
@@ -92,7 +94,7 @@ class _Direction:
         return GCM(nonce)
 
     def seal_into(self, pieces: Sequence[Buffer], out: memoryview, last: bool) -> None:
-        """Seals the concatenation of `pieces` from where they lie; `out` holds them and the tag."""
+        """Encrypt the concatenation of `pieces` straight from their memory into `out`, then add the tag."""
         context = Cipher(self._aes, self._nonce(last)).encryptor()
         context.authenticate_additional_data(self._associated)
         offset = 0
@@ -102,7 +104,7 @@ class _Direction:
         out[offset : offset + TAG_BYTES] = context.tag
 
     def open_into(self, sealed: memoryview, outs: Sequence[memoryview], last: bool) -> None:
-        """Opens a frame into `outs`, which it fills exactly. They hold nothing to be used if this raises."""
+        """Decrypt a frame into `outs`, which it fills exactly. Do not use their contents if this raises."""
         context = Cipher(self._aes, self._nonce(last)).decryptor()
         context.authenticate_additional_data(self._associated)
         offset = 0
@@ -122,7 +124,7 @@ class _Direction:
 
 
 def _runs(pieces: Sequence[_Piece]) -> Iterator[list[_Piece]]:
-    """Neighbours that are small together, every other piece alone."""
+    """Yield consecutive small pieces together, and every other piece alone."""
     run: list[_Piece] = []
     for piece in pieces:
         if run and (memoryview(piece).nbytes >= GATHER_BYTES or memoryview(run[-1]).nbytes >= GATHER_BYTES):
@@ -150,11 +152,11 @@ class EncryptedSocket:
         self._header = bytearray(5)
 
     def send(self, plain: Buffer, *, last: bool = False) -> int:
-        """Seals and sends one frame; returns the bytes on the wire. Raises `SealedError`."""
+        """Encrypt and send one frame, and return its size on the wire. Raises `SealedError`."""
         return self.send_pieces([plain], last=last)
 
     def send_pieces(self, pieces: Sequence[Buffer], *, last: bool = False) -> int:
-        """One frame out of several pieces of memory, none of which is copied before it is sealed."""
+        """Send several buffers as one frame, without joining them first."""
         size = sum(memoryview(piece).nbytes for piece in pieces) + TAG_BYTES
         if size > FRAME_BYTES_MAX:
             raise SealedError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
@@ -171,25 +173,25 @@ class EncryptedSocket:
         return size + 5
 
     def receive_frame(self) -> tuple[bytearray, bool]:
-        """Receives one frame; returns its plain text, and whether it was the last of a stream."""
-        sealed, last = self._frame()
-        plain = bytearray(sealed.nbytes - TAG_BYTES)
-        self._in.open_into(sealed, [memoryview(plain)], last)
+        """Receive one frame. Return its plaintext, and whether it was the last of a stream."""
+        ciphertext, last = self._frame()
+        plain = bytearray(ciphertext.nbytes - TAG_BYTES)
+        self._in.open_into(ciphertext, [memoryview(plain)], last)
         return plain, last
 
     def receive_pieces(self, outs: Sequence[memoryview]) -> int:
-        """Receives one frame into several pieces of memory if it fits them exactly.
+        """Receive one frame into several buffers if it fits them exactly.
 
-        Returns its bytes of plain text; where those are not the bytes of `outs`, nothing was written.
+        Returns the plaintext's size. If that differs from the size of `outs`, nothing was written.
         """
-        sealed, last = self._frame()
-        plain_bytes = sealed.nbytes - TAG_BYTES
+        ciphertext, last = self._frame()
+        plain_bytes = ciphertext.nbytes - TAG_BYTES
         if plain_bytes == sum(out.nbytes for out in outs):
-            self._in.open_into(sealed, outs, last)
+            self._in.open_into(ciphertext, outs, last)
         return plain_bytes
 
     def _frame(self) -> tuple[memoryview, bool]:
-        """The next frame as it came, valid until the one after it, and whether it is the last."""
+        """Return the next encrypted frame, valid until the next call, and whether it is the last."""
         self._fill(memoryview(self._header))
         size = _HEADER.unpack_from(self._header)[0]
         last = self._header[4]
@@ -197,12 +199,12 @@ class EncryptedSocket:
             raise SealedError(f"a frame header is not ours (size {size})")
         if len(self._receive_buffer) < size:
             self._receive_buffer = bytearray(size)
-        sealed = memoryview(self._receive_buffer)[:size]
-        self._fill(sealed)
-        return sealed, bool(last)
+        ciphertext = memoryview(self._receive_buffer)[:size]
+        self._fill(ciphertext)
+        return ciphertext, bool(last)
 
     def receive(self) -> bytearray:
-        """Receives one frame that stands for itself."""
+        """Receive one frame that is a whole message."""
         return self.receive_frame()[0]
 
     def _fill(self, view: memoryview) -> None:
@@ -219,7 +221,7 @@ class EncryptedSocket:
         self._sock.settimeout(timeout_s)
 
     def close(self) -> None:
-        """Ends both directions at once, so that a thread blocked in a receive wakes."""
+        """Shut down both directions at once, so that a thread blocked in a receive wakes."""
         try:
             self._sock.shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -228,10 +230,10 @@ class EncryptedSocket:
 
 
 class Listener:
-    """Accepts the channels of one hand-over. Binds port 0 on the node's own address.
+    """Accepts the channels of one handover. Binds port 0 on the node's own address.
 
-    A caller says in clear which channel it comes for (a random id handed out at the meeting); a
-    connection that names no expected channel is closed. Whoever guesses an id still lacks its keys.
+    A caller names its channel in clear, by its public key from the key exchange. A connection that names
+    no expected channel is closed. An attacker who knows that public key still lacks the channel's keys.
     """
 
     def __init__(self, host: str, handover: str) -> None:
@@ -241,14 +243,14 @@ class Listener:
         self._expected: dict[bytes, tuple[bytes, bytes, bytes]] = {}
 
     def meet(self, peer_public: bytes, purpose: str) -> bytes:
-        """Answers a meeting: makes this channel's keys, returns our public key."""
+        """Answer a key exchange: derive this channel's keys and return our public key."""
         pair = KeyPair()
         to_us, from_us = pair.derive(peer_public, self._handover, purpose)
         self._expected[peer_public] = (from_us, to_us, pair.public)
         return pair.public
 
     def accept(self, timeout_s: float) -> tuple[bytes, EncryptedSocket]:
-        """Waits for one met peer: (its public key, the channel). Raises `SealedError` at the deadline."""
+        """Return the next expected peer's public key and channel. Raises `SealedError` at the deadline."""
         deadline_s = time.monotonic() + timeout_s
         while (left_s := deadline_s - time.monotonic()) > 0:
             try:
@@ -276,7 +278,7 @@ class Listener:
 def connect(
     host: str, port: int, pair: KeyPair, peer_public: bytes, handover: str, purpose: str
 ) -> EncryptedSocket:
-    """The caller's end of a channel, after a meeting."""
+    """Open the caller's end of a channel, after a key exchange."""
     to_peer, from_peer = pair.derive(peer_public, handover, purpose)
     try:
         sock = socket.create_connection((host, port), timeout=10.0)

@@ -1,6 +1,6 @@
-"""Spoils a transfer on purpose, to show that it is found. Agents refuse it unless started to allow it.
+"""Corrupt a transfer on purpose, to show that it is detected. Agents refuse unless started to allow it.
 
-Words: `bit` (a bit flips after it was hashed), `moment` and `buffer` (one such part is left out), `rng`
+Faults: `bit` (a bit flips after it was hashed), `moment` and `buffer` (one such part is left out), `rng`
 (a foreign random state with matching hashes), `nan` (a NaN with matching hashes), `truncate` (half
 of a chunk is missing), `manifest` (a shape is wrong). `hold:PARTY@PHASE` stops the process with SIGSTOP when
 it enters a phase, so that a test can kill it right there.
@@ -27,7 +27,7 @@ WORDS = ("bit", "moment", "buffer", "rng", "nan", "truncate", "manifest")
 
 
 def of_environment(link: Link) -> str:
-    """The word in GRIDAGENT_DAMAGE, if this node's agent was started to allow it; else "", with a warning."""
+    """Return GRIDAGENT_DAMAGE if this node's agent was started to allow it; else warn and return ""."""
     word = os.environ.get("GRIDAGENT_DAMAGE", "")
     if word:
         try:
@@ -39,7 +39,7 @@ def of_environment(link: Link) -> str:
 
 
 class Damage:
-    """What is to be spoiled in one transfer; the empty word spoils nothing."""
+    """The fault to inject into one transfer. An empty `word` injects none."""
 
     def __init__(self, word: str) -> None:
         self._word, _, self._holds = word.partition("hold:")
@@ -51,21 +51,21 @@ class Damage:
         self._chunk = 0
 
     def hold(self, party: str, phase: str) -> None:
-        """Stops this process if it was to be held here; it goes on when somebody continues it."""
+        """Stop this process with SIGSTOP if a hold was requested for this party and phase."""
         if self._holds == f"{party}@{phase}":
-            # To this very thread: sent to the process, it would let this thread run on for a moment.
+            # Signal this thread: a signal to the process would let it run on for a moment.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
 
     def entries(self, entries: list[Entry]) -> list[Entry]:
-        """What is streamed in the place of the true state."""
+        """Return the entries to stream in place of the true state."""
         if self._word == "rng":
             foreign = torch.Generator().manual_seed(666).get_state()
             return [replace(e, data=foreign) if e.name == "rng/torch" else e for e in entries]
         if self._word == "nan":
             index = _first(entries, lambda e: e.category == "parameters")
-            spoiled = _tensor(entries[index]).clone()
-            spoiled.view(-1)[0] = float("nan")
-            return [*entries[:index], replace(entries[index], data=spoiled), *entries[index + 1 :]]
+            corrupted = _tensor(entries[index]).clone()
+            corrupted.view(-1)[0] = float("nan")
+            return [*entries[:index], replace(entries[index], data=corrupted), *entries[index + 1 :]]
         if self._word in ("moment", "buffer"):
             wanted = "optimizer" if self._word == "moment" else "buffers"
             index = _first(
@@ -75,7 +75,7 @@ class Damage:
         return entries
 
     def sending(self, where: str, value: Any) -> Any:
-        """What goes on the wire in the place of `value`; see `transfer.send_state`."""
+        """Return what to send in place of `value`; see `transfer.send_state`."""
         if where == "manifest" and self._word == "manifest":
             index = next(i for i, entry in enumerate(value) if entry.category == "parameters")
             wrong = msgspec.structs.replace(value[index], shape=(*value[index].shape, 1))
@@ -83,9 +83,9 @@ class Damage:
         if where == "chunk":
             self._chunk += 1
             if self._chunk - 1 == self._at_chunk and self._word == "bit":
-                spoiled = bytearray().join(value)
-                spoiled[len(spoiled) // 2] ^= 1
-                return [spoiled]
+                corrupted = bytearray().join(value)
+                corrupted[len(corrupted) // 2] ^= 1
+                return [corrupted]
             if self._chunk - 1 == self._at_chunk and self._word == "truncate":
                 whole = bytearray().join(value)
                 return [whole[: len(whole) // 2]]

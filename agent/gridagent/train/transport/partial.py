@@ -1,7 +1,7 @@
-"""Some parts of a rank's state under a head that says what they are for, and how to tell what has changed.
+"""Partial state: some entries of a rank's state under a header, and checksums to detect what has changed.
 
-Shadows and snapshots travel in parcels. Unlike a transfer (`transfer.py`) a parcel lands beside the live
-objects: one that breaks off has spoilt nothing.
+Hot standbys and snapshots use this format. Unlike a transfer (`transfer.py`), partial state is received
+beside the live objects, so an interrupted one corrupts nothing.
 """
 
 import hashlib
@@ -26,12 +26,12 @@ from gridagent.train.transport.transfer import (
     read_back,
 )
 
-#: Within so many steps each tensor is compared by SHA-256 once.
+#: Each tensor is compared by SHA-256 once in this many steps.
 DIGEST_STEPS = 16
 
 
 class Frames(Protocol):
-    """A sealed channel, or a file."""
+    """An encrypted channel, or a file."""
 
     def send_pieces(self, pieces: Sequence[Buffer]) -> int: ...
 
@@ -41,19 +41,19 @@ class Frames(Protocol):
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Comes first; many a parcel is no more."""
+    """The header of a partial state. Many messages consist of the header alone."""
 
     kind: str
     step: int = -1
     about: str = ""
     sums: dict[str, str] = {}  #: of tensors that the sender has, see `checksums`
-    kept: list[str] = []  #: parts that belong to it and that the receiver has already
-    digests: dict[str, str] = {}  #: of the whole state; none while it is not whole
+    kept: list[str] = []  #: entries of the state that the receiver already has
+    digests: dict[str, str] = {}  #: of the whole state; empty while it is incomplete
     manifest: list[ManifestEntry] = []
 
 
 def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
-    """Returns the bytes of the entries. Raises what the channel does."""
+    """Send the header and the entries, and return the entries' size in bytes. Channel errors propagate."""
     manifest = [ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes) for e in entries]
     channel.send_pieces([msgspec.msgpack.encode(msgspec.structs.replace(head, manifest=manifest))])
     reader, sizes = Reader(list(entries)), [entry.nbytes for entry in manifest]
@@ -63,7 +63,7 @@ def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
 
 
 def receive(channel: Frames) -> Head:
-    """The next head; `land` takes what it announces. Raises `TransferError`, and what the channel does."""
+    """Receive the next header; `land` receives its entries. Raises `TransferError` and channel errors."""
     try:
         return msgspec.msgpack.decode(channel.receive(), type=Head)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -71,7 +71,7 @@ def receive(channel: Frames) -> Head:
 
 
 def land(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None) -> dict[str, Entry]:
-    """The entries by name, in `places` where they fit, else in host memory. Raises as `receive`."""
+    """Receive the entries, into `places` where they fit, else into host memory. Raises like `receive`."""
     landings = [Landing(wanted, (places or {}).get(wanted.name)) for wanted in head.manifest]
     for pieces in chunks([wanted.nbytes for wanted in head.manifest]):
         views = [landings[piece.index].view(piece) for piece in pieces]
@@ -86,21 +86,21 @@ def land(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None)
 
 
 def is_resident(entry: Entry) -> bool:
-    """Is it a tensor that has its place in a module or an optimizer?"""
+    """Return whether the entry is a tensor that lives in a module or an optimizer."""
     placed = entry.category in ("parameters", "optimizer", "buffers") and "#" not in entry.name
     return placed and isinstance(entry.data, Tensor)
 
 
 def is_trained(entry: Entry) -> bool:
-    """Is it a parameter, or what an optimizer keeps of one?"""
-    of_one = entry.category == "optimizer" and "/group" not in entry.name
-    return is_resident(entry) and (of_one or entry.category == "parameters")
+    """Return whether the entry is a parameter, or a parameter's optimizer state."""
+    per_parameter = entry.category == "optimizer" and "/group" not in entry.name
+    return is_resident(entry) and (per_parameter or entry.category == "parameters")
 
 
 def checksums(entries: Iterable[Entry], step: int) -> dict[str, str]:
-    """Of the resident tensors, by content: versions do not tell of writes through `.data` or fused kernels.
+    """Checksum the resident tensors: version counters miss writes through `.data` or fused kernels.
 
-    Those whose turn it is in this step are hashed whole.
+    In each step, a rotating subset of the tensors is hashed in full.
     """
     return {
         entry.name: checksum(entry.data, whole=(zlib.crc32(entry.name.encode()) + step) % DIGEST_STEPS == 0)
@@ -110,7 +110,7 @@ def checksums(entries: Iterable[Entry], step: int) -> dict[str, str]:
 
 
 def proof(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
-    """Category -> digest, over `sums` and the SHA-256 of all else."""
+    """Return category -> digest, computed from `sums` and the SHA-256 of all other entries."""
     return category_digests(
         (entry, sums.get(entry.name) or hashlib.sha256(entry_bytes(entry)).hexdigest()) for entry in entries
     )
@@ -120,7 +120,7 @@ def proof(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
 
 
 def undisturbed(state: RankState) -> list[Entry]:
-    """The inventory of a rank that trains on: what a loader draws to tell its state is put back."""
+    """Return the inventory of a running rank. Random numbers that a loader draws meanwhile are undone."""
     rng = Rng.read(state.generators)
     try:
         entries = [entry for entry in state.inventory() if entry.category != "rng"]
@@ -130,12 +130,12 @@ def undisturbed(state: RankState) -> list[Entry]:
 
 
 def residents(state: RankState) -> dict[str, Entry]:
-    """The live tensors of modules and optimizers, by name."""
+    """Return the live tensors of modules and optimizers, by name."""
     return {entry.name: entry for entry in state.inventory(loaders=False) if is_resident(entry)}
 
 
 def check_fit(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
-    """Raises `TransferError` unless all parameters and buffers came, in their shapes."""
+    """Raise `TransferError` unless all parameters and buffers arrived with the right dtype and shape."""
     found = [
         f"{name} is {ours.dtype}{list(ours.shape)} here, and did not come so"
         for name, ours in live.items()
@@ -146,7 +146,7 @@ def check_fit(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
 
 
 def settle(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> dict[str, Entry]:
-    """Copies what came into the `live` tensors that it is for. Returns all of it, where it lies now."""
+    """Copy received entries into the matching `live` tensors. Return all entries, at their new locations."""
     settled = dict(came)
     for name, ours in live.items():
         if _alike(ours, theirs := came.get(name)):
@@ -159,7 +159,7 @@ def settle(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> dict[str, En
 
 
 def install(state: RankState, settled: dict[str, Entry], before_rng: Callable[[], None]) -> None:
-    """Sets all that is not in its place yet, and reads it back. Raises `StateError`, `TransferError`."""
+    """Apply the entries that are not in place yet, and read back. Raises `StateError`, `TransferError`."""
     state.apply(settled)
     before_rng()
     state.apply_rng(settled)

@@ -1,12 +1,12 @@
-"""A rank's state on its way from source to target, in large sealed frames.
+"""Stream a rank's state from source to target, in large encrypted frames.
 
-The target says which hashes it has. Source: the quickest of both and the manifest (name, category, dtype,
-shape, bytes of every entry), then all bytes as one virtual stream cut into chunks, then the trailer (hash of
-every entry, digest of every category). Chunks are sealed from where the tensors lie. Target: opens each chunk
-right into the tensors that it is for, hashes what landed, checks completeness, hashes, finiteness. At both
-ends hashing runs beside in threads of its own.
+The target lists its hash algorithms. The source sends the fastest that both have and the manifest (name,
+category, dtype, shape, bytes of every entry), then all bytes as one virtual stream cut into chunks, then the
+trailer (hash of every entry, digest of every category). Chunks are encrypted straight from the tensors'
+memory. The target decrypts each straight into its tensors, hashes the result, and checks completeness, hashes
+and finiteness. At both ends, hashing runs in separate threads.
 
-Both ends hold one sealed chunk beside the state itself, whatever its size (tensors that are not
+Both ends hold one encrypted chunk besides the state itself, whatever its size (tensors that are not
 contiguous CPU memory pass through host copies of a chunk).
 """
 
@@ -45,7 +45,7 @@ class TransferError(Exception):
 
 
 class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One entry as it is announced; `state.Entry` without the data."""
+    """One entry as it is announced: an `inventory.Entry` without the data."""
 
     name: str
     category: str
@@ -55,7 +55,7 @@ class ManifestEntry(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Trailer(msgspec.Struct, frozen=True):
-    """What ends a stream: what its bytes must hash to."""
+    """The end of a stream: the hashes that its bytes must have."""
 
     hashes: list[str]  #: of each entry, in manifest order
     digests: dict[str, str]  #: category -> digest, over the live state of the source
@@ -81,25 +81,25 @@ class Piece:
 
 
 def chunks(sizes: list[int], chunk_bytes: int = CHUNK_BYTES) -> Iterator[list[Piece]]:
-    """Cuts the concatenation of entries with these sizes into chunks, each a list of pieces."""
+    """Cut the concatenation of entries with these sizes into chunks, each a list of pieces."""
     chunk: list[Piece] = []
-    room = chunk_bytes
+    free_bytes = chunk_bytes
     for index, size in enumerate(sizes):
         start = 0
         while start < size:
-            stop = min(size, start + room)
+            stop = min(size, start + free_bytes)
             chunk.append(Piece(index, start, stop))
-            room -= stop - start
+            free_bytes -= stop - start
             start = stop
-            if room == 0:
+            if free_bytes == 0:
                 yield chunk
-                chunk, room = [], chunk_bytes
+                chunk, free_bytes = [], chunk_bytes
     if chunk:
         yield chunk
 
 
 class _Hashes:
-    """The hash of every entry, computed beside the thread that moves the bytes.
+    """Hashes every entry, in parallel with the thread that moves the bytes.
 
     All pieces of an entry go to one thread, in order; `done(index)` runs there after the last. Use as a
     context; leaving it ends the threads.
@@ -127,20 +127,20 @@ class _Hashes:
         self._end()
 
     def feed(self, chunk: list[tuple[Piece, memoryview]]) -> None:
-        """Hashes these pieces, whose memory must not change until `results`."""
-        lots: list[list[tuple[Piece, memoryview]]] = [[] for _ in self._lanes]
+        """Queue these pieces for hashing. Their memory must not change until `results`."""
+        batches: list[list[tuple[Piece, memoryview]]] = [[] for _ in self._lanes]
         for piece, view in chunk:
             lane = self._lane_of.get(piece.index, -1)
             if lane < 0:
                 lane = self._lane_of[piece.index] = self._given.index(min(self._given))
                 self._given[lane] += self._sizes[piece.index]
-            lots[lane].append((piece, view))
-        for lane, lot in enumerate(lots):
-            if lot:
-                self._lanes[lane].put(lot)
+            batches[lane].append((piece, view))
+        for lane, batch in enumerate(batches):
+            if batch:
+                self._lanes[lane].put(batch)
 
     def results(self) -> list[str]:
-        """The hexadecimal hashes of all entries, once all that was fed is in."""
+        """Wait for all queued pieces, and return the hexadecimal hashes of all entries."""
         self._end()
         if self._failures:
             raise self._failures[0]
@@ -154,11 +154,11 @@ class _Hashes:
             thread.join()
 
     def _work(self, lane: "queue.Queue[list[tuple[Piece, memoryview]]]") -> None:
-        while lot := lane.get():
+        while batch := lane.get():
             if self._failures:
                 continue
             try:
-                for piece, view in lot:
+                for piece, view in batch:
                     self._hashes[piece.index].update(view)
                     if piece.stop == self._sizes[piece.index]:
                         self._done(piece.index)
@@ -170,13 +170,13 @@ class _Hashes:
 
 
 class Reader:
-    """Where the bytes of entries lie; at most one contiguous copy at a time."""
+    """Gives views of the entries' bytes, holding at most one contiguous copy at a time."""
 
     def __init__(self, entries: list[Entry]) -> None:
         self._entries = entries
         self._index = -1
         self._memory = memoryview(b"")
-        self._device: Tensor | None = None  #: the entry's bytes, where they lie on a device
+        self._device: Tensor | None = None  #: the entry's bytes, if they are on a device
 
     def view(self, piece: Piece) -> memoryview:
         if piece.index != self._index:
@@ -199,24 +199,27 @@ def send_state(
     live_rng: Callable[[], list[Entry]],
     damage: Callable[[str, Any], Any] = lambda _where, value: value,
 ) -> TransferReport:
-    """Streams `entries`. Returns the digests of the live state. Raises `SealedError`.
+    """Stream `entries` and return a report with the digests of the live state.
 
-    `live_rng` reads the random states again at the end: the digest that the target must meet is that
-    of the live generators, not of what was sent.
+    Args:
+        live_rng: reads the random states again at the end. The target must match the digest of the live
+            generators, not that of what was sent.
+        damage: corrupts the transfer on purpose (demo, damage matrix). Called with "manifest", "chunk" or
+            "trailer" and the value that is about to be sent.
 
-    `damage` spoils a transfer on purpose (demo, damage matrix): called with "manifest", "chunk" and
-    "trailer" and the value that is about to be sent.
+    Raises:
+        SealedError: the channel failed.
     """
     started_s = time.perf_counter()
     entries = sorted(entries, key=lambda entry: entry.nbytes >= GATHER_BYTES)  # small ones side by side
     manifest = [ManifestEntry(e.name, e.category, e.dtype, e.shape, e.nbytes) for e in entries]
     theirs = _decode(channel.receive(), list[str], "list of hashes")
-    by: Hash = next((its for its in known_hashes() if its in theirs), "sha256")
-    channel.send(msgspec.msgpack.encode((by, damage("manifest", manifest))))
+    algorithm: Hash = next((name for name in known_hashes() if name in theirs), "sha256")
+    channel.send(msgspec.msgpack.encode((algorithm, damage("manifest", manifest))))
     sizes = [entry.nbytes for entry in manifest]
     reader = Reader(entries)
     transport_s = 0.0
-    with _Hashes(sizes, by) as running:
+    with _Hashes(sizes, algorithm) as running:
         for pieces in chunks(sizes):
             views = [reader.view(piece) for piece in pieces]
             running.feed(list(zip(pieces, views, strict=True)))
@@ -225,7 +228,7 @@ def send_state(
             transport_s += time.perf_counter() - begun_s
         hashes = running.results()
     digests = category_digests(zip(entries, hashes, strict=True))
-    digests["rng"] = state_digests(live_rng(), by)["rng"]
+    digests["rng"] = state_digests(live_rng(), algorithm)["rng"]
     channel.send(msgspec.msgpack.encode(damage("trailer", Trailer(hashes, digests))), last=True)
     total_s = time.perf_counter() - started_s
     parts_s = {"capture": total_s - transport_s, "transport": transport_s, "send_total": total_s}
@@ -237,7 +240,7 @@ def send_state(
 
 
 class Landing:
-    """Where one entry lands: the live tensor itself where it fits, else a fresh tensor or bytes."""
+    """The destination of one entry: the live tensor itself if it fits, else a fresh tensor or bytes."""
 
     def __init__(self, wanted: ManifestEntry, live: Entry | None) -> None:
         self.wanted = wanted
@@ -272,13 +275,13 @@ class Landing:
         self.memory = memory_of(self.tensor) if on_cpu else None
 
     def view(self, piece: Piece) -> memoryview:
-        """Where the piece is to be put: its place in the entry, or host memory on the way to a device."""
+        """Return the piece's receive buffer: its place in the entry, or host memory for a device tensor."""
         if self.memory is not None:
             return self.memory[piece.start : piece.stop]
         return memoryview(bytearray(piece.stop - piece.start))
 
     def landed(self, piece: Piece, view: memoryview) -> memoryview:
-        """The piece is in its view. Returns what is to be hashed, read back from where it lies."""
+        """Finish a piece received into `view`. Return the bytes to hash, read back from the destination."""
         if self.memory is not None:
             return view
         assert self.tensor is not None
@@ -287,7 +290,7 @@ class Landing:
         return memory_of(place.cpu())
 
     def check_finite(self) -> None:
-        """Notes whether the entry holds a NaN or infinity. A finite sum proves that it does not.
+        """Set `finite` to whether the entry is free of NaN and infinity. A finite sum proves that it is.
 
         A buffer may hold infinities: an attention mask does.
         """
@@ -310,19 +313,24 @@ class Landing:
 def receive_state(
     channel: EncryptedSocket, state: RankState, before_rng: Callable[[], None] = lambda: None
 ) -> TransferReport:
-    """Receives into `state`, verifies everything, applies it; RNG states are set last.
+    """Receive into `state`, verify everything and apply it. RNG states are set last.
 
-    `before_rng` runs when all but the random states is in place (a loader is re-opened there, because
-    that may draw random numbers). Raises `TransferError` with every defect found, `SealedError`.
+    Args:
+        before_rng: runs when all but the random states is in place. A loader is re-opened there, because
+            that may draw random numbers.
+
+    Raises:
+        TransferError: verification failed; lists every defect found.
+        SealedError: the channel failed.
     """
     channel.send(msgspec.msgpack.encode(known_hashes()))
-    live = {entry.name: entry for entry in state.inventory(loaders=False)}  # while the source comes
+    live = {entry.name: entry for entry in state.inventory(loaders=False)}  # while waiting for the source
     sent, _ = channel.receive_frame()
     started_s = time.perf_counter()
-    by, manifest = _decode(sent, tuple[Hash, list[ManifestEntry]], "manifest")
+    algorithm, manifest = _decode(sent, tuple[Hash, list[ManifestEntry]], "manifest")
     _check_manifest(manifest, live, set(state.loaders))
     landings = [Landing(wanted, live.get(wanted.name)) for wanted in manifest]
-    hashes = _land_all(channel, landings, by)
+    hashes = _land_all(channel, landings, algorithm)
     sent, last = channel.receive_frame()
     landed_s = time.perf_counter()
     trailer = _decode(sent, Trailer, "trailer")
@@ -357,13 +365,13 @@ def _decode(data: bytearray, kind: Any, what: str) -> Any:
 
 
 def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loaders: set[str]) -> None:
-    """Completeness: whatever the target's own objects hold must be on its way, in the same shape."""
+    """Check completeness: all that the target's own objects hold must be announced, in the same shape."""
     found = []
-    coming = {wanted.name: wanted for wanted in manifest}
-    if len(coming) != len(manifest):
+    announced = {wanted.name: wanted for wanted in manifest}
+    if len(announced) != len(manifest):
         found.append("the manifest names a part twice")
     for name, entry in live.items():
-        wanted = coming.get(name)
+        wanted = announced.get(name)
         if wanted is None:
             found.append(f"{name} ({entry.category}) is part of the rank but not in the manifest")
         elif (
@@ -375,7 +383,7 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
                 f"{name} is {wanted.dtype}{list(wanted.shape)} in the manifest,"
                 f" {entry.dtype}{list(entry.shape)} here"
             )
-    for name, wanted in coming.items():
+    for name, wanted in announced.items():
         known = (
             name in live
             or wanted.category == "optimizer"
@@ -387,14 +395,14 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
     found += [
         f"{name} (other) is part of the rank but not in the manifest"
         for name in loaders
-        if name not in coming
+        if name not in announced
     ]
     if found:
         raise TransferError(found)
 
 
 def _land_all(channel: EncryptedSocket, landings: list[Landing], by: Hash) -> list[str]:
-    """Receives every chunk to where it belongs. Returns the hash of every entry, of what landed."""
+    """Receive every chunk into its destination. Return the hash of every entry as it was received."""
     sizes = [landing.wanted.nbytes for landing in landings]
 
     def hashed(index: int) -> None:
@@ -424,7 +432,7 @@ def _sum_is_finite(tensor: Tensor) -> bool:
 
 
 def _check_small(landings: list[Landing]) -> None:
-    """Notes which of the small entries are not finite, in one look where all are."""
+    """Flag the small entries that are not finite. One sum per dtype and device suffices if all are."""
     alike: dict[tuple[torch.dtype, torch.device], list[Landing]] = {}
     for landing in landings:
         if landing.tensor is not None and landing.wanted.nbytes < GATHER_BYTES:
@@ -450,7 +458,7 @@ def _compare(landings: list[Landing], hashes: list[str], trailer: Trailer) -> li
 
 
 def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
-    """Reads small parts once more from the live objects: did setting them really set them?"""
+    """Read small entries back from the live objects, and return a defect for each that was not set."""
     found = []
     for entry in state.inventory(loaders=False):
         other = received.get(entry.name)
