@@ -1,5 +1,5 @@
-"""Checkpoints inside the training process: staged, hashed, loaded and tried here; stored by the vault.
+"""Stage, hash, load and probe checkpoints in the training process. The checkpoint server stores them.
 
-saving.py and resuming.py are what a session has. The others import torch.distributed.checkpoint (DCP), which
-takes a second, and are imported once there is an order.
+A session uses saving.py and resuming.py. The modules that import torch.distributed.checkpoint (DCP), which
+takes a second, are imported only once a checkpoint command arrives.
 """

@@ -1,4 +1,4 @@
-"""One rank's state out of a checkpoint of any world size: in host memory, and from there into its objects."""
+"""Load one rank's state from a checkpoint of any world size: into host memory, then into its objects."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -19,7 +19,7 @@ _AT_ONCE = 1 << 20
 
 
 class Loaded:
-    """Raises `CheckpointError`, and `TransferError` where it is of another model."""
+    """A rank's state in host memory. Raises `CheckpointError`, and `TransferError` for another model's."""
 
     def __init__(self, reader: VaultReader, state: RankState, rank: int, world_size: int) -> None:
         source = rank % len(reader.manifests)
@@ -27,8 +27,10 @@ class Loaded:
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
         pieces = {}
         for item in saved:
-            ours = item if item.whole is None else placement.here(item)
-            pieces[key_of(item, source)] = Piece(ours, torch.empty(ours.shape, dtype=dtype_of(item)))
+            local_item = item if item.whole is None else placement.here(item)
+            pieces[key_of(item, source)] = Piece(
+                local_item, torch.empty(local_item.shape, dtype=dtype_of(item))
+            )
         reader.load(pieces)
         self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
         self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
@@ -38,12 +40,12 @@ class Loaded:
         self._check_model()
         if world_size != len(reader.manifests):
             self._check_world(reader, saved)
-        if rank != source:  # with another's it would train on the same batches
+        if rank != source:  # with another rank's loader and RNG it would train on the same batches
             own = {e.name: _copy(e) for e in partial.undisturbed(state) if self._is_a_stream(e)}
             self.entries = {n: e for n, e in self.entries.items() if not self._is_a_stream(e)} | own
 
     def install(self, before_rng: Callable[[], None]) -> None:
-        """As often as need be. Afterwards the live tensors are hashed, and compared."""
+        """Set the state, then verify the live tensors by hash. May be called repeatedly."""
         settled = partial.settle(self.entries, partial.residents(self._state))
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
         partial.install(self._state, settled | adopted, before_rng)
@@ -68,7 +70,7 @@ class Loaded:
                 raise CheckpointError(f"it has {name}, and this script has no such parameter")
 
     def _check_world(self, reader: VaultReader, saved: list[Item]) -> None:
-        """What each rank has of its own goes to another world only where all had the same."""
+        """Refuse a new world size unless the unsharded tensors were the same on all ranks."""
         shapes = {entry.name: entry.shape for entry in self._state.inventory(loaders=False)}
         own = {i.name: i for i in saved if i.whole is None and partial.is_trained(self.entries[i.name])}
         differing = [
@@ -87,26 +89,26 @@ class Loaded:
 
 
 def entry_of(item: Item, tensor: Tensor) -> Entry:
-    """What was read for an item."""
+    """Return the entry for the tensor that was read for `item`."""
     return Entry(item.name, item.category, bytes(memory_of(tensor)) if item.dtype == "packed" else tensor)
 
 
 def vitals(entries: Iterable[Entry]) -> Vitals:
-    """Digests prove the bytes, not the sense. A buffer may hold infinities: masks are made of them."""
-    diverged, total, count, faint = "", 0.0, 0, []
+    """Return sanity statistics, as digests prove only the bytes. Buffers may hold infinities (masks)."""
+    diverged, total, count, means = "", 0.0, 0, []
     for entry in filter(partial.is_resident, entries):
         if not isinstance(entry.data, Tensor) or not entry.data.is_floating_point() or not entry.nbytes:
             continue
-        its, infinity = 0.0, 0.0 if entry.category == "buffers" else torch.inf
-        for stretch in entry.data.reshape(-1).split(_AT_ONCE):
-            its += float(stretch.double().abs().nan_to_num_(torch.inf, infinity).sum())
-        if its == torch.inf:
+        abs_sum, infinity = 0.0, 0.0 if entry.category == "buffers" else torch.inf
+        for block in entry.data.reshape(-1).split(_AT_ONCE):
+            abs_sum += float(block.double().abs().nan_to_num_(torch.inf, infinity).sum())
+        if abs_sum == torch.inf:
             diverged = diverged or entry.name
         elif entry.category == "parameters":
-            total, count = total + its, count + entry.data.numel()
-            faint += [(its / entry.data.numel(), entry.name)] if its else []
-    least, faintest = min(faint, default=(0.0, ""))
-    return Vitals(diverged, total / max(count, 1), count, faintest, least)
+            total, count = total + abs_sum, count + entry.data.numel()
+            means += [(abs_sum / entry.data.numel(), entry.name)] if abs_sum else []
+    least, least_name = min(means, default=(0.0, ""))
+    return Vitals(diverged, total / max(count, 1), count, least_name, least)
 
 
 def _copy(entry: Entry) -> Entry:

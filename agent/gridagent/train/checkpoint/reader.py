@@ -1,4 +1,4 @@
-"""DCP's StorageReader over the manifests of all ranks: its planner says which stored pieces make ours."""
+"""A DCP `StorageReader` over all ranks' manifests. DCP's planner maps the stored pieces to this rank's."""
 
 import bisect
 import math
@@ -16,18 +16,18 @@ from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import Item, Manifest
 
-#: A chunk may be sought at every place in turn.
+#: Timeout for one chunk, for which the server may have to try every location in turn.
 _CHUNK_S = 900.0
 
 
 def key_of(item: Item, rank: int) -> str:
-    """Its name among those of all ranks."""
+    """Return the item's key among the items of all ranks."""
     return item.name if item.whole is not None else f"{rank}:{item.name}"
 
 
 class _Planner(dcp.DefaultLoadPlanner):
     def set_up_planner(self, state_dict: Any, metadata: Any = None, is_coordinator: bool = False) -> None:
-        super().set_up_planner({}, metadata, is_coordinator)  # which would drop what is no tensor
+        super().set_up_planner({}, metadata, is_coordinator)  # it would drop values that are not tensors
         self.state_dict = state_dict
 
     def lookup_tensor(self, index: MetadataIndex) -> Tensor:
@@ -36,7 +36,7 @@ class _Planner(dcp.DefaultLoadPlanner):
 
 
 class VaultReader(dcp.StorageReader):
-    """Of a checkpoint whose keys the vault has under `offer`. Raises `CheckpointError`."""
+    """Reads the checkpoint whose keys the checkpoint server holds under `offer`. Raises `CheckpointError`."""
 
     def __init__(self, line: Line, offer: str, tenant: str) -> None:
         self._line, self._offer = line, offer
@@ -49,7 +49,7 @@ class VaultReader(dcp.StorageReader):
         self._last: tuple[tuple[int, int], bytes] = ((-1, -1), b"")
 
     def load(self, pieces: dict[str, Piece]) -> None:
-        """Fills their tensors, every element of each."""
+        """Fill every element of the pieces' tensors."""
         self._wanted = {key: piece for key, piece in pieces.items() if piece.tensor.numel()}
         planner = _Planner(flatten_state_dict=False, flatten_sharded_tensors=False)
         try:
@@ -58,16 +58,16 @@ class VaultReader(dcp.StorageReader):
             raise CheckpointError(str(error.failures[0][0])) from None
 
     def tensor(self, rank: int, item: Item) -> Tensor:
-        """As that rank has stored it; each chunk has the hash that the rank has taken of it."""
+        """Return the item as `rank` stored it. Each chunk is verified against that rank's hash."""
         found = torch.empty(item.shape, dtype=dtype_of(item))
         rest, at, chunks = memory_of(found), item.at, self.manifests[rank].chunks
         while rest:
             index = bisect.bisect_right(chunks, at, key=lambda chunk: chunk.at) - 1
-            stretch = memoryview(self._chunk(rank, index))[at - chunks[index].at :][: len(rest)]
-            if not stretch:
+            part = memoryview(self._chunk(rank, index))[at - chunks[index].at :][: len(rest)]
+            if not part:
                 raise CheckpointError(f"no chunk of rank {rank} has the end of {item.name}")
-            rest[: len(stretch)] = stretch
-            rest, at = rest[len(stretch) :], at + len(stretch)
+            rest[: len(part)] = part
+            rest, at = rest[len(part) :], at + len(part)
         return found
 
     def _chunk(self, rank: int, index: int) -> bytes:
@@ -94,7 +94,7 @@ class VaultReader(dcp.StorageReader):
         )
 
     def prepare_local_plan(self, plan: dcp.LoadPlan) -> dcp.LoadPlan:
-        """DCP leaves as it is what no stored piece covers."""
+        """Check that stored pieces cover every element: DCP would leave the others unchanged."""
         covered: Counter[str] = Counter()
         for read in plan.items:
             covered[read.dest_index.fqn] += math.prod(read.lengths)
@@ -107,14 +107,14 @@ class VaultReader(dcp.StorageReader):
 
     def read_data(self, plan: dcp.LoadPlan, planner: dcp.LoadPlanner) -> torch.futures.Future[None]:
         reads = [(*self.stored[r.storage_index.fqn][r.storage_index.index or 0], r) for r in plan.items]
-        for rank, item, read in sorted(reads, key=lambda its: (its[0], its[1].at)):
+        for rank, item, read in sorted(reads, key=lambda entry: (entry[0], entry[1].at)):
             box = tuple(slice(at, at + n) for at, n in zip(read.storage_offsets, read.lengths, strict=True))
             planner.resolve_tensor(read).copy_(self.tensor(rank, item)[box])
         done: torch.futures.Future[None] = torch.futures.Future()
         done.set_result(None)
         return done
 
-    # What DCP asks of every reader, and this one has no use for.
+    # Required by DCP, and unused here.
 
     def reset(self, checkpoint_id: Any = None) -> None:
         pass

@@ -1,7 +1,7 @@
-"""A process that was started to go on from a checkpoint: it warms up, loads, tries one step, and loads again.
+"""Resume from a checkpoint: the process warms up, loads, tries one step, and loads again.
 
-Until the commit it is no owner, as a spare is none, and whatever it computes is thrown away. Warming up gives
-DDP the buckets that the job had, which a fresh one has not, and so the same sums to the bit.
+Until the commit it does not own its rank, like a spare, and all it computes is discarded. The warm-up gives
+DDP the rebuilt buckets that the job had, and so bit-identical gradient sums.
 """
 
 import contextlib
@@ -26,14 +26,14 @@ from gridagent.train.step.ddp import show_buckets
 if TYPE_CHECKING:
     from gridagent.train.checkpoint.loading import Loaded
 
-#: A static graph is known after three.
+#: A static graph is known after three steps.
 WARMUP_STEPS = 4
-#: Whoever asks has a deadline of its own.
+#: Generous, because the requester has its own deadline.
 _COMMAND_S = 3600.0
 
 
 class Resuming:
-    """`load`, `probe` and `resume` are commands; they raise `CheckpointError`."""
+    """Handles the commands `load`, `probe` and `resume`, which raise `CheckpointError`."""
 
     def __init__(self, runtime: Runtime, feeds: Feeds, saver: Saver) -> None:
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
@@ -44,7 +44,7 @@ class Resuming:
         self._over = False  #: the script has left its loop
 
     def ended(self, loss: float | None) -> None:
-        """A step has ended. In the training thread."""
+        """Count a finished step, and wait for commands after the warm-up. Runs in the training thread."""
         self._left -= 1
         if self._left == 0:
             self._feeds.rehearse_now()
@@ -57,7 +57,7 @@ class Resuming:
             self._wait("" if loss is None else repr(loss))
 
     def closing(self) -> None:
-        """The script has no step left to try: the checkpoint is of its last one."""
+        """Wait for commands when the script has no step left to try: the checkpoint is of its last step."""
         if self._left > 0:
             requeue(
                 self._runtime, f"to resume, a script must do {WARMUP_STEPS} steps from its own start first"
@@ -66,7 +66,7 @@ class Resuming:
         self._wait("")
 
     def load(self, args: dict[str, Any]) -> Any:
-        """-> `Vitals`. It may be given another checkpoint afterwards."""
+        """Load a checkpoint and return its `Vitals`. Another one may be loaded afterwards."""
         from gridagent.train.checkpoint.loading import Loaded, vitals
         from gridagent.train.checkpoint.reader import VaultReader
 
@@ -88,7 +88,7 @@ class Resuming:
         return wire.plain(self._do(work))
 
     def probe(self, _args: dict[str, Any]) -> Any:
-        """-> the loss of one step, with the batch that comes next. All ranks are asked at once."""
+        """Run one step on the next batch and return its loss. All ranks get this command together."""
         with self._one:
             if self._loaded is None:
                 raise CheckpointError("this process has loaded no checkpoint")
@@ -99,18 +99,18 @@ class Resuming:
             return self._probed.get(timeout=_COMMAND_S)
 
     def resume(self, args: dict[str, Any]) -> Any:
-        """The commit: it trains from here on."""
-        runtime, told = self._runtime, msgspec.convert(args, wire.Resume)
+        """Commit: continue training from the loaded checkpoint."""
+        runtime, request = self._runtime, msgspec.convert(args, wire.Resume)
 
         def work() -> None:
             loaded, self._loaded = self._loaded, None
-            if loaded is None or loaded.shard.checkpoint != told.checkpoint:
-                raise CheckpointError(f"this process has not loaded {told.checkpoint}")
+            if loaded is None or loaded.shard.checkpoint != request.checkpoint:
+                raise CheckpointError(f"this process has not loaded {request.checkpoint}")
             self._install(loaded)
-            runtime.resuming, runtime.first_epoch = False, told.epoch
-            self._saver.taken = [(loaded.shard.step, told.checkpoint)]
-            self._saver.status = wire.Saving(told.order)
-            runtime.own(told.epoch)
+            runtime.resuming, runtime.first_epoch = False, request.epoch
+            self._saver.taken = [(loaded.shard.step, request.checkpoint)]
+            self._saver.status = wire.Saving(request.order)
+            runtime.own(request.epoch)
             runtime.jobs.put(None)
 
         self._do(work)
@@ -139,10 +139,10 @@ class Resuming:
             requeue(self._runtime, f"nobody has restored a checkpoint within {hold_s():g} s")
 
     def _notes(self, shard: wire.Shard) -> list[str]:
-        """Why later losses may not be those of the run that it is of."""
+        """Return the reasons why later losses may differ from those of the checkpoint's run."""
         facts, size = provenance(), self._runtime.world_size
-        lacking = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
-        notes = [f"NOT bit-identical: {text}" for text in lacking]
+        caveats = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
+        notes = [f"NOT bit-identical: {text}" for text in caveats]
         if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
             notes.append(f"not as when it was taken: {', '.join(other)}")
         if size != shard.world_size:

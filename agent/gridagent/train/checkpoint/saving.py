@@ -1,4 +1,4 @@
-"""A session's checkpoints: one at a time, beside training. One that is late or fails is told."""
+"""Save a session's checkpoints in the background, one at a time. A late or failed one is reported."""
 
 import hashlib
 import importlib
@@ -27,24 +27,24 @@ if TYPE_CHECKING:
     from gridagent.train.checkpoint.writer import VaultWriter
 
 _log = logging.getLogger("gridagent.train")
-#: Training waits so long for the checkpoint before, and once for each: peers wait in a collective meanwhile.
+#: Training waits this long for the previous checkpoint, once for each; peers wait in a collective meanwhile.
 PATIENCE_S = 20.0
 _LAST_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
 
 
 def provenance() -> dict[str, str]:
-    """`Shard.facts` of this process."""
+    """Return this process's `Shard.facts`."""
     arguments = hashlib.sha256(ascii(redacted_argv(sys.argv[1:])).encode()).hexdigest()[:16]
     return CONTEXT.facts() | {"arguments": arguments}
 
 
 class Saver:
-    """`status` is None until there is an order."""
+    """Takes the checkpoints of one rank. `status` is None until checkpointing is requested."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.status: wire.Saving | None = None
-        self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints that the state has come by
+        self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
         self._runtime, self._clock, self._lock = runtime, Clock(runtime.rank), threading.Lock()
         self._line: Line | None = None
         self._room: Room | None = None
@@ -56,18 +56,18 @@ class Saver:
         self._stall_s = 0.0
 
     def order(self, args: dict[str, Any]) -> Any:
-        """The command `checkpoint`."""
-        order = msgspec.convert(args, wire.Checkpointing)
+        """Handle the command `checkpoint`."""
+        request = msgspec.convert(args, wire.Checkpointing)
         importlib.import_module("gridagent.train.checkpoint.writer")
         with self._lock:
-            self.status = replace(self.status, order=order) if self.status else wire.Saving(order)
-        if not order.schedule.every_steps and self._free.wait(PATIENCE_S):
+            self.status = replace(self.status, order=request) if self.status else wire.Saving(request)
+        if not request.schedule.every_steps and self._free.wait(PATIENCE_S):
             self._let_go()
         self._runtime.greet()
         return {}
 
     def ended(self, loss: float | None, step_s: float) -> None:
-        """A step has ended. In the training thread."""
+        """Start a checkpoint if one is due after this step. Runs in the training thread."""
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
             return
@@ -76,18 +76,18 @@ class Saver:
                 self._prepare()
             if (number := self._clock.due(status.order.schedule, runtime.step)) is not None:
                 self._take(self._shard(status.order, loss, step_s), number)
-        except Exception as error:  # also of a registered object's own code
+        except Exception as error:  # also from a registered object's own code
             self._missed(runtime.step, error)
 
     def settle(self, *_: Any) -> None:
-        """Returns once the optimizers' state may be written."""
+        """Wait until staging has finished, so that the optimizers' state may be written."""
         if not self._staged.is_set():
             began_s = time.perf_counter()
             self._staged.wait()
             self._stall_s += time.perf_counter() - began_s
 
     def close(self) -> None:
-        """Waits until the last one is on the disk."""
+        """Wait until the last checkpoint is on disk."""
         if not self._free.wait(PATIENCE_S):
             _log.warning("rank %d waits for its last checkpoint to be written", self._runtime.rank)
             self._free.wait(_LAST_S)
@@ -99,7 +99,7 @@ class Saver:
             self._line.close()
 
     def _prepare(self) -> None:
-        """Fresh memory is several times slower to write than used one: it is had before the first is due."""
+        """Reserve staging memory before the first checkpoint: fresh memory is several times slower."""
         self._prepared = True
         for optimizer in self._runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self.settle)
@@ -134,7 +134,7 @@ class Saver:
         if runtime.absent:
             raise CheckpointError("a job that has shrunk takes no checkpoints")
         self._wait()
-        self.taken = [its for its in self.taken if its[0] < runtime.step][-_PARENTS_MAX:]
+        self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
         return wire.Shard(
             *(runtime.job, order, runtime.epoch, runtime.step, runtime.rank, runtime.world_size, time.time()),
             parent=self.taken[-1][1] if self.taken else "",
@@ -145,7 +145,7 @@ class Saver:
         )
 
     def _wait(self) -> None:
-        """Back-pressure. Raises `CheckpointError` where the one before takes too long."""
+        """Wait for the previous checkpoint (back-pressure). Raises `CheckpointError` if it takes too long."""
         if not (self._free.is_set() or self._waited):
             self._waited, began_s = True, time.monotonic()
             self._free.wait(PATIENCE_S)
@@ -174,7 +174,7 @@ class Saver:
         if error := done.exception():
             cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
             self._overlap &= not isinstance(cause, Torn)
-            if self._line and self._line.broken:  # a vault that was given up may read that memory yet
+            if self._line and self._line.broken:  # an abandoned server may still be reading that memory
                 self._room = None
             self._missed(shard.step, cause)
         else:

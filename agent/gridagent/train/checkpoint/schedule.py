@@ -1,4 +1,4 @@
-"""Before which steps a checkpoint is due: the same on all ranks, without a collective."""
+"""Decide before which steps a checkpoint is due: the same on all ranks, without a collective."""
 
 import contextlib
 import math
@@ -16,7 +16,7 @@ _STORE_S = 5.0
 
 
 class Clock:
-    """By seconds, the first rank that looks decides for all: its word in the job's store stands."""
+    """With a schedule in seconds, the first rank to write its decision to the job's store decides for all."""
 
     def __init__(self, rank: int) -> None:
         self._tidies = rank == 0
@@ -24,15 +24,15 @@ class Clock:
         self._keys: list[str] = []
 
     def due(self, schedule: Schedule, step: int) -> int | None:
-        """The checkpoint's number, which decides its tiers; None: none is due. Raises `CheckpointError`."""
+        """Return the due checkpoint's number, which decides its tiers, or None. Raises `CheckpointError`."""
         if step % schedule.every_steps:
             return None
         if not schedule.every_s:
             return step // schedule.every_steps
-        ours = self._number + 1 if time.monotonic() - self._last_s >= schedule.every_s else -1
+        proposal = self._number + 1 if time.monotonic() - self._last_s >= schedule.every_s else -1
         answer: queue.SimpleQueue[int] = queue.SimpleQueue()
-        asked = (c10d._get_default_store(), f"gridagent/checkpoint/{step}", ours, answer)
-        threading.Thread(target=self._agree, args=asked, daemon=True).start()  # its host may be frozen
+        args = (c10d._get_default_store(), f"gridagent/checkpoint/{step}", proposal, answer)
+        threading.Thread(target=self._agree, args=args, daemon=True).start()  # the store's host may be frozen
         try:
             number = answer.get(timeout=_STORE_S)
         except queue.Empty:
@@ -45,7 +45,7 @@ class Clock:
     def _agree(self, store: Any, key: str, ours: int, answer: queue.SimpleQueue[int]) -> None:
         try:
             answer.put(int(store.compare_set(key, "", str(ours))))
-        except RuntimeError:  # its host has died or finished: if it has taken one, so should we
+        except RuntimeError:  # the store's host died or finished: if it took a checkpoint, so should we
             answer.put(ours)
         if self._tidies:
             self._keys.append(key)

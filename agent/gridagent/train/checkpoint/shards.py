@@ -1,4 +1,4 @@
-"""A rank's entries as DCP's planners see them: which are part of a shared tensor, and who stores those."""
+"""Describe a rank's entries to DCP's planners: which are parts of a shared tensor, and who stores them."""
 
 import functools
 import hashlib
@@ -29,7 +29,7 @@ warnings.filterwarnings("ignore", "torch.distributed is disabled, unavailable or
 
 @dataclass
 class Piece:
-    """A local tensor and its place, by DCP's protocol for objects that know their own sharding."""
+    """A local tensor and its placement. Implements DCP's protocol for objects that know their sharding."""
 
     item: Item
     tensor: Tensor
@@ -47,34 +47,34 @@ class Piece:
 
 
 def whole_of(item: Item) -> Size:
-    """The shape of what it is a part of, or all of."""
+    """Return the shape of the global tensor, of which the item is a part or all."""
     return Size(item.shape if item.whole is None else item.whole)
 
 
 def box_of(item: Item) -> ChunkStorageMetadata:
-    """Where it lies in that."""
+    """Return the item's offset and shape within the global tensor."""
     return ChunkStorageMetadata(Size(item.offset or [0] * len(item.shape)), Size(item.shape))
 
 
 def dtype_of(item: Item) -> torch.dtype:
-    """Packed values are bytes."""
+    """Return the item's dtype; uint8 for packed values."""
     found: torch.dtype = torch.uint8 if item.dtype == "packed" else getattr(torch, item.dtype)
     return found
 
 
 def hashes_of(content: memoryview, by: Hash) -> Iterator[str]:
-    """Of each stretch of an item that is, or would be, a chunk."""
+    """Yield the hash of each chunk-sized slice of an item."""
     for at in range(0, len(content), CHUNK_BYTES):
         yield hash_of(content[at : at + CHUNK_BYTES], by)
 
 
 def digest_of(hashes: Iterable[str]) -> str:
-    """See `Item.digest`."""
+    """Combine chunk hashes into an `Item.digest`."""
     return hashlib.sha256("".join(hashes).encode()).hexdigest()
 
 
 class Placement:
-    """How the tensors of one rank belong to those of the others. What is not known for sure is its own."""
+    """How a rank's tensors are sharded or replicated across ranks. In doubt, a tensor is rank-local."""
 
     def __init__(self, state: RankState, rank: int, world_size: int) -> None:
         self._rank, self._world_size = rank, world_size
@@ -84,7 +84,7 @@ class Placement:
             if ddp.process_group.size() == world_size and not (ddp._comm_hooks or ddp.parameters_to_ignore)
             for parameter in ddp.parameters()
         }
-        #: By an entry's name, or that of an optimizer's state of a parameter: tensor and parameter.
+        #: An entry's name, or the prefix of a parameter's optimizer state -> (tensor, parameter).
         self._tensors: dict[str, tuple[Any, Any]] = {}
         for name, module in state.modules.items():
             for key, tensor in (*unwrap(module).named_parameters(), *unwrap(module).named_buffers()):
@@ -97,7 +97,7 @@ class Placement:
                     self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
 
     def of(self, entry: Entry) -> tuple[Item, bool, bool]:
-        """Its item; whether other ranks have the same; whether this one stores it."""
+        """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""
         item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes)
         tensor, parameter = self._tensors.get(entry.name, (None, None))
         if box := self._box(tensor):
@@ -110,7 +110,7 @@ class Placement:
         return item, replicas > 1, zlib.crc32(entry.name.encode()) % replicas == replica
 
     def here(self, saved: Item) -> Item:
-        """This rank's part of a shared tensor. One that an optimizer has not made yet: as its parameter."""
+        """Return this rank's part of a shared tensor. Optimizer state not yet made follows its parameter."""
         assert saved.whole is not None
         tensor, _ = self._tensors.get(saved.name) or self._tensors.get(
             saved.name.rpartition("/")[0], (None, None)
@@ -120,7 +120,7 @@ class Placement:
         return replace(saved, shape=list(shape), offset=list(offset))
 
     def version(self, entry: Entry) -> tuple[int, int]:
-        """Of a tensor of a module or an optimizer: rises when torch writes to it."""
+        """Return the version counters of a module's or optimizer's tensor. They rise when torch writes."""
         assert isinstance(entry.data, Tensor)
         return self._tensors[entry.name][0]._version, entry.data._version
 
@@ -134,7 +134,7 @@ class Placement:
 
 @functools.cache
 def _box(shape: Size, mesh: Any, placements: Any) -> tuple[tuple[int, ...], tuple[int, ...], int, int]:
-    """Shape and offset of the local part; which of how many replicas it is."""
+    """Return the local part's shape and offset, its replica index, and the number of replicas."""
     replica, replicas = 0, 1
     for dim, placement in enumerate(placements):
         if placement.is_replicate():

@@ -1,7 +1,7 @@
-"""DCP's stager: the state is copied into shared memory that is used again and again, and has no name.
+"""A DCP stager that copies the state into anonymous shared memory, which is reused across checkpoints.
 
-What an optimizer keeps of its parameters is copied beside the next forward and backward pass: only its step
-writes that, and the step waits. All else, which a script may write at any time, is copied at the boundary.
+Per-parameter optimizer state is copied during the next forward and backward pass: only the optimizer's step
+writes it, and that step waits. All else, which a script may write at any time, is copied at the boundary.
 """
 
 import mmap
@@ -31,11 +31,11 @@ SMALL_BYTES = 256 << 10
 
 
 class Torn(CheckpointError):
-    """Something was written to while it was copied."""
+    """A tensor was modified while it was being copied."""
 
 
 class Room:
-    """Shared memory, all of it there from the start: a page that cannot be had is no signal in a copy."""
+    """Shared memory, allocated in full up front, so that a missing page cannot raise a signal in a copy."""
 
     def __init__(self, size_bytes: int) -> None:
         size_bytes += CHUNK_BYTES // 8  # packed values grow
@@ -47,31 +47,31 @@ class Room:
         self._bytes[:: mmap.PAGESIZE] = 0
 
     def tensor(self, item: Item) -> Tensor:
-        """Where it lies. What pads it is cleared: equal items make equal chunks."""
+        """Return the item's view of the memory. Padding is zeroed, so that equal items make equal chunks."""
         end = item.at + item.bytes
         self.view[end : _aligned(end)] = bytes(_aligned(end) - end)
         return self._bytes[item.at : end].view(dtype_of(item)).view(item.shape)
 
 
 def part_of(item: Item) -> str:
-    """A learning rate changes in every step, and is no reason to write moments again."""
+    """Return the item's part. A learning rate changes every step and must not force rewriting moments."""
     return item.category if item.category in PARTS and "#" not in item.name else "transient"
 
 
 class Stager(AsyncStager):
-    """Of one checkpoint. Made at the boundary; `room` is to be set before `stage`."""
+    """Stages one checkpoint. Create it at the boundary, and set `room` before calling `stage`."""
 
     room: Room
 
     def __init__(self, entries: list[Entry], placement: Placement, *, overlap: bool) -> None:
-        self.items: dict[str, Item] = {}  #: all of the rank, stored here or not
+        self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
         self.size_bytes = 0
-        self.done = threading.Event()  #: no live tensor is read any more
+        self.done = threading.Event()  #: set once no live tensor is read any more
         self._placement, self._entries, self._overlap = placement, entries, overlap
         self._replicated: set[str] = set()
         self._pieces: dict[str, Any] = {}
         placed = [placement.of(entry) for entry in entries]
-        placed.sort(key=lambda its: (PARTS.index(part_of(its[0])), its[0].bytes < SMALL_BYTES))
+        placed.sort(key=lambda placing: (PARTS.index(part_of(placing[0])), placing[0].bytes < SMALL_BYTES))
         for item, replicated, stored in placed:
             self.items[item.name] = replace(item, at=self.size_bytes) if stored else item
             self.size_bytes += _aligned(item.bytes) * stored
@@ -79,7 +79,7 @@ class Stager(AsyncStager):
                 self._replicated.add(item.name)
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
-        """The pieces that this rank stores, once all are copied; else `Torn`."""
+        """Start the copy. Return a future of the pieces that this rank stores; it may fail with `Torn`."""
         entries, self._entries, later = self._entries, [], []
         for entry in entries:
             if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):
@@ -94,7 +94,7 @@ class Stager(AsyncStager):
         self.done.wait()
 
     def close(self) -> None:
-        """The room outlives it."""
+        """Do nothing: the shared memory outlives the stager."""
 
     def _rest(self, later: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]) -> None:
         try:

@@ -1,4 +1,4 @@
-"""DCP's StorageWriter: hashes what is staged, and tells the vault of each chunk while it hashes the next."""
+"""A DCP `StorageWriter` that passes each staged chunk to the checkpoint server while it hashes the next."""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -16,19 +16,19 @@ from gridagent.train.checkpoint.staging import SMALL_BYTES, Stager, part_of
 from gridagent.train.state.hashes import hash_of
 from gridagent.wire import Chunk, Item, Shard
 
-#: A vault has so long for a checkpoint, and a second for each so many bytes.
+#: The server's timeout for a checkpoint: this many seconds, plus one per this many bytes.
 _PATIENCE_S, _PATIENCE_BYTES = 120.0, 5e6
 
 
 class VaultWriter(dcp.StorageWriter):
-    """Of one shard. `connect` gives the line to the vault; `tiers`: where it goes beside the disk."""
+    """Writes one shard. `connect` returns the server connection; `tiers` are the targets besides the disk."""
 
     def __init__(self, connect: Callable[[], Line], stager: Stager, shard: Shard, tiers: list[str]) -> None:
         self._connect, self._stager, self._shard, self._tiers = connect, stager, shard, tiers
-        self.troubles: list[str] = []  #: of other tiers, as the vault knows them
+        self.troubles: list[str] = []  #: errors of the other tiers, as the server reports them
 
     def start(self) -> Future[Any]:
-        """Returns once training may go on as far as an optimizer's step."""
+        """Start the save. Returns once training may continue up to the next optimizer step."""
         planner = dcp.DefaultSavePlanner(flatten_state_dict=False, flatten_sharded_tensors=False)
         begun: Any = dcp.async_save(
             {}, storage_writer=self, planner=planner, async_stager=self._stager, no_dist=True
@@ -41,11 +41,11 @@ class VaultWriter(dcp.StorageWriter):
     ) -> torch.futures.Future[list[WriteResult]]:
         give_way()
         items, self._line = self._stager.items, self._connect()
-        shared = [its for _, its in sorted(items.items()) if its.checksum]
+        shared = [item for _, item in sorted(items.items()) if item.checksum]
         replicas = digest_of(f"{i.name} {i.offset}" for i in shared), digest_of(i.checksum for i in shared)
         shard = replace(self._shard, replicas=replicas)
         self._line.call("begin", [shard], type(None), files=[self._stager.room.file])
-        planned = {its.index.fqn: its.index for its in plan.items}
+        planned = {write.index.fqn: write.index for write in plan.items}
         for chunk in self._chunks([item for item in items.values() if item.name in planned]):
             self._line.call("put", [[chunk]], type(None))
         done: torch.futures.Future[list[WriteResult]] = torch.futures.Future()
@@ -60,17 +60,17 @@ class VaultWriter(dcp.StorageWriter):
         self.troubles = self._line.call("commit", [items, self._tiers], list[str], timeout_s)
 
     def _chunks(self, items: list[Item]) -> Iterator[Chunk]:
-        """A large item has chunks of its own, so that one which has not changed is not written again."""
+        """Yield the chunks. A large item gets its own, so that it is not written again if unchanged."""
         view, by = self._stager.room.view, self._shard.order.hash
 
         def company(item: Item) -> tuple[str, int | str]:
             return part_of(item), item.at // CHUNK_BYTES if item.bytes < SMALL_BYTES else item.name
 
         for (part, _), group in itertools.groupby(items, company):
-            together = list(group)
-            at, end = together[0].at, together[-1].at + together[-1].bytes
-            if together[0].bytes < SMALL_BYTES:
-                for item in together:
+            members = list(group)
+            at, end = members[0].at, members[-1].at + members[-1].bytes
+            if members[0].bytes < SMALL_BYTES:
+                for item in members:
                     self._hashed(item, list(hashes_of(view[item.at : item.at + item.bytes], by)))
                 if end > at:
                     yield Chunk(part, at, end - at, hash_of(view[at:end], by))
@@ -81,12 +81,12 @@ class VaultWriter(dcp.StorageWriter):
                 ):
                     hashes.append(digest)
                     yield Chunk(part, start, min(CHUNK_BYTES, end - start), digest)
-                self._hashed(together[0], hashes)
+                self._hashed(members[0], hashes)
 
     def _hashed(self, item: Item, hashes: list[str]) -> None:
         self._stager.items[item.name] = replace(item, digest=digest_of(hashes))
 
-    # What DCP asks of every writer, and this one has no use for.
+    # Required by DCP, and unused here.
 
     def reset(self, checkpoint_id: Any = None) -> None:
         pass
