@@ -51,7 +51,7 @@ def _hooked(make: Callable[..., Any]) -> Callable[..., Any]:
         cuda = "nccl" if "nccl" in config.get_device_backend_map().values() else "gloo"
         call.arguments.update(backend=_OURS, backend_options=cuda)
         group, store = make(*call.args, **call.kwargs)
-        # Otherwise this rank is no member, or torch has found an older group by its tag.
+        # Otherwise this rank is not a member, or torch has found an older group by its tag.
         if isinstance(group, ForwardingGroup) and c10d._world.pg_map[group][0] == _OURS:
             c10d._world.pg_map[group] = (named, store)
             c10d._world.pg_backend_config[group] = str(config)

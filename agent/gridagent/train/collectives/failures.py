@@ -1,13 +1,13 @@
-"""What becomes of a collective whose peer died: it never raises into DDP, it makes the step void.
+"""Handle a collective whose peer died: it never raises into DDP, it aborts the step.
 
-An exception from a collective within DDP's forward or backward leaves it in a state from which it does not
-come back. So while a step is an attempt, the first failure is recorded, the inner groups of all forwarding
+DDP does not recover from an exception that a collective raises within its forward or backward pass.
+So while a step is an attempt, the first failure is recorded, the inner groups of all forwarding
 groups are dropped at once, and every later collective returns finished work until `reset`.
 
-Dropping closes gloo's sockets, and that is what frees ranks that are no neighbours of the dead one:
-they would sit out the time-out (gloo's `abort` wakes nobody). It works only if nothing holds the old
-works either, for they hold the sockets; hence `TolerantWork`, which lets go of its own. What gloo
-never ends is left behind: see waits.py.
+Dropping closes gloo's sockets, which unblocks the ranks that are not neighbours of the dead one:
+they would wait for the timeout (gloo's `abort` wakes no waiter). This works only if the old works are
+released too, because they hold the sockets; hence `TolerantWork`, which releases its own. Waits that
+gloo never ends are abandoned: see waits.py.
 """
 
 import functools
@@ -33,19 +33,19 @@ from gridagent.train.collectives import sockets
 from gridagent.train.collectives.no_compile import untraced
 from gridagent.train.collectives.waits import Ended, Waits
 
-#: How often a wait that does not end is looked at.
+#: Polling interval for waits that have not ended.
 _LOOK_S = 0.05
-#: gloo never reads to its end a connection whose next message is for a work that has failed.
+#: gloo never reads a connection to its end if the next message is for a work that has failed.
 _UNREAD_S = 1.0
-#: At each look. Whoever notices a death ends all of its own connections, so the word gets round.
+#: Connections checked per poll. A rank that notices a death closes all of its own, so the news spreads.
 _PEERS_LOOKED_AT = 16
-#: Collectives that fail in the call itself where a peer is gone; the others only enqueue there.
+#: Collectives that fail in the call itself if a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
 #: gloo finds these wrong arguments late, and raises the same type as for a dead peer.
 _WRONG_ARGUMENTS = re.compile(
     r"Cannot use ReduceOp|Unhandled ReduceOp|Invalid scalar type|takes a single tensor|tensor has to be"
 )
-#: Collectives whose first argument is nothing but output: what they did not receive is zeros.
+#: Collectives whose first argument is output only. It is zeroed if they fail.
 OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
                 "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
 #: A caller below one of these files is torch's own machinery, which no exception may reach.
@@ -60,14 +60,14 @@ DDP_FILE = "/torch/nn/parallel/distributed.py"
 
 
 class StepAborted(BaseException):
-    """The step that runs is void, because a peer is gone; it will be repeated. Let it pass.
+    """The running step is aborted because a peer is gone, and will be repeated. Do not catch it.
 
-    No `Exception`: a script that goes on after those would train on in the middle of a void step.
+    Not an `Exception`: a script that catches those would keep training in the middle of an aborted step.
     """
 
 
 class FailureHandler:
-    """Records the first failure of this process's collectives and answers the later ones."""
+    """Records the first failure of this process's collectives, and completes the later ones locally."""
 
     def __init__(self, drop: Callable[[], list[Any]], peers: Callable[[], sockets.Sockets]) -> None:
         self._peers = peers  #: the connections to all other ranks
@@ -79,22 +79,21 @@ class FailureHandler:
         self._aborted = threading.Event()
         self._waits = Waits()
         self.trainer = threading.get_ident()  #: the training thread
-        self.between: Any = None  #: the `CollectiveLog` of what lies between two steps
-        self.armed = False  #: a step is an attempt just now
+        self.between: Any = None  #: the `CollectiveLog` of the code between two steps
+        self.armed = False  #: an attempt is running
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
-        self.spoilt = False  #: the training thread was given what no peer sent
-        self.buckets_spoilt = False  #: DDP's exchange of its bucket layout was among that
-        self.left_early = False  #: a void step was left early, so that DDP still waits for gradients
-        #: Is told who is about to be given what no peer sent, and may raise `StepAborted`: see step/ddp.py.
+        self.spoilt = False  #: the training thread was given a placeholder result
+        self.buckets_spoilt = False  #: DDP's exchange of its bucket layout got one too
+        self.left_early = False  #: an aborted step was left early, so that DDP still waits for gradients
+        #: Called with the frame about to get a placeholder result. May raise `StepAborted`: see step/ddp.py.
         self.exit: Callable[[FrameType], None] = lambda _caller: None
-        self.patience_s = (
-            math.inf
-        )  #: a wait has failed that lasts so long after a peer's connection has ended
+        #: A wait fails once it has lasted this long after a peer's connection ended.
+        self.patience_s = math.inf
         threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
 
     def wait(self, wait: Callable[[], object]) -> None:
-        """Until a work's `wait` returns. Raises `RuntimeError` if it, or anything else, has failed."""
+        """Block until a work's `wait` returns. Raises `RuntimeError` if it, or anything else, has failed."""
         outcome: SimpleQueue[str] = SimpleQueue()
         self._waits.aside(self._begin(outcome.put), wait)
         del wait
@@ -102,31 +101,31 @@ class FailureHandler:
             raise RuntimeError(why)
 
     def future(self, inner: Any, method: str, args: tuple[Any, ...], thread: int) -> Any:
-        """A future that has the value of `inner`, or the first argument once anything has failed."""
+        """Return a future with the value of `inner`, or with the first argument once anything has failed."""
         devices: Any = list({tensor.device for tensor in tensors_in(args) if tensor.is_cuda})
-        ours: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
+        result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
         def failed(_why: str) -> None:
             self._spoil(thread)
-            ours.set_result(args[0] if args else [])
+            result.set_result(args[0] if args else [])
 
         def settle(done: Any) -> None:
-            if self._waits.take(key) is None:  # given up, perhaps many epochs ago
+            if self._waits.take(key) is None:  # abandoned, perhaps many generations ago
                 return
             try:
                 value = done.value()
             except Exception as error:
                 if self.is_wrong_call(error):
-                    ours.set_exception(error)
+                    result.set_exception(error)
                     return
                 self.fail(f"{method}: {error}")
                 failed(self.failure)
             else:
-                ours.set_result(value)
+                result.set_result(value)
 
         key = self._begin(failed)
         inner.add_done_callback(settle)
-        return ours
+        return result
 
     def _begin(self, ended: Ended) -> object:
         key = self._waits.begin(ended)
@@ -135,20 +134,20 @@ class FailureHandler:
         return key
 
     def _watch(self) -> None:
-        """Notices the death of which gloo tells nobody."""
+        """Detect a peer's death that gloo does not report."""
         before: set[object] = set()
         since_s: dict[object, float] = {}
         while True:
             time.sleep(_LOOK_S)
             now_s, pending = time.monotonic(), self._waits.pending()
             lasting, before = before & pending, pending
-            cut = lasting and (peers := self._peers()) != sockets.still_open(peers)
-            since_s = {key: since_s.get(key, now_s) for key in lasting if cut}
+            disconnected = lasting and (peers := self._peers()) != sockets.still_open(peers)
+            since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
             if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
                 self.fail("the connection to a peer ended in the middle of a collective")
 
     def in_vain(self) -> bool:
-        """Is the step void, with its vote still to come? Looks whether a peer's connection has ended."""
+        """Return whether the step is aborted before its vote. Polls the peers' connections."""
         if not self.armed or self.patience_s:
             return False
         peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
@@ -157,23 +156,23 @@ class FailureHandler:
         return bool(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":
-        """Wraps work that was just started."""
+        """Wrap work that was just started."""
         guarded = TolerantWork(self, work, method, args)
         with self._lock:
             self._works.add(guarded)
         return guarded
 
     def is_failure(self, method: str, error: Exception) -> bool:
-        """Does an error of the call itself mean that a peer is gone? Wrong arguments do not."""
+        """Return whether an error of the call itself means that a peer is gone. Wrong arguments do not."""
         lost = bool(self.failure) or isinstance(error, dist.DistError) or method in _FAIL_IN_CALL
         return lost and not self.is_wrong_call(error)
 
     def is_wrong_call(self, error: Exception) -> bool:
-        """Tell whether the caller's arguments caused a collective's error, which a repeat would not cure."""
+        """Return whether the caller's arguments caused a collective's error, which a retry would not cure."""
         return not self.failure and bool(_WRONG_ARGUMENTS.search(str(error)))
 
     def fail(self, why: str) -> None:
-        """Records a failure and drops all inner groups. Returns at once, in any thread."""
+        """Record a failure and drop all inner groups. Returns at once; may be called from any thread."""
         with self._lock:
             if self.failure:
                 return
@@ -182,7 +181,7 @@ class FailureHandler:
             self._dropped, self._aborted = sockets.of(dropped), threading.Event()
             for work in list(self._works):
                 dropped.append(work.let_go())
-            # A group's end waits for its works, and a work's callback may be what runs here.
+            # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
                 target=_end, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
             )
@@ -191,13 +190,13 @@ class FailureHandler:
             self._waits.end(key, why)
 
     def finished(self, method: str, args: tuple[Any, ...]) -> Any:
-        """Finished work in the place of a collective. Raises `StepAborted` if the script itself called."""
+        """Return finished work in place of a collective. Raises `StepAborted` if the script called it."""
         self.took(method, args, threading.get_ident())
         fill(method, args)
         return None if method == "monitored_barrier" else finished_work(args)
 
     def took(self, method: str, args: tuple[Any, ...], thread: int) -> None:
-        """Somebody is about to be given what no peer sent. Raises `StepAborted` if it is the script."""
+        """Record that a caller is about to get a placeholder. Raises `StepAborted` if it is the script."""
         self._spoil(thread)
         frame = sys._getframe(1)
         if method == "broadcast" and is_bucket_layout(frame, args):
@@ -213,7 +212,7 @@ class FailureHandler:
             self.spoilt = True
 
     def terminal(self, timeout_s: float) -> bool:
-        """Waits until no work of the dropped groups can write any more."""
+        """Wait until no work of the dropped groups can write any more. Return False on timeout."""
         with self._lock:
             dropping = self._dropping
         began_s = busy_s = time.monotonic()
@@ -233,7 +232,7 @@ class FailureHandler:
         return True
 
     def reset(self) -> None:
-        """New inner groups are in."""
+        """Clear the failure once new inner groups are in place."""
         with self._lock:
             self.failure, self._dropping = "", None
             self.spoilt = self.buckets_spoilt = self.left_early = False
@@ -252,7 +251,7 @@ class TolerantWork(dist.Work):
         self._thread = threading.get_ident()
 
     def let_go(self) -> Any:
-        """Gives the inner work away: from now on this one counts as finished, and failed."""
+        """Detach and return the inner work. From now on this one counts as finished and failed."""
         work, self._work = self._work, None
         return work
 
@@ -262,7 +261,7 @@ class TolerantWork(dist.Work):
                 self._failures.wait(functools.partial(self._work.wait, timeout))
                 return True
         except Exception as error:
-            if timeout and not self.is_completed():  # the script's own patience: a slow peer is not dead
+            if timeout and not self.is_completed():  # the script's own timeout: a slow peer is not dead
                 raise
             if self._failures.is_wrong_call(error):
                 raise
@@ -295,11 +294,11 @@ class TolerantWork(dist.Work):
 
 
 def _end(dropped: list[Any], aborted: threading.Event) -> None:
-    """nccl's kernels wait for a dead peer until their communicator is aborted; gloo ends with its objects."""
+    """Destroy dropped groups. nccl's kernels wait for a dead peer until their communicator is aborted."""
     if torch.cuda.is_available():
         _abort_nccl(dropped)
     aborted.set()
-    dropped.clear()
+    dropped.clear()  # gloo shuts down with its last reference
 
 
 def _abort_nccl(dropped: list[Any]) -> None:
@@ -317,12 +316,12 @@ def _future(args: tuple[Any, ...]) -> Any:
 
 
 def finished_work(args: tuple[Any, ...]) -> Any:
-    """Work that has completed, with a future that holds the first argument: its tensors."""
+    """Return completed work whose future holds the first argument, the collective's tensors."""
     return _create_work_from_future(_future(args))
 
 
 def fill(method: str, args: tuple[Any, ...]) -> None:
-    """Zeros where a collective would have written what peers sent."""
+    """Zero the output of a failed collective."""
     if args and method.startswith(OUTPUT_FIRST):
         with torch.no_grad():
             for tensor in tensors_in(args[0]):
@@ -339,27 +338,27 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
 
 
 def _caller(frame: FrameType | None) -> FrameType | None:
-    """Who has called the collective."""
+    """Return the frame that called the collective."""
     while frame is not None and frame.f_code.co_filename.endswith(_OURS):
         frame = frame.f_back
     return frame
 
 
 def is_bucket_layout(frame: FrameType | None, args: tuple[Any, ...]) -> bool:
-    """Is this broadcast DDP's reducer handing out rank 0's order of gradients, as int32 vectors?
+    """Return whether this broadcast is DDP's reducer sending rank 0's gradient order, as int32 vectors.
 
-    It is called from DDP's own forward, buffers by way of functions that synchronise.
+    That one is called from DDP's own forward; buffers are broadcast through its sync functions.
     """
     frame = _caller(frame)
     if frame is None or not frame.f_code.co_filename.endswith(DDP_FILE):
         return False
     tensors = list(tensors_in(args[0])) if args else []
-    of_buffers = any(word in frame.f_code.co_name for word in ("sync", "broadcast"))
+    of_buffers = any(name in frame.f_code.co_name for name in ("sync", "broadcast"))
     return not of_buffers and [(t.dtype, t.dim()) for t in tensors] == [(torch.int32, 1)]
 
 
 def called_by_script(frame: FrameType | None) -> bool:
-    """Was this call made by the user's code, and not by DDP or from within a backward pass?"""
+    """Return whether the user's code made this call, rather than DDP or a backward pass."""
     script = False
     while frame is not None:
         path = frame.f_code.co_filename

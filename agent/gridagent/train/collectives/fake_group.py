@@ -1,8 +1,8 @@
-"""What a spare trains against before it has a rank: groups and a store that answer locally.
+"""Fake process groups and a fake store, against which a spare trains before it has a rank.
 
 A spare runs the user's script for the rank that it will take: model, optimizer, DDP or FSDP2, and a
 few whole iterations, so that buckets, allocator, kernels and optimizer state exist before the pause.
-The stand-in reports the real rank and size and completes every collective at once, as if each peer
+The fake group reports the real rank and size and completes every collective at once, as if each peer
 had sent what we sent. The restored state overwrites those values; what the script keeps from its start-up
 is replayed (startup.py).
 """
@@ -44,7 +44,7 @@ class _Received(dist.Work):
 class FakeGroup:
     """The inner group of a spare. Outputs have the right shapes; nothing leaves the process."""
 
-    supports_splitting = False  #: torch asks when `init_process_group` is given a `device_id`
+    supports_splitting = False  #: torch reads this when `init_process_group` is given a `device_id`
 
     def __init__(self, rank: int, size: int, buckets: list[list[int]] | None = None) -> None:
         self._rank = rank
@@ -124,9 +124,9 @@ class FakeGroup:
         self, output: Tensor, own: Tensor, output_splits: list[int], splits: list[int], *_: Any, **__: Any
     ) -> Any:
         """Every peer sends what this rank sends to itself, so exchanged counts fit the data that follows."""
-        mine = self._split(own, splits)[self._rank].clone()
+        to_self = self._split(own, splits)[self._rank].clone()
         for part in self._split(output, output_splits):
-            _copy_what_fits(part, mine)
+            _copy_what_fits(part, to_self)
         return _done([output])
 
     alltoall_base = all_to_all_single
@@ -246,7 +246,7 @@ class FakeStore(Store):
 
 
 def install_rendezvous(world_size: int, rank: int) -> None:
-    """From now on `init_process_group` in this process finds a stand-in store, not MASTER_ADDR."""
+    """Make `init_process_group` in this process use a fake store instead of MASTER_ADDR."""
     rendezvous: Any = importlib.import_module(
         "torch.distributed.rendezvous"
     )  # the package has a function of that name

@@ -1,9 +1,9 @@
-"""Process groups whose inside can be exchanged while DDP, FSDP2 and meshes keep the outside.
+"""Process groups whose inner group can be replaced while DDP, FSDP2 and meshes keep their references.
 
 The default group, and every `new_group` and device mesh after it, come out of `GroupRegistry.create`
-(see backend.py): each gets a `ForwardingGroup` around an inner group of epoch e. To change the
-membership of the job, the groups of epoch e+1 are built beside those of e (`GroupRegistry.build`)
-and exchanged in one go (`GroupRegistry.switch`).
+(see backend.py): each is a `ForwardingGroup` around an inner group of generation e. To change the
+membership of the job, the groups of generation e+1 are built beside those of e (`GroupRegistry.build`)
+and swapped in together (`GroupRegistry.switch`).
 
 Facts this rests on (torch 2.13): a registered backend may return a `ProcessGroup` subclass, which
 torch then uses as it is; C++ callers (DDP's reducer, functional collectives) reach Python overrides
@@ -66,7 +66,7 @@ COLLECTIVES = (
 
 _FINISH_IN_WAIT = frozenset(name for name in COLLECTIVES if "reduce_scatter" in name)
 
-#: Everything else that `ProcessGroup` has and that is no collective: answered here or by the base.
+#: The members of `ProcessGroup` that are not collectives: implemented here or by the base class.
 _NOT_COLLECTIVES = frozenset(  # a list of forty quoted words reads worse
     "BackendType CUSTOM GLOO MPI NCCL UCC UNDEFINED XCCL _backend_id _device_types _enable_collectives_timing"
     " _get_backend _get_backend_name _get_sequence_number_for_group _has_hooks _id _pybind11_conduit_v1_"
@@ -83,7 +83,7 @@ class GroupError(RuntimeError):
 
 @untraced
 class _WaitedWork(dist.Work):
-    """Work that counts as completed once somebody waited for it.
+    """Work that counts as completed once it has been waited for.
 
     gloo's reduce-scatters finish inside `wait()` and never report completion by themselves.
     `then` is called after the first wait.
@@ -120,9 +120,9 @@ class _WaitedWork(dist.Work):
 
 
 class ForwardingGroup(ProcessGroup):
-    """A process group that hands every collective to `inner`, which can be exchanged.
+    """A process group that forwards every collective to `inner`, which can be replaced.
 
-    `rank` and `size` never change: a hand-over keeps the world size and the order of ranks.
+    `rank` and `size` never change: a handover keeps the world size and the order of ranks.
     """
 
     def __init__(self, registry: "GroupRegistry", name: str, ranks: list[int], rank: int, timeout: timedelta):
@@ -139,7 +139,7 @@ class ForwardingGroup(ProcessGroup):
         self._pending: deque[Any] = deque()
 
     def forward(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Runs one collective on the inner group and remembers its work until it has completed."""
+        """Run one collective on the inner group, and track its work until it has completed."""
         registry = self.registry
         registry.calls += 1
         registry.methods.add(method)
@@ -189,12 +189,12 @@ class ForwardingGroup(ProcessGroup):
         return work
 
     def in_flight(self) -> int:
-        """Collectives that were started and have not completed."""
+        """Return the number of collectives that were started and have not completed."""
         self._pending = deque(work for work in self._pending if not work.is_completed())
         return len(self._pending)
 
     def take_inner(self) -> list[Any]:
-        """Takes out the inner group and all pending works, so that whoever drops them closes its sockets."""
+        """Detach and return the inner group and all pending works. Dropping them closes its sockets."""
         taken = [self.inner, *self._pending]
         self.inner, self._pending = None, deque()
         return taken
@@ -205,7 +205,7 @@ class ForwardingGroup(ProcessGroup):
             raise StepAborted(f"group {self._name} has no connections: a peer is gone")
         return inner
 
-    # torch asks C++ names of a subclass from C++, and the Python names from Python.
+    # torch calls a subclass by the C++ names from C++, and by the Python names from Python.
     def rank(self) -> int:
         return self._my_rank
 
@@ -319,16 +319,16 @@ class GroupRegistry:
     def __init__(self) -> None:
         self._groups: dict[str, weakref.ref[ForwardingGroup]] = {}
         self.calls = 0  #: rises with every collective
-        self.methods: set[str] = set()  #: the kinds of them since the session began
+        self.methods: set[str] = set()  #: the collectives used since the session began
         self.created = 0  #: rises with every group that is made or destroyed
         self.gate_closed = False
         self._gate = threading.Condition()
         self.standin: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
         self.recording = Recording()
-        self.failures: FailureHandler | None = None  #: what becomes of failures, where steps are attempts
+        self.failures: FailureHandler | None = None  #: set if steps are attempts
 
     def tolerate(self) -> FailureHandler:
-        """From now on failures are recorded, in steps that are attempts. Called by the training thread."""
+        """Record failures within attempts from now on, and return the handler. For the training thread."""
         if self.failures is None:
             self.failures = FailureHandler(
                 lambda: [part for group in self.groups() for part in group.take_inner()],
@@ -337,7 +337,7 @@ class GroupRegistry:
         return self.failures
 
     def _peers(self) -> sockets.Sockets:
-        """None where they are not told from the script's own for sure: the end of one stops the job."""
+        """Return the peers' sockets; empty if one might be the script's own, whose end would stop the job."""
         for world in self.groups()[:1]:
             if len(found := sockets.of([world.inner])) == world.size() - 1:
                 return found
@@ -364,15 +364,15 @@ class GroupRegistry:
             self.created += 1
 
     def groups(self) -> list[ForwardingGroup]:
-        """Live groups in creation order."""
+        """Return the live groups in creation order."""
         return [group for ref in list(self._groups.values()) if (group := ref()) is not None]
 
     def describe(self) -> list[str]:
-        """One "name:rank,rank" for each group; equal on a source and its target."""
+        """Return one "name:rank,rank" for each group. Equal on a source and its target."""
         return [f"{group.group_name}:{','.join(map(str, group.ranks))}" for group in self.groups()]
 
     def strangers(self) -> str:
-        """A group of this process that is none of ours, in words; "" if there is none."""
+        """Describe a group of this process that is not a forwarding group; "" if there is none."""
         groups = c10d._world.pg_map.items()
         # A "fake" group, such as an unused mesh axis, has no connections to replace.
         names = [n for group, (n, _) in groups if n != "fake" and not isinstance(group, ForwardingGroup)]
@@ -382,9 +382,9 @@ class GroupRegistry:
         return sum(group.in_flight() for group in self.groups())
 
     def build(self, store: Store, timeout: timedelta) -> dict[str, Any]:
-        """Builds an inner group of the next epoch for every live group. Blocks until all members came.
+        """Build the next generation's inner group for every live group. Blocks until all members arrive.
 
-        Runs beside training. Every process builds in creation order, so that no two wait crosswise.
+        Runs beside training. Every process builds in creation order, so that they cannot deadlock.
         """
         return {
             group.key: inner_group(
@@ -398,11 +398,11 @@ class GroupRegistry:
         }
 
     def switch(self, inners: dict[str, Any], store: Store) -> tuple[dict[str, Any], Store]:
-        """Exchanges the inside of every group at once; returns what was inside, and the store, before.
+        """Replace the inner group of every group at once. Return the previous inner groups and store.
 
-        Also puts `store` in the place of the default store, for groups that are made later: the old
-        one is hosted by a process that may have left. A spare becomes a member here: its later groups
-        are real. Groups that were dropped because a peer is gone are not returned: no way leads back.
+        Also makes `store` the default store, for groups that are made later: the old one is hosted by a
+        process that may have left. A spare becomes a member here: its later groups are real. Groups that
+        were dropped because a peer is gone are not returned, since they cannot be restored.
         """
         self.standin = None
         before = {group.key: group.inner for group in self.groups() if group.inner is not None}
@@ -417,7 +417,7 @@ class GroupRegistry:
         return before, store_before
 
     def close_gate(self) -> None:
-        """From now on every new collective waits (a side thread's, during a switch)."""
+        """Make every new collective wait, such as a side thread's during a switch."""
         self.gate_closed = True
 
     def open_gate(self) -> None:
@@ -440,9 +440,9 @@ def default_cuda_backend() -> str:
 def inner_group(
     store: Store, rank: int, size: int, timeout: timedelta, cuda_backend: str = "gloo"
 ) -> ProcessGroup:
-    """A full `ProcessGroup` with gloo behind CPU tensors and, where CUDA is, `cuda_backend` behind CUDA ones.
+    """Return a full `ProcessGroup`: gloo for CPU tensors and, if CUDA is available, `cuda_backend` for CUDA.
 
-    nccl is written on this seam and has never run with more than one rank.
+    The nccl path has never run with more than one rank.
     """
     group = ProcessGroup(store, rank, size)
     group._set_default_backend(ProcessGroup.BackendType.GLOO)
@@ -477,5 +477,5 @@ def _start_sequence(backend: Any) -> None:
 
 
 def node_address() -> str:
-    """The address of this node that peers reach, where every listener binds."""
+    """Return this node's address as peers reach it. Every listener binds to it."""
     return os.environ.get("GRIDAGENT_ADDR") or "127.0.0.1"

@@ -73,7 +73,7 @@ def _hooked(function: Callable[..., Any], output: str) -> Callable[..., Any]:
 def _serialised(objects: list[Any], codec: dict[str, Any]) -> list[bytes]:
     try:
         return [bytes(memory_of(c10d._object_to_tensor(item, "cpu", **codec)[0])) for item in objects]
-    except Exception:  # of an object's own code: the live rank must not notice that it is recorded
+    except Exception:  # from an object's own code: recording must not disturb the live rank
         return []
 
 

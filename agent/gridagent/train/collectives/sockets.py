@@ -1,7 +1,7 @@
-"""The connections of gloo's groups, to break them from outside.
+"""Track the connections of gloo's groups, so that they can be broken from outside.
 
-A peer that is frozen or cut off closes nothing, and nothing of gloo wakes a rank that waits for it before the
-group's time-out (half an hour, unless the script says otherwise). The end of its own socket does.
+A frozen or partitioned peer closes nothing, and gloo does not wake a rank that waits for it before the
+group's timeout (half an hour, unless the script sets another). Shutting down the rank's own socket does.
 """
 
 import os
@@ -16,13 +16,13 @@ from pathlib import Path
 Sockets = dict[int, int]
 
 _of: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
-#: Our other connections by whose end somebody learns of this process's.
+#: Our other connections, whose closing is how the other end detects this process's death.
 TELLTALES: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 @contextmanager
 def noting(group: object) -> Iterator[None]:
-    """Sockets opened within are the group's: gloo connects all pairs as it is made, and names none."""
+    """Attribute sockets opened within to `group`: gloo connects all pairs up front, and exposes none."""
     before = _open()
     yield
     _of[group] = {inode: descriptor for inode, descriptor in _open().items() if inode not in before}
@@ -32,12 +32,12 @@ def noting(group: object) -> Iterator[None]:
 
 
 def of(groups: Iterable[object]) -> Sockets:
-    """What is no noted group has none."""
-    return {inode: its for group in groups if group in _of for inode, its in _of[group].items()}
+    """Return the groups' sockets. Anything not registered through `noting` has none."""
+    return {inode: descriptor for group in groups if group in _of for inode, descriptor in _of[group].items()}
 
 
 def still_open(sockets: Sockets) -> Sockets:
-    """gloo closes a socket once it has seen its end, and reads nothing from it afterwards."""
+    """Return the sockets that are still open. gloo closes one on seeing its end, and reads no more."""
     found = {}
     for inode, descriptor in sockets.items():
         with suppress(OSError):
@@ -47,15 +47,15 @@ def still_open(sockets: Sockets) -> Sockets:
 
 
 def sever(sockets: Sockets) -> None:
-    """Ends the connections; their descriptors stay gloo's."""
+    """Shut the connections down. gloo still owns their descriptors."""
     for inode, descriptor in still_open(sockets).items():
-        with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as ours:
-            if os.fstat(ours.fileno()).st_ino == inode:
-                ours.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as duplicate:
+            if os.fstat(duplicate.fileno()).st_ino == inode:
+                duplicate.shutdown(socket.SHUT_RDWR)
 
 
 def workers_sleep() -> bool:
-    """None of the threads that run gloo's collectives works on what has come."""
+    """Return whether all threads that run gloo's collectives are asleep, and so process no received data."""
     for task in Path("/proc/self/task").glob("*/stat"):
         with suppress(OSError):
             name, _, rest = task.read_bytes().rpartition(b") ")
@@ -65,28 +65,30 @@ def workers_sleep() -> bool:
 
 
 def _open() -> Sockets:
-    """Connections like gloo's, and unlike other threads': inheritable, not blocking, yet with a time-out."""
+    """Return the connections that look like gloo's: inheritable, non-blocking, yet with a timeout."""
     found = {}
     for descriptor in map(int, os.listdir("/dev/fd")):
         with suppress(OSError):  # closed since, or not connected
-            its = os.fstat(descriptor)
+            info = os.fstat(descriptor)
             if (
-                stat.S_ISSOCK(its.st_mode)
+                stat.S_ISSOCK(info.st_mode)
                 and os.get_inheritable(descriptor)
                 and not os.get_blocking(descriptor)
             ):
-                with socket.socket(fileno=os.dup(descriptor)) as ours:
-                    if ours.getpeername() and any(ours.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)):
-                        found[its.st_ino] = descriptor
+                with socket.socket(fileno=os.dup(descriptor)) as duplicate:
+                    if duplicate.getpeername() and any(
+                        duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, 16)
+                    ):
+                        found[info.st_ino] = descriptor
     return found
 
 
 def _let_go() -> None:
-    """A forked child, a loader's worker say, would keep them open beyond the rank's death."""
-    with open(os.devnull, "rb") as nothing:
-        for descriptor in (*still_open(of(list(_of))).values(), *(its.fileno() for its in TELLTALES)):
+    """Drop the sockets in a forked child, such as a loader's worker: it would keep a dead rank's open."""
+    with open(os.devnull, "rb") as devnull:
+        for descriptor in (*still_open(of(list(_of))).values(), *(sock.fileno() for sock in TELLTALES)):
             if descriptor >= 0:
-                os.dup2(nothing.fileno(), descriptor, inheritable=False)
+                os.dup2(devnull.fileno(), descriptor, inheritable=False)
 
 
 os.register_at_fork(after_in_child=_let_go)

@@ -71,7 +71,7 @@ class Site:
     """Where a collective was called."""
 
     key: str
-    where: str  #: for people
+    where: str  #: human-readable
     by_torch: bool
 
 
@@ -82,7 +82,7 @@ class Recording:
         self.enabled = False  #: the process runs under an agent
         self.phase = Phase.SETUP
         self.size_bytes = 0  #: only grows
-        self.peer: tuple[int, bytes] = (-1, b"")  #: the rank whose buddy this one is, and its recording
+        self.peer: tuple[int, bytes] = (-1, b"")  #: this buddy's peer rank, and its recording
         self._results: dict[str, list[Result | None]] = {}
         self._replayed: Counter[str] = Counter()
         self._missed: list[tuple[str, set[StorageWeakRef]]] = []

@@ -1,8 +1,8 @@
-"""Waiting for collectives in a way that can be given up.
+"""Wait for collectives in a way that can be abandoned.
 
 gloo forgets a message that is half sent or half read when its connection ends (`Pair::signalException`):
-whoever waits for it sits out the group's time-out, and nothing wakes him. With tensors of megabytes every
-second death is of that kind. So the training thread never waits within gloo; other threads do it for it.
+its waiter blocks until the group's timeout, and nothing wakes it. With tensors of megabytes, every second
+death is of that kind. So the training thread never waits inside gloo; other threads do that for it.
 """
 
 import contextlib
@@ -12,24 +12,24 @@ from queue import SimpleQueue
 
 import torch
 
-#: Is told how a wait has ended: why it failed, or "".
+#: Called when a wait ends, with the reason for its failure or "".
 Ended = Callable[[str], None]
 
 
 class Waits:
-    """The waits that are open. Each ends once: by its work, or because all are given up."""
+    """The open waits. Each ends once: through its work, or because all are abandoned."""
 
     def __init__(self) -> None:
         self._open: dict[object, Ended] = {}
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
 
     def begin(self, ended: Ended) -> object:
-        """Returns the wait's key."""
+        """Register a wait and return its key."""
         self._open[key := object()] = ended
         return key
 
     def take(self, key: object) -> Ended | None:
-        """For the one who may end it; None if somebody else has."""
+        """Claim a wait and return its callback; None if it was claimed already."""
         return self._open.pop(key, None)
 
     def end(self, key: object, why: str) -> None:
@@ -40,7 +40,7 @@ class Waits:
         return set(self._open)
 
     def aside(self, key: object, wait: Callable[[], object]) -> None:
-        """Ends `key` once `wait` has returned or raised in another thread."""
+        """Run `wait` in another thread, and end `key` once it has returned or raised."""
         # Waiting makes the current stream wait, and some works copy their result only then.
         stream = torch.cuda.current_stream() if torch.cuda.is_initialized() else None
         try:
@@ -48,7 +48,7 @@ class Waits:
         except IndexError:  # no executor: its threads are joined at exit, and one of these may never end
             inbox = SimpleQueue()
             threading.Thread(target=_serve, args=(inbox,), name="gridagent-wait", daemon=True).start()
-        held = [wait]  # let go of before anybody goes on: a work holds its group's sockets
+        held = [wait]  # released before the waiter continues: a work holds its group's sockets
 
         def job() -> None:
             why = ""
