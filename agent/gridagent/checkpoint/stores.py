@@ -98,9 +98,7 @@ class Folder:
             self.root / path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK)
         ) as file:
             content = file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX))
-            os.posix_fadvise(
-                file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED
-            )  # so the next read also hits the disk
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the next read hits the disk too
             return content
 
     def listed(self, folder: str) -> dict[str, Listed]:
@@ -194,10 +192,8 @@ class Bucket:
         except ImportError:
             raise OSError("object storage needs `pip install './agent[checkpoints]'` in a clone") from None
         timeout = timedelta(seconds=timeout_s)
-        allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in (
-            "1",
-            "true",
-        )  # client_options override it
+        # Passed explicitly, because `client_options` overrides the environment.
+        allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
         with _speaking():
             self._store = from_url(
                 url,

@@ -178,9 +178,8 @@ def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
     """Read as much as possible of a file that may be truncated."""
     text = io.BytesIO()
     try:
-        while chunk := file.read1(
-            min(1 << 16, bytes_max - text.tell())
-        ):  # read1 keeps the data before a tear
+        # read1 returns the data before a truncation instead of raising at once.
+        while chunk := file.read1(min(1 << 16, bytes_max - text.tell())):
             text.write(chunk)
     except (EOFError, gzip.BadGzipFile):
         return text.getvalue(), "torn"

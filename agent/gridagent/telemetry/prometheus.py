@@ -219,9 +219,7 @@ def _of_ranks(status: NodeStatus) -> list[Family]:
         "gridagent_rank_step_duration_seconds", "gauge", "Median time of the last steps.", "seconds"
     )
     up = Family("gridagent_rank_connected", "gauge", "1 while the rank's process is connected to the agent.")
-    for rank in sorted(
-        status.ranks, key=lambda rank: rank.connected
-    ):  # a connected process overwrites others
+    for rank in sorted(status.ranks, key=lambda rank: rank.connected):  # a connected process wins
         labels = {"job": rank.job, "rank": str(rank.rank)}
         step.add(float(rank.step), **labels)
         epoch.add(float(rank.epoch), **labels)
