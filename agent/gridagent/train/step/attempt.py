@@ -1,11 +1,10 @@
-"""A training step that can be repeated: `with session.attempt():` around all that one batch causes.
+"""A repeatable training step: `with session.attempt():` encloses all the work on one batch.
 
-If a peer dies, the step is void for all: each rank stands until its process groups have been made anew,
-then either repeats the step from the start of its window or, where some rank had already applied it,
-applies it too. What decides is a vote, once a step, before anything is applied: who has entered it says
-that his gradients are complete.
+If a peer dies, the step is aborted on all ranks. Each blocks until its process groups are rebuilt, then
+repeats the step from the start of its window or, if some rank has already applied it, applies it too. A vote
+decides: once per step, before anything is applied, each rank enters it when its gradients are complete.
 
-The window begins with the first batch after `end_step`; several batches may fall into one step.
+The window begins with the first batch after `end_step`; a step may have several batches.
 """
 
 import functools
@@ -37,24 +36,23 @@ from gridagent.train.step.fsdp import evaluation_ender, forget_step
 from gridagent.train.step.undo import Window
 
 _log = logging.getLogger("gridagent.train")
-#: Steps of a process that are looked at for what would keep them from being repeated.
+#: How many of a process's first steps are checked for anything that would prevent a repeat.
 _LOOKS = 3
-#: Before our vote no peer can be through with a step. From then on one may be, and end as it should.
+#: No peer can finish a step before our vote. After it one may, and exit normally.
 _VOTE_PATIENCE_S, _TAIL_PATIENCE_S = 5.0, 60.0
 
 
 class Attempts:
-    """The steps of one session as attempts. It is also the context manager that `attempt` gives.
+    """Runs the steps of one session as attempts; also the context manager that `attempt` returns.
 
-    `void`: the training thread stands in a spoilt step, which is `session.step`. `entered`: it had
-    entered that step's vote. `apply()`: the step is to be applied, not repeated.
+    `entered` says whether the training thread has entered the vote of the current step, `session.step`.
     """
 
     def __init__(self, runtime: Runtime, feeds: Feeds, loops: Loops, before_vote: Callable[[], None]) -> None:
         self._feeds, self._loops, self._before_vote = feeds, loops, before_vote
         self.entered = False
         self.used = False  #: the script calls `attempt`
-        self.off = ""  #: why steps are no attempts although the script asks for it
+        self.off = ""  #: why attempts are disabled although the script calls `attempt`
         self.memory = Memory(runtime, lambda: feeds.fetched)
         self._runtime = runtime
         self._window: Window | None = None
@@ -63,11 +61,11 @@ class Attempts:
         self._open = False  #: a window is open, in which the script has begun its attempt
         self._voted = False
         self._apply = False
-        self._aborted = False  #: the vote has raised, after it stood
+        self._aborted = False  #: the vote blocked and then raised
         self._rewound = self._abandoned = False
         self._micros = 0
         self._micros_before = 0  #: of the last step
-        self._fed = 0  #: attempts of the window that had a batch from `batches`
+        self._fed = 0  #: attempts of this window that got their batch from `batches`
         self._fed_now = False
         self._ended = False  #: a step has ended in this process since its state was last replaced
         self._batches = StepBatches(runtime.state)
@@ -76,43 +74,43 @@ class Attempts:
         self._repeats = False  #: the step was aborted, and has not begun again yet
         self._rngs: list[Rng] = []  #: as the last step ended, and as the script first asked for a batch
         self.blocked_between = False  #: the training thread is blocked in a collective between two steps
-        self.restarts = False  #: an adapter begins an aborted step anew, wherever it was aborted
-        self.ends_step: Callable[[], None] | None = None  #: called as the next attempt is left
-        self._contents = ""  #: of a void step: of what is not put back, as it was void
+        self.restarts = False  #: an adapter restarts an aborted step, wherever it was aborted
+        self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
+        self._contents = ""  #: checksum, taken at the abort, of the state that is not restored
         self._looks = _LOOKS
 
-    # -------------------------------------------------------------------- what is asked of it
+    # ------------------------------------------------------------------- queries and commands
 
     @property
     def void(self) -> bool:
-        """Is the training thread blocked in an aborted step?"""
+        """Whether the training thread is blocked in an aborted step."""
         return self._runtime.aborted
 
     @property
     def window(self) -> Window:
-        """What was kept of the step that runs. Raises `StateError` before there is anything."""
+        """The saved state of the running step. Raises `StateError` if none is saved yet."""
         if self._window is None:
             raise StateError(f"the steps of this rank are no attempts: {self.off or 'none has begun'}")
         return self._window
 
     @property
     def on(self) -> bool:
-        """Does this rank stand when a peer dies?"""
+        """Whether this rank blocks and waits for recovery when a peer dies."""
         return self._window is not None and not self._runtime.absent
 
     @property
     def broken(self) -> bool:
-        """Its groups are dropped: it stands, or will before it applies another step."""
+        """Whether the groups are dropped, so the rank is blocked or will block before it applies a step."""
         return self._failures is not None and bool(self._failures.failure)
 
     def abandon(self) -> None:
-        """The rank goes back to an earlier step: a void one is not repeated, and no memory of it holds."""
+        """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
         self.rewind()
         self._abandoned, self._ended = self.void, False
         self.memory.keeper = None
 
     def unrepeatable_collectives(self) -> str:
-        """Why a new process could not make the collectives since the last step again; "" if it could."""
+        """Return why a new process could not repeat the collectives since the last step; "" if it could."""
         if self._between is None or not (kind := self._between.incomplete):
             return ""
         return (
@@ -121,9 +119,9 @@ class Attempts:
         )
 
     def apply(self) -> None:
-        """Some rank has applied this step: this one goes on and applies it too, as far as the step's end.
+        """Resume and apply the aborted step up to its end, because another rank has applied it.
 
-        Whether there are new groups by then is of no account: after the vote there are no collectives.
+        The groups need not be rebuilt yet: no collectives follow the vote.
         """
         if not self.void or not self.entered or self._rewound:
             raise SessionError("this rank does not stand in a vote whose step could still be applied")
@@ -131,15 +129,15 @@ class Attempts:
         self._runtime.leave()
 
     def spoilt(self) -> str:
-        """Why the step that runs cannot be repeated by this process; "" if it can, as far as is known."""
+        """Return why this process cannot repeat the running step; "" if no reason is known."""
         if not self._open or self._window is None:
             return ""
         return self._unrepeatable() or self._window.spoilt()
 
     def rewind(self) -> None:
-        """Puts everything back to where the window began. The step can only be repeated after that.
+        """Restore the state at the start of the window. The step can then only be repeated.
 
-        Raises `StateError` if something was changed that cannot be put back.
+        Raises `StateError` if something changed that cannot be restored.
         """
         if not self._open or self._window is None:
             return
@@ -148,7 +146,7 @@ class Attempts:
         self._window.rewind()
         self._rewound = True
 
-    # ---------------------------------------------------------------------- what a script causes
+    # ------------------------------------------------------------------------ calls of the script
 
     def __enter__(self) -> "Attempts":
         if self._inside:
@@ -197,7 +195,7 @@ class Attempts:
         return batch
 
     def end_step(self) -> None:
-        """Before a step is counted: the vote, where it has not been, and what the step left behind."""
+        """Vote if that is still due, and check what changed after the vote. Runs before a step is counted."""
         if not self._inside:
             raise SessionError(
                 "session.end_step() outside of session.attempt(): call it as the last line within"
@@ -218,7 +216,7 @@ class Attempts:
                     self._failures.fail(why)
 
     def ended(self) -> None:
-        """The step is counted; the next batch begins a new window."""
+        """Close the window of a step that has been counted; the next batch begins a new one."""
         if self._open and self._window is not None:
             if (read := self.memory.ended) is None:
                 self._window.ended()
@@ -230,14 +228,14 @@ class Attempts:
         self._close()
 
     def between_steps(self) -> None:
-        """The script goes on from a boundary: what it does until its next batch is recorded."""
+        """Start recording what the script does from this boundary until its next batch."""
         if self.used and self._active():
             assert self._between is not None
             self._between.begin()
             self._rngs = [Rng.read(self._runtime.state.generators)]
 
     def stop(self) -> None:
-        """The training has ended: later collectives fail as they would without us."""
+        """Stop recording at the end of training: later collectives fail as they would without gridagent."""
         if self._between is not None:
             self._between.end()
             OUTPUTS.release()
@@ -249,7 +247,7 @@ class Attempts:
         self._batches = StepBatches(self._runtime.state)
 
     def vote(self) -> None:
-        """Called before anything is applied. Returns if the step is to be applied, else raises."""
+        """Vote before anything is applied. Raises `StepAborted` unless the step is to be applied."""
         if not self._open or self._voted:
             return
         if self._aborted:
@@ -271,17 +269,17 @@ class Attempts:
         self._look()
 
     def _look(self) -> None:
-        """Says in the first steps what would keep them from being repeated: better now than in need."""
+        """Warn during the first steps if they could not be repeated, rather than only when a peer dies."""
         if self._looks and not self._apply:
             self._looks -= 1
             if why := self.spoilt():
                 self._looks = 0
                 _log.warning("if a peer dies in a step like this one, the job ends: %s", why)
 
-    # ------------------------------------------------------------------------------- within
+    # ---------------------------------------------------------------------------- internals
 
     def _active(self) -> bool:
-        """Are the steps of this process attempts by now?"""
+        """Return whether this process runs its steps as attempts, and set them up on first use."""
         runtime = self._runtime
         if self._window is not None or self.off or not runtime.is_owner:
             return self._window is not None and runtime.is_owner
@@ -307,7 +305,7 @@ class Attempts:
         add_exits(runtime.state, self._failures)
         for tree in runtime.state.trees.values():
             if isinstance(tree, torch.amp.GradScaler):
-                # It passes over the optimizer, and so over the vote, where it finds an infinity.
+                # On an infinite gradient it skips the optimizer's step, and with it the vote.
                 vars(tree)["update"] = self._after_vote(tree.update)
         runtime.greet()
         return True
@@ -332,14 +330,14 @@ class Attempts:
         return call
 
     def _polled(self) -> None:
-        """The script asks for the step's first batch, or begins a step without one."""
+        """Handle the script's request for a step's first batch, or the start of a step without one."""
         if self._micros:
             return
         rng = Rng.read(self._runtime.state.generators)
         if not self._repeats:
             self._rngs = [*self._rngs, rng][:2]
             return
-        # What it has drawn since the abort, it may use in the step.
+        # The step may use random numbers that the script has drawn since the abort.
         if not any(map(rng.same, self._rngs)):
             requeue(
                 self._runtime, "the script draws random numbers before it takes a batch, each time other ones"
@@ -348,7 +346,7 @@ class Attempts:
         self._undo_between()
 
     def _begin(self, rng: Rng | None) -> None:
-        """A batch is given out, with these random states if that is the second time."""
+        """Open the window at the step's first batch. `rng`: the random states of a repeated batch."""
         assert self._window is not None
         assert self._between is not None
         if self._micros == 0:
@@ -362,8 +360,7 @@ class Attempts:
             self._window.begin()
 
     def _undo_between(self) -> None:
-        """The script came here a second time from the end of its void attempt: what lies between that and the
-        next batch, a scheduler's step say, it has done once already before this window began."""
+        """Undo what the script ran twice between the aborted attempt and its batch, e.g. a scheduler step."""
         assert self._window is not None
         try:
             self._window.rewind()
@@ -380,13 +377,13 @@ class Attempts:
         self._contents = ""
 
     def _unrepeatable(self) -> str:
-        """Why the window's batches cannot be given out once more; "" if they can, as far as is known."""
+        """Return why the window's batches cannot be repeated; "" if no reason is known."""
         if self.restarts:
             return self._batches.trouble()
         counted = self._loops.counts_steps
         if counted and max(self._micros, self._micros_before) > 1:
             return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
-        # Nothing makes a loop without batches begin a step anew, unless that is one attempt.
+        # A loop without batches restarts a step only if that step is a single attempt.
         repeated_anyway = self._micros == 1 and (counted or not self._feeds.used)
         if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
@@ -426,13 +423,13 @@ class Attempts:
         return True
 
     def _start_over(self) -> None:
-        """The state is that of an earlier boundary."""
+        """Resume the loops after the state was restored to an earlier boundary."""
         self._close()
         self._loops.resume(self._runtime.step, restored=True)
         self.between_steps()
 
     def _block(self) -> None:
-        """A collective between two steps has failed."""
+        """Block until recovery, after a collective between two steps has failed."""
         self.blocked_between = True
         self._stand()
         self.blocked_between = False
@@ -449,17 +446,17 @@ class Attempts:
         return ""
 
     def _failed_vote(self) -> str:
-        """Sends the memory on and votes. Returns what failed.
+        """Exchange buddy states and vote. Return what failed, or "".
 
-        The vote is a barrier: whoever comes out knows that all have gone in, with their ward's letter.
+        The vote is a barrier: a rank that leaves it knows that all entered it with their peer's buddy state.
         """
         failures = CONTEXT.registry.tolerate()
         try:
             if self.on:
                 self.memory.exchange(self._runtime.step)
-            world: Any = dist.group.WORLD
+            world_group: Any = dist.group.WORLD
             failures.patience_s = _VOTE_PATIENCE_S
-            works = [world.inner.barrier(), *self.memory.sending()]
+            works = [world_group.inner.barrier(), *self.memory.sending()]
             failures.wait(lambda: [work.wait() for work in works])
             failures.patience_s = _TAIL_PATIENCE_S
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
@@ -467,10 +464,10 @@ class Attempts:
             return f"the vote on step {self._runtime.step}: {error}"
         return ""
 
-    # ------------------------------------------------------------------------------ standing
+    # ------------------------------------------------------------------------------ blocking
 
     def _stand(self, *, midway: bool = False) -> None:
-        """Waits in a void step, and does what the recovery posts, until the groups are made anew."""
+        """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
         runtime, failures = self._runtime, self._failures
         assert failures is not None
         until_s = time.monotonic() + hold_s()
@@ -485,12 +482,12 @@ class Attempts:
             requeue(runtime, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
         _log.warning("step %d is void, rank %d stands: %s", runtime.step, runtime.rank, why)
         runtime.aborted = True
-        runtime.stand(True)  # what is posted from now on waits for what follows
+        runtime.stand(True)  # jobs posted from now on wait for the cleanup below
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
-        failures.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass is not to be left
+        failures.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass must not exit early
         for replica in filter(can_disarm, runtime.state.replicas if midway or failures.left_early else []):
             disarm(replica)
         self._obey(failures, until_s)
@@ -503,7 +500,7 @@ class Attempts:
             try:
                 job = runtime.jobs.get(timeout=max(0.0, until_s - time.monotonic()))
             except queue.Empty:
-                if runtime.frozen:  # its rank is given away, and whoever releases it is late
+                if runtime.frozen:  # its rank was handed over, and the release is late
                     until_s = time.monotonic() + hold_s()
                     continue
                 requeue(runtime, f"nobody made the groups anew within {hold_s():g} s ({why})")
@@ -511,10 +508,10 @@ class Attempts:
                 job()
             elif self._apply or not failures.failure:
                 break
-            else:  # meant for a hand-over that was under way: nobody can go on without groups
+            else:  # meant for a handover that was under way: no rank can resume without groups
                 runtime.stand(True)
 
 
 def _passes(error: BaseException | None) -> bool:
-    """One that a script's end, or a person, has caused, and no failed collective."""
+    """Return whether `error` comes from the script's exit or the user, not from a failed collective."""
     return error is not None and not isinstance(error, Exception | StepAborted)

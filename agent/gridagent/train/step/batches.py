@@ -1,4 +1,4 @@
-"""The batches of the running step, kept so that they can be given out again if the step is aborted."""
+"""The batches of the running step, kept so that they can be repeated if the step is aborted."""
 
 from collections import deque
 from typing import Any
@@ -10,17 +10,17 @@ from gridagent.train.step.buddy import Packed, read_loaders
 
 
 class StepBatches:
-    """Of one step. `again` holds those of the aborted step before, by loader."""
+    """The batches of one step, and by loader those of its aborted attempt that are still to be repeated."""
 
     def __init__(self, state: RankState) -> None:
         self.kept: list[Batch] = []
         self._state = state
-        self._waiting: dict[int, Batch] = {}  #: by loader: fetched, and no attempt has begun with it yet
+        self._waiting: dict[int, Batch] = {}  #: by loader: fetched, but not yet used by an attempt
         self._again: dict[int, deque[Batch]] = {}
         self._positions: dict[str, Packed] = {}  #: where the other loaders were as the step began
 
     def add(self, loader: Any, batch: Any, *, in_attempt: bool) -> None:
-        """Keep a batch that is about to be given out. Outside an attempt the script may still skip it."""
+        """Keep a batch that the script is about to get. Outside an attempt the script may still skip it."""
         if not (self.kept or self._waiting):
             self._positions = self._others(loader)
         self._waiting[id(loader)] = Batch.of(id(loader), batch, Rng.read(self._state.generators))
@@ -28,13 +28,13 @@ class StepBatches:
             self.use()
 
     def use(self) -> bool:
-        """Count the batches that were fetched last as the step's. Returns whether there were any."""
+        """Count the most recently fetched batches as the step's. Return whether there were any."""
         waiting, self._waiting = self._waiting, {}
         self.kept += waiting.values()
         return bool(waiting)
 
     def again(self, loader: Any) -> Batch | None:
-        """Take the next batch of `loader` that has to be given out again."""
+        """Pop the next batch of `loader` that has to be repeated, if any."""
         waiting = self._again.get(id(loader))
         return waiting.popleft() if waiting else None
 
@@ -46,7 +46,7 @@ class StepBatches:
         return repeat
 
     def trouble(self) -> str:
-        """Return why they cannot be given out again; "" if they can, as far as is known."""
+        """Return why the batches cannot be repeated; "" if no reason is known."""
         changed = (why for batch in self.kept if (why := batch.trouble()))
         return next(changed, "") or self._shared() or self._strayed()
 
@@ -59,21 +59,21 @@ class StepBatches:
         return ""
 
     def _others(self, fed: Any) -> dict[str, Packed]:
-        """Read where the other loaders are, without drawing random numbers."""
+        """Read the positions of the loaders other than `fed`, leaving the random states unchanged."""
         state = self._state
         others = {name: loader for name, loader in state.loaders.items() if loader is not fed}
-        if not others or len(others) == len(state.loaders):  # `fed` is made of registered ones
+        if not others or len(others) == len(state.loaders):  # `fed` is composed of registered loaders
             return {}
         rng = Rng.read(state.generators)
         try:
             return read_loaders(others)
-        except Exception:  # of the loader's own code; whoever needs its state will say so
+        except Exception:  # from the loader's own code; reported where its state is needed
             return {}
         finally:
             rng.put_back()
 
     def _strayed(self) -> str:
-        """Has a registered loader moved whose batches were not kept?"""
+        """Return which registered loaders advanced without their batches being kept; "" if none did."""
         if not self._positions:
             return ""
         loaders, fed = self._state.loaders, {batch.loader for batch in self.kept}

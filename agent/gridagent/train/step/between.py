@@ -1,8 +1,8 @@
 """Collectives between two steps (logging, evaluation, saving), recorded so that they can be repeated.
 
-A new process takes a dead rank over at the end of the last step, and so makes these collectives again. The
-survivors do not run their script's code again for that: they send what they sent before. One that loses a
-peer in the middle of such a collective blocks inside it, and returns from it once the rank is replaced.
+A new process takes over a dead rank at the end of the last step, so it calls these collectives again. The
+survivors do not rerun their script for that: they resend what they sent before. A survivor that loses a peer
+during such a collective blocks inside it, and returns once the rank is replaced.
 """
 
 import threading
@@ -19,7 +19,7 @@ from gridagent.train.collectives.failures import OUTPUT_FIRST, FailureHandler, f
 
 #: What is sent between two steps is kept until the next one ends.
 _BYTES_MAX = 256 << 20
-#: Waiting for each of these at once could deadlock, or is not possible.
+#: Waiting for each of these immediately could deadlock, or is not possible.
 _NOT_REPEATED = ("send", "recv", "monitored_barrier", "_start_coalescing", "_end_coalescing")
 
 
@@ -48,7 +48,7 @@ class CollectiveLog:
     """The collectives since the last step ended.
 
     Args:
-        tolerance: records failures.
+        failures: records failures.
         block: blocks the training thread until the process groups have been rebuilt.
         give_up: ends the process with a reason.
     """
@@ -59,10 +59,10 @@ class CollectiveLog:
         self.recording = False
         self.incomplete = ""  #: why a new process could not repeat them
         self._failures, self._block, self._give_up = failures, block, give_up
-        self._sent: list[_Call] = []  #: over the present groups
+        self._sent: list[_Call] = []  #: over the current groups
         self._owed: deque[_Call] = deque()  #: sent over groups that have failed since
         self._bytes = 0
-        self._interrupts = False  #: a failed collective ends the code that made it
+        self._interrupts = False  #: a failed collective raises `_Interrupted` in its caller
 
     def begin(self) -> None:
         """Start recording: a step has ended."""
@@ -70,12 +70,12 @@ class CollectiveLog:
         self._sent, self._owed = [], deque()
 
     def repeat(self) -> None:
-        """Note that the groups are new. The script may make the first of the collectives again itself."""
+        """Mark all collectives for resending over new groups. The script may repeat the first ones itself."""
         self.recording = True
         self._owed, self._sent = deque([*self._sent, *self._owed]), []
 
     def end(self) -> None:
-        """Send what is still owed, and stop recording: the next step begins."""
+        """Resend the outstanding collectives and stop recording: the next step begins."""
         self._send_until(len(self._sent) + len(self._owed))
         self.recording = False
 
@@ -137,7 +137,7 @@ class CollectiveLog:
         return False
 
     def _send_until(self, count: int) -> tuple[Any, ...]:
-        """Send until `count` have gone over the present groups. Returns the last one's arguments."""
+        """Send until `count` calls have completed over the current groups. Return the last one's args."""
         args: tuple[Any, ...] = ()
         while len(self._sent) < count:
             call = self._owed[0]
@@ -164,7 +164,7 @@ class CollectiveLog:
                 raise
             why = str(error)
         else:
-            del inner  # whoever holds a group or a work keeps its sockets open
+            del inner  # a reference to a group or a work keeps its sockets open
             why = _failure(failures, work)
             del work
             if failures.is_wrong_call(wrong := RuntimeError(why)):

@@ -1,10 +1,10 @@
-"""What each rank keeps of another one: the small state that no replica has, sent around before each vote.
+"""Buddy state: the small per-rank state that no replica has, sent to another rank before each vote.
 
-Rank r sends to its buddy, `shift` ranks further: random states, buffers, loader position and plain values.
-What was sent in the vote of step T is the sender's state at the start of step T+1, provided that what
-comes after the vote does not change it. `check_tail` sees to that; where it does not hold, and until it has
-been seen to hold once, a second letter follows at the end of the step. What is put together from a letter is
-compared with the mark that the rank itself wrote at the end of its last step (`state/fingerprint.py`).
+Rank r sends its random states, buffers, loader position and plain values to its buddy, rank r + `shift`.
+The state sent in the vote of step T is the sender's state at the start of step T+1, provided that nothing
+changes it after the vote. `check_tail` verifies that. If it does not hold, and until it has held once, a
+final state follows at the end of the step. State rebuilt from a buddy state is compared with the mark that
+the rank itself wrote at the end of its last step (`state/fingerprint.py`).
 """
 
 import contextlib
@@ -33,10 +33,10 @@ from gridagent.train.step.undo import BufferCopy, Buffers, Kept, changed_attribu
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
-#: Tag of these messages among a script's own; the rest of a long one comes under the next.
+#: Tells these messages from the script's own. The remainder of a long message uses the next tag.
 _TAG = 0x67726964
 _HEAD_BYTES = 8
-_ROOM_BYTES = 16 << 10  #: of the first message; both ends raise it in the same way
+_ROOM_BYTES = 16 << 10  #: initial capacity of the first message; both ends grow it by the same rule
 
 _UNSEEN = "no step has ended since it began to keep the memory"
 
@@ -50,19 +50,19 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, tensor: Tensor) -> "Part":
-        """Reads it."""
+        """Copy a tensor's bytes."""
         dtype = str(tensor.dtype).removeprefix("torch.")
         return cls(dtype, tuple(tensor.shape), bytes(memory_of(tensor.cpu().contiguous())))
 
     def tensor(self) -> Tensor:
-        """A tensor of its own."""
+        """Return a new tensor with these bytes."""
         empty = torch.empty(self.shape, dtype=getattr(torch, self.dtype))
         memory_of(empty)[:] = self.data
         return empty
 
 
 class Packed(msgspec.Struct, frozen=True, array_like=True):
-    """A registered object's state; None in the place of a large tensor, whose digest stands in `large`."""
+    """A registered object's state. A large tensor is None in `tensors`, and its digest is in `large`."""
 
     data: bytes
     tensors: list[Part | None] = []
@@ -77,7 +77,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True):
     """The first batch that a loader gave after a step boundary."""
 
     digest: str
-    rng: bytes  #: the random states before; empty if the loader drew no number
+    rng: bytes  #: the random states before the fetch; empty if the loader drew no random number
 
 
 class Probe(msgspec.Struct, frozen=True, array_like=True):
@@ -98,12 +98,12 @@ class BuddyState(msgspec.Struct, frozen=True, array_like=True):
     layout: bytes  #: digest over the buffers' names, dtypes and shapes
     rng: bytes
     flats: list[Part]
-    large: list[Part | None]  #: None: as in the letter before
+    large: list[Part | None]  #: None: unchanged since the previous buddy state
     extra: list[Packed]
     trees: dict[str, Packed]
     loaders: dict[str, Packed]
     fetched: dict[str, Fetched] = {}  #: in this step, by loader
-    followed: bool = False  #: by a final one
+    followed: bool = False  #: a final buddy state follows
     final: bool = False  #: it was written at the end of the step, so nothing has changed since
 
 
@@ -112,7 +112,7 @@ _decode = msgspec.msgpack.Decoder(BuddyState).decode
 
 @dataclass(frozen=True, slots=True)
 class PeerState:
-    """The ward's state at the start of one step, and what ours was like at the same vote."""
+    """The peer's state at the start of one step, and our registered objects at the same vote."""
 
     letter: BuddyState
     copy: BufferCopy
@@ -137,7 +137,7 @@ class _Own:
 class Boundary:
     """Our own small state at the end of a step."""
 
-    step: int  #: the one that begins there
+    step: int  #: the step that begins at this boundary
     rng: Rng
     buffers: BufferCopy
     extra: list[Kept]
@@ -147,36 +147,36 @@ class Boundary:
 
 
 class Buddy:
-    """Writes letters about one `RankState` and keeps those that come. Sends nothing itself."""
+    """Encodes the buddy states of one `RankState` and stores those of its peer. Does no I/O."""
 
     def __init__(self, state: RankState) -> None:
         self.buffers = Buffers(state)
-        self.wards: dict[int, PeerState] = {}  #: step -> the ward's state at its start
+        self.wards: dict[int, PeerState] = {}  #: step -> the peer's state at its start
         self.tail: set[int] = set()  #: our buffers that change after the vote
-        self.differing: set[int] = set()  #: buffers that were once other than the ward's
+        self.differing: set[int] = set()  #: buffers that have ever differed from the peer's
         self.unusable = _UNSEEN  #: why what we send must not be used
-        self.doubtful = -1  #: the step at whose start the ward may be other than it said: we are
-        self.refuted: dict[int, str] = {}  #: step -> how the ward's own mark has shown its memory wrong
-        self.follows = False  #: our last letter has announced a final one
+        self.doubtful = -1  #: step at whose start our state, so maybe the peer's, is not what was sent
+        self.refuted: dict[int, str] = {}  #: step -> how the peer's own mark contradicts its buddy state
+        self.follows = False  #: our last buddy state announced a final one
         self._fetched: dict[str, Fetched] = {}
         self._state = state
         self._layout = hashlib.sha256("\n".join(self.buffers.describe()).encode()).digest()
         self.ended: Boundary | None = None  #: our own, where the last step ended
         self._own: _Own | None = None
-        self._own_kind: set[str] = set()  #: objects that were once different on the ward: its own kind
-        self._sent: list[Tensor] = []  #: large buffers as they were sent last
-        self._large: list[Tensor] = []  #: the ward's
+        self._own_kind: set[str] = set()  #: rank-specific objects: they have differed from the peer's
+        self._sent: list[Tensor] = []  #: large buffers as last sent
+        self._large: list[Tensor] = []  #: the peer's large buffers
 
     def forget_sent(self) -> None:
-        """The other ends are new: whole letters again."""
+        """Forget the exchanged large buffers: new connections start with complete states."""
         self._sent, self._large = [], []
 
     def write(self, step: int, fetched: dict[str, Fetched] | None = None) -> bytes:
-        """The letter about us, in the vote of `step`. If we cannot read our state, it only says so."""
+        """Encode our buddy state for the vote of `step`, or only the error if the state cannot be read."""
         self.follows, self._fetched = False, fetched or {}
         try:
             own = self._own = self._read(step)
-        except Exception as error:  # also of a registered object's own state_dict
+        except Exception as error:  # including those of a registered object's state_dict
             self._own, self._sent = None, []
             why = f"a registered object cannot say its state: {type(error).__name__}: {error}"
             return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
@@ -184,7 +184,7 @@ class Buddy:
         return self._letter(own, final=False)
 
     def write_final(self) -> bytes:
-        """The letter about us as `check_tail` has found us."""
+        """Encode our final buddy state, as `check_tail` read it."""
         own, now = self._own, self.ended
         assert own is not None
         assert now is not None
@@ -194,14 +194,17 @@ class Buddy:
     def _letter(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
         unusable = "" if final else self.unusable
-        letter = BuddyState(
+        buddy_state = BuddyState(
             own.step,
             "reading a loader's state draws random numbers" if own.drawn else unusable,
             [] if final else sorted(self.tail),
             self._layout,
             own.rng.pack(),
             [Part.of(flat) for flat in own.buffers.flats],
-            [None if one is two else Part.of(one) for one, two in zip(own.buffers.large, sent, strict=True)],
+            [
+                None if buffer is previous else Part.of(buffer)
+                for buffer, previous in zip(own.buffers.large, sent, strict=True)
+            ],
             [packed(kept) for kept in own.extra],
             {name: packed(kept) for name, kept in own.trees.items()},
             own.loaders,
@@ -210,10 +213,10 @@ class Buddy:
             final=final,
         )
         self._sent = own.buffers.large
-        return _encode(letter)
+        return _encode(buddy_state)
 
     def probes(self, step: int) -> dict[str, Probe]:
-        """Return the probes of the ward's loaders that its last two letters before `step` make."""
+        """Build probes of the peer's loaders from its last two buddy states before `step`."""
         before, last = self.wards.get(step - 1), self.wards.get(step)
         if before is None or last is None or (before.letter.unusable and not before.letter.followed):
             return {}
@@ -224,46 +227,48 @@ class Buddy:
         }
 
     def take(self, step: int, data: bytes) -> None:
-        """Keeps the letter of our ward as its state at the start of `step` + 1. Raises `StateError`,
+        """Store the peer's buddy state as its state at the start of `step` + 1.
 
-        and `SessionError` if the ranks are at different steps.
+        Raises:
+            StateError: `data` is damaged.
+            SessionError: the ranks are at different steps.
         """
         try:
-            letter = _decode(data)
+            state = _decode(data)
         except msgspec.MsgspecError as error:
             raise StateError(f"the memory of another rank is damaged: {error}") from None
-        if letter.step != step:
+        if state.step != step:
             raise SessionError(
-                f"this rank is at step {step}, another one at {letter.step}: call session.end_step() equally"
+                f"this rank is at step {step}, another one at {state.step}: call session.end_step() equally"
                 " often on every rank"
             )
-        if letter.layout != self._layout:
-            why = letter.unusable or "its buffers are not those of this rank"
+        if state.layout != self._layout:
+            why = state.unusable or "its buffers are not those of this rank"
             self._large = []
             self.wards[step + 1] = PeerState(
-                msgspec.structs.replace(letter, unusable=why), BufferCopy([], []), frozenset(), {}
+                msgspec.structs.replace(state, unusable=why), BufferCopy([], []), frozenset(), {}
             )
             return
-        before = self._large or [torch.empty(0)] * len(letter.large)
+        before = self._large or [torch.empty(0)] * len(state.large)
         self._large = [
-            old if part is None else part.tensor() for part, old in zip(letter.large, before, strict=True)
+            old if part is None else part.tensor() for part, old in zip(state.large, before, strict=True)
         ]
-        copy = BufferCopy([part.tensor() for part in letter.flats], self._large)
+        copy = BufferCopy([part.tensor() for part in state.flats], self._large)
         ours: dict[str, Kept] = {}
         if self._own is not None:
             ours = self._own.trees
             self._own_kind.update(
-                name for name, kept in ours.items() if letter.trees.get(name) != packed(kept)
+                name for name, kept in ours.items() if state.trees.get(name) != packed(kept)
             )
             self.differing |= self.buffers.changed(copy, self._own.buffers, self.differing)
-        self.wards[step + 1] = PeerState(letter, copy, frozenset(ours.keys() - self._own_kind), ours)
+        self.wards[step + 1] = PeerState(state, copy, frozenset(ours.keys() - self._own_kind), ours)
 
     def applied(self, step: int) -> None:
-        """The vote of `step` succeeded: memories of steps before it serve nobody."""
-        self.wards = {at: ward for at, ward in self.wards.items() if at >= step}
+        """Drop the peer's states from before `step`, whose vote has succeeded."""
+        self.wards = {start: peer for start, peer in self.wards.items() if start >= step}
 
     def check_tail(self, *, loaders: bool) -> None:
-        """Did what came after the vote leave alone what was sent? `loaders`: look at those too."""
+        """Check whether the sent state changed after the vote. `loaders`: check the loaders too."""
         own, self.ended = self._own, None
         if own is None:
             return
@@ -278,12 +283,12 @@ class Buddy:
             changed.append("extra state of modules")
         if own.loaders != now.loaders:
             changed.append("a loader")
-        own_kind = sorted(self._own_kind & own.trees.keys() & now.trees.keys())
-        changed += [name for name in own_kind if not own.trees[name].same(now.trees[name])]
+        rank_specific = sorted(self._own_kind & own.trees.keys() & now.trees.keys())
+        changed += [name for name in rank_specific if not own.trees[name].same(now.trees[name])]
         if self.unusable == _UNSEEN:
             self.unusable = ""
         if changed:
-            # The ward runs the same script. It dies perhaps before it can tell what it has seen itself.
+            # The peer runs the same script, and may die before it can report the same change.
             self.doubtful = own.step + 1
         if changed and not self.unusable:
             self.unusable = (
@@ -304,20 +309,22 @@ class Buddy:
         return [Kept.of(name, module.get_extra_state()) for name, module in self.buffers.extra]
 
     def fingerprint(self) -> str:
-        """Of our own state at the end of the step that `check_tail` looked at last; "" if it did not."""
+        """Return the fingerprint of our state as `check_tail` last read it; "" if it read none."""
         if (now := self.ended) is None:
             return ""
         objects = [*map(packed, now.extra), *map(packed, now.trees.values()), *now.loaders.values()]
         return self.digest(now.rng.pack(), now.buffers, [*objects, now.attributes])
 
     def digest(self, rng: bytes, copy: BufferCopy, objects: list[Any]) -> str:
-        """Equal for equal states of two ranks. `objects`: extra states, registered objects, loaders, and what
-        was changed of the modules' plain values."""
+        """Return a digest that is equal on two ranks with equal states.
+
+        `objects` holds extra states, registered objects, loaders, and the modules' changed plain values.
+        """
         return fingerprint(self._layout, rng, copy.flats, [*map(digest_of, copy.large), *objects])
 
 
 def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
-    """Where loaders are. Raises `StateError`, and whatever their own code raises."""
+    """Read the loaders' positions. Raises `StateError`, and whatever their own code raises."""
     return {
         name: _packed_entries(tree_entries(name, "other", loader.state_dict()))
         for name, loader in loaders.items()
@@ -325,7 +332,7 @@ def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
 
 
 def packed(kept: Kept) -> Packed:
-    """As it goes into letters and fingerprints."""
+    """Convert a saved object to the form used in buddy states and fingerprints."""
     parts = [None if copy is None else Part.of(copy) for copy in kept.copies]
     return Packed(kept.packed, parts, kept.large_digests())
 
@@ -337,7 +344,7 @@ def _packed_entries(entries: list[Entry]) -> Packed:
 
 
 class Memory:
-    """The memory of one session: sends our letter to the buddy and receives the ward's."""
+    """The buddy exchange of one session: sends our state to the buddy and receives the peer's."""
 
     def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
         self._runtime, self._fetched = runtime, fetched
@@ -345,58 +352,58 @@ class Memory:
         self.keeper: Buddy | None = None
         replica = replica_shift(runtime.state, runtime.world_size)
         self.shift = replica or shift(runtime.world_size)
-        self.sharded = replica == 0  #: our parameters and optimizer are not the ward's
-        self._group: weakref.ref[Any] | None = None  #: over which the last letter went
-        self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: of the message that we send, of the one that comes
+        self.sharded = replica == 0  #: our parameters and optimizer state differ from the peer's
+        self._group: weakref.ref[Any] | None = None  #: the group of the last exchange
+        self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: capacity of the outgoing and of the incoming message
         self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
         self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
 
     @property
     def buddy(self) -> int:
-        """The rank that keeps this one's memory."""
+        """The rank that stores this rank's buddy state."""
         return (self._runtime.rank + self.shift) % self._runtime.world_size
 
     @property
     def ward(self) -> int:
-        """The rank whose memory this one keeps; -1 while it has none."""
+        """The peer whose buddy state this rank stores; -1 while it has none."""
         if self.keeper is None or not self.keeper.wards:
             return -1
         return (self._runtime.rank - self.shift) % self._runtime.world_size
 
     def exchange(self, step: int) -> None:
-        """Returns once the ward's letter is here. Raises `RuntimeError` of the group if a peer is gone.
+        """Send our buddy state and wait for the peer's. Raises the group's `RuntimeError` if a peer is gone.
 
-        Whether ours has arrived does not matter to us: the buddy does not vote before.
+        There is no need to wait for the send: the buddy does not vote until it has our state.
         """
         runtime = self._runtime
         if self.keeper is None:
             self.keeper = Buddy(runtime.state)
         inner = dist.group.WORLD.inner  # type: ignore[union-attr]
         if self._group is None or self._group() is not inner:
-            self._group = weakref.ref(inner)  # weak: whoever holds it holds its sockets
+            self._group = weakref.ref(inner)  # a strong reference would keep its sockets open
             self._room = [_ROOM_BYTES, _ROOM_BYTES]
             self._recorded_bytes = 0
             self.keeper.forget_sent()
         del inner
-        letter = self.keeper.write(step, self._fetched())
+        payload = self.keeper.write(step, self._fetched())
         try:
-            self.keeper.take(step, self._swap_with_recording(letter))
+            self.keeper.take(step, self._swap_with_recording(payload))
         except StateError as error:
             _log.warning("rank %s: %s", runtime.rank, error)
 
     def sending(self) -> list[Any]:
-        """Gives away the works that send our letter: they hold the group's sockets."""
+        """Return and forget the pending sends of our buddy state, which hold the group's sockets."""
         works, self._sending = self._sending, []
         return works
 
     def applied(self, step: int) -> None:
-        """The vote of `step` succeeded."""
+        """Record that the vote of `step` succeeded."""
         if self.keeper is not None:
             self.keeper.applied(step)
 
     def check_tail(self, *, loaders: bool) -> None:
-        """See `Buddy`. Writes the mark of the boundary that is reached."""
+        """Run `Buddy.check_tail` and write the mark of the new boundary."""
         if self.keeper is None:
             return
         self.keeper.check_tail(loaders=loaders)
@@ -407,19 +414,19 @@ class Memory:
             self._marks.write(*self._mark)
 
     def exchange_final(self, step: int) -> None:
-        """Send and receive the final letters that were announced. Raises `RuntimeError` if a peer is gone."""
-        keeper = self.keeper
-        if keeper is None or self._group is None or self._group() is not cast(Any, dist.group.WORLD).inner:
+        """Exchange the final buddy states that were announced. Raises `RuntimeError` if a peer is gone."""
+        buddy = self.keeper
+        if buddy is None or self._group is None or self._group() is not cast(Any, dist.group.WORLD).inner:
             return  # the groups of the vote have failed
-        ward = keeper.wards.get(step + 1)
-        receive = ward is not None and ward.letter.followed
-        if keeper.follows or receive:
-            came = self._swap(keeper.write_final() if keeper.follows else None, receive=receive)
+        peer = buddy.wards.get(step + 1)
+        receive = peer is not None and peer.letter.followed
+        if buddy.follows or receive:
+            received = self._swap(buddy.write_final() if buddy.follows else None, receive=receive)
             works = self.sending()
             CONTEXT.registry.tolerate().wait(lambda: [work.wait() for work in works])
             if receive:
-                with contextlib.suppress(StateError):  # the first letter stays, which says what it lacks
-                    keeper.take(step, came)
+                with contextlib.suppress(StateError):  # the first state stays, and records what it lacks
+                    buddy.take(step, received)
 
     def begun(self) -> None:
         """Note in the mark that the next step has begun."""
@@ -429,58 +436,58 @@ class Memory:
 
     @property
     def ended(self) -> Boundary | None:
-        """The boundary that is reached, as `check_tail` has read it; None if it did not."""
+        """The latest boundary as `check_tail` read it; None if it read none."""
         return self.keeper.ended if self.keeper is not None else None
 
     def close(self) -> None:
-        """This process holds its rank no longer."""
+        """Remove the mark file when this process gives up its rank."""
         if self._marks is not None:
             self._marks.remove()
 
     def _swap_with_recording(self, letter: bytes) -> bytes:
-        """`_swap`, followed by the start-up recording where that has grown: a dead rank's spare needs it."""
+        """Run `_swap`, then exchange the start-up recording if it has grown: a spare needs it."""
         runtime, recording = self._runtime, CONTEXT.registry.recording
-        ward, grown = (runtime.rank - self.shift) % runtime.world_size, recording.size_bytes
-        ours = recording.dump() if grown != self._recorded_bytes else b""
-        self._recorded_bytes = grown
+        peer, size_bytes = (runtime.rank - self.shift) % runtime.world_size, recording.size_bytes
+        ours = recording.dump() if size_bytes != self._recorded_bytes else b""
+        self._recorded_bytes = size_bytes
         data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter, receive=True)
         sizes = len(ours), int.from_bytes(data[:_HEAD_BYTES], "little")
         if any(sizes):
-            out, came = (torch.empty(size, dtype=torch.uint8) for size in sizes)
+            out, received = (torch.empty(size, dtype=torch.uint8) for size in sizes)
             memory_of(out)[:] = ours
-            self._pass(out, self.buddy, came, ward, _TAG + 2)
-            if came.numel():
-                recording.peer = (ward, bytes(memory_of(came)))
+            self._pass(out, self.buddy, received, peer, _TAG + 2)
+            if received.numel():
+                recording.peer = (peer, bytes(memory_of(received)))
         return data[_HEAD_BYTES:]
 
     def _swap(self, sent: bytes | None, *, receive: bool) -> bytes:
-        """Sends a letter to the buddy and returns the ward's. One message where the room suffices."""
-        runtime, letter = self._runtime, sent or b""
-        buddy, ward = self.buddy, (runtime.rank - self.shift) % runtime.world_size
-        out, came = (
+        """Send a payload to the buddy and return the peer's. Takes one message if it fits the capacity."""
+        runtime, payload = self._runtime, sent or b""
+        buddy, peer = self.buddy, (runtime.rank - self.shift) % runtime.world_size
+        out, received = (
             torch.empty((_HEAD_BYTES + room) * wanted, dtype=torch.uint8)
             for room, wanted in zip(self._room, (sent is not None, receive), strict=True)
         )
         if sent is not None:
-            first = len(letter).to_bytes(_HEAD_BYTES, "little") + letter[: self._room[0]]
+            first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._room[0]]
             memory_of(out)[: len(first)] = first
-        self._pass(out, buddy, came, ward, _TAG)
-        size = int.from_bytes(memory_of(came)[:_HEAD_BYTES], "little")
-        data = bytes(memory_of(came)[_HEAD_BYTES : _HEAD_BYTES + size])
-        more = [max(0, total - room) for total, room in zip((len(letter), size), self._room, strict=True)]
+        self._pass(out, buddy, received, peer, _TAG)
+        size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
+        data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])
+        more = [max(0, total - room) for total, room in zip((len(payload), size), self._room, strict=True)]
         if any(more):
-            out, came = (torch.empty(count, dtype=torch.uint8) for count in more)
-            memory_of(out)[:] = letter[self._room[0] :]
-            self._pass(out, buddy, came, ward, _TAG + 1)
-            data += bytes(memory_of(came))
+            out, received = (torch.empty(count, dtype=torch.uint8) for count in more)
+            memory_of(out)[:] = payload[self._room[0] :]
+            self._pass(out, buddy, received, peer, _TAG + 1)
+            data += bytes(memory_of(received))
         self._room = [
             max(room, 1 << (total - 1).bit_length())
-            for room, total in zip(self._room, (len(letter), size), strict=True)
+            for room, total in zip(self._room, (len(payload), size), strict=True)
         ]
         return data
 
     def _pass(self, out: Tensor, buddy: int, came: Tensor, ward: int, tag: int) -> None:
-        """Begins to send, and receives, where there is something to send and to receive."""
+        """Start sending `out` and wait to receive `came`; an empty tensor is skipped."""
         inner = cast(Any, dist.group.WORLD).inner
         work = inner.recv([came], ward, tag) if came.numel() else None
         if out.numel():
@@ -490,6 +497,6 @@ class Memory:
 
 
 def shift(world_size: int) -> int:
-    """By how many ranks a buddy is further: on another node, where the ranks are spread evenly."""
+    """Return the offset from a rank to its buddy, which is on another node if ranks are spread evenly."""
     on_node = int(os.environ.get("LOCAL_WORLD_SIZE") or 1)
     return on_node if 0 < on_node < world_size and world_size % on_node == 0 else 1

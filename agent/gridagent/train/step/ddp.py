@@ -1,8 +1,8 @@
-"""Leaves a void step of DDP early, for the job waits: before or after its forward pass, or in its backward.
+"""Exit an aborted DDP step early, since the job is waiting: before or after forward, or during backward.
 
-After a forward pass its reducer waits for gradients, and would reduce those of the next backward pass, also
-under `no_sync`: one collective more than the other ranks make. torch's own way out, `_reset_state`, changes
-the buckets.
+After a forward pass DDP's reducer waits for gradients, and would reduce those of the next backward pass even
+under `no_sync`: one collective more than on the other ranks. torch's own `_reset_state` would change the
+buckets.
 """
 
 import functools
@@ -21,12 +21,12 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.state.inventory import RankState
 from gridagent.train.step.fsdp import fully_sharded
 
-#: Places in a replica's backward pass where it may be left. Each costs every step some ten microseconds.
+#: Exit points in a replica's backward pass. Each costs some ten microseconds per step.
 _EXITS = 16
 
 
 def add_exits(state: RankState, failures: FailureHandler) -> None:
-    """From now on a step that is void raises `StepAborted` soon, where `disarm` can follow."""
+    """Add hooks that raise `StepAborted` early in an aborted step, at points where `disarm` works."""
     for replica in state.replicas:
         replica.register_forward_hook(_at_forward)
     if list(fully_sharded(state)):
@@ -35,19 +35,19 @@ def add_exits(state: RankState, failures: FailureHandler) -> None:
     leave = functools.partial(_after_gradient, failures, state.replicas)
     for replica in state.replicas:
         replica.register_forward_pre_hook(_at_forward)
-        trained = [its for its in replica.parameters() if its.requires_grad]
+        trained = [param for param in replica.parameters() if param.requires_grad]
         for parameter in trained[:: math.ceil(len(trained) / _EXITS) or 1]:
             parameter.register_post_accumulate_grad_hook(leave)
 
 
 def _at_forward(*_: Any) -> None:
-    """No method: a model is copied with its hooks. And nothing in a graph that torch.compile traces."""
+    """Exit an aborted step, unless torch.compile is tracing. Not a method: model copies include hooks."""
     if not torch.compiler.is_compiling():
         _leave(sys._getframe())
 
 
 def _at_buffers(caller: FrameType) -> None:
-    """Ranks that are early wait where DDP hands out its buffers, and learn of a death there."""
+    """Exit an aborted step at DDP's buffer broadcast, where fast ranks wait and notice a dead peer."""
     if not (caller.f_code.co_filename.endswith(DDP_FILE) and "broadcast" in caller.f_code.co_name):
         return
     for frame, _ in traceback.walk_stack(caller):
@@ -66,17 +66,20 @@ def _leave(frame: FrameType | None) -> None:
 
 
 def _after_gradient(failures: FailureHandler, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
-    """Not with a communication hook: nobody would wait for what that still writes into a bucket."""
+    """Exit an aborted backward pass, except with a communication hook: nothing would await its writes."""
     if torch.compiler.is_compiling() or not failures.in_vain():
         return
-    if all(can_disarm(its) and not its._comm_hooks for its in replicas):
+    if all(can_disarm(replica) and not replica._comm_hooks for replica in replicas):
         failures.left_early = True
         raise StepAborted(failures.failure)
 
 
 def can_disarm(replica: Any) -> bool:
-    """Not where it counts hooks, wants sparse gradients, is still learning their order, or waits for those of
-    parameters that the script has frozen for now."""
+    """Return whether `disarm` works on this DDP module.
+
+    It does not if the reducer counts hooks (static graph), expects sparse gradients, is still learning their
+    order, or waits for parameters that the script has temporarily frozen.
+    """
     settled = replica._has_rebuilt_buckets or replica.find_unused_parameters
     if not settled or replica.static_graph:
         return False
@@ -85,10 +88,10 @@ def can_disarm(replica: Any) -> bool:
 
 
 def show_buckets(state: RankState) -> None:
-    """After a warm-up: also a parameter that it did not use gets its place in a bucket as its gradient.
+    """After a warm-up, make the gradients of the parameters that it did not use bucket views too.
 
-    For `optimizers.keep_zeroed`: DDP divides a gradient that lies there, and multiplies any other. All ranks
-    of the live groups must come here.
+    For `optimizers.keep_zeroed`: DDP divides a gradient that is a bucket view, and multiplies any other. All
+    ranks of the live groups must call this.
     """
     for replica in state.replicas:
         kept = any(parameter.grad is not None for parameter in replica.parameters())
@@ -98,27 +101,27 @@ def show_buckets(state: RankState) -> None:
 
 
 def disarm(replica: Any) -> None:
-    """Tells its reducer, while the groups are dropped, that all gradients are there.
+    """Mark all gradients as ready in the reducer, while the groups are dropped.
 
-    To make them first takes twice as long, but one that looks for unused parameters insists on it.
+    Creating the gradients first takes twice as long, but `find_unused_parameters` requires it.
     """
     if replica.find_unused_parameters:
         _give_zeros(replica)
         return
 
-    def tell(_gradient: torch.Tensor) -> None:  # it listens only within a backward pass
+    def tell(_gradient: torch.Tensor) -> None:  # the reducer accepts this only within a backward pass
         for index in range(len(replica._build_params_for_reducer()[0])):
             replica.reducer._autograd_hook(index)
 
-    nothing = torch.zeros((), requires_grad=True)
-    nothing.register_hook(tell)
+    dummy = torch.zeros((), requires_grad=True)
+    dummy.register_hook(tell)
     replica.reducer.prepare_for_backward([])
-    torch.autograd.backward(nothing)
+    torch.autograd.backward(dummy)
 
 
 def _give_zeros(replica: Any) -> None:
-    """For all gradients. It reduces them, unless the groups are dropped."""
+    """Backpropagate zeros to all parameters. DDP reduces them, unless the groups are dropped."""
     with torch.set_grad_enabled(True):
-        outputs = [its.view_as(its) for its in replica._build_params_for_reducer()[0]]
+        outputs = [param.view_as(param) for param in replica._build_params_for_reducer()[0]]
     replica.reducer.prepare_for_backward(outputs)
-    torch.autograd.backward(outputs, [its.new_zeros(()).expand_as(its) for its in outputs])
+    torch.autograd.backward(outputs, [output.new_zeros(()).expand_as(output) for output in outputs])

@@ -1,4 +1,4 @@
-"""Whether the steps of a session can be attempts: on this rank, and on all."""
+"""Check whether a session's steps can run as attempts, on this rank and on all."""
 
 import logging
 import os
@@ -16,36 +16,36 @@ from gridagent.train.step.undo import Buffers
 from gridagent.train.unsupported import unsupported
 
 _log = logging.getLogger("gridagent.train")
-#: So long the ranks may come one after the other to the first attempt before that is told.
+#: How long to wait for the other ranks at the first attempt before logging a warning.
 _MEET_S = 20.0
-#: Buffers are compared in every step; more than this in large ones would be felt.
+#: Buffers are compared in every step; more bytes of large buffers would slow it noticeably.
 _LARGE_BUFFERS_BYTES_MAX = 16 << 20
 
 
 def all_fit(runtime: Runtime, fit: bool) -> bool:
-    """Are all ranks fit? One that votes alone would wait for ever.
+    """Return whether all ranks can run attempts. A rank that voted alone would wait forever.
 
-    Asked over the store and not by a collective: a rank whose script does not call `attempt` would meet that
-    with a collective of its own. Raises `SessionError` if a rank does not come within the group's time-out.
+    Uses the store, because a collective would be matched with an unrelated one on a rank whose script does
+    not call `attempt`. Raises `SessionError` if a rank does not arrive within the group's timeout.
     """
-    store, world = c10d._get_default_store(), cast(Any, dist.group.WORLD)
+    store, world_group = c10d._get_default_store(), cast(Any, dist.group.WORLD)
     keys = {rank: f"gridagent/attempt/{rank}" for rank in range(runtime.world_size)}
     store.set(keys[runtime.rank], str(int(fit)))
-    begun_s, told = time.monotonic(), False
+    begun_s, warned = time.monotonic(), False
     while missing := [rank for rank, key in keys.items() if not store.check([key])]:
         waited_s = time.monotonic() - begun_s
         late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} did not come to session.attempt()"
-        if waited_s > getattr(world, "timeout", dist.default_pg_timeout).total_seconds():
+        if waited_s > getattr(world_group, "timeout", dist.default_pg_timeout).total_seconds():
             raise SessionError(f"{late}: it must enclose the step on every rank")
-        if waited_s > _MEET_S and not told:
-            told = True
+        if waited_s > _MEET_S and not warned:
+            warned = True
             _log.warning("%s: is it slow, or does the script not call it on every rank?", late)
         time.sleep(0.005)
     return all(store.get(key) == b"1" for key in keys.values())
 
 
 def unfit(runtime: Runtime) -> str:
-    """Why a step of this session cannot be repeated; "" if it can."""
+    """Return why a step of this session cannot be repeated; "" if it can."""
     if CONTEXT.link is None:
         return "there is no agent here"
     if os.environ.get("GRIDAGENT_RECOVERY") == "0":
@@ -69,9 +69,14 @@ def unfit(runtime: Runtime) -> str:
 
 
 def wrapped(state: RankState) -> str:
-    """An optimizer that was never made as one, and so has no hook before its step."""
+    """Return the name of an optimizer that skipped `Optimizer.__init__` and so has no step hooks, or ""."""
     return next(
-        (n for n, its in state.optimizers.items() if not hasattr(its, "_optimizer_step_pre_hooks")), ""
+        (
+            name
+            for name, optimizer in state.optimizers.items()
+            if not hasattr(optimizer, "_optimizer_step_pre_hooks")
+        ),
+        "",
     )
 
 
@@ -82,7 +87,7 @@ def unsupported_library(state: RankState) -> str:
 
 
 def _cannot_reset(state: RankState) -> str:
-    """Return the name of a sharded module that cannot forget an aborted step."""
+    """Return the name of a sharded module that cannot be reset after an aborted step, or ""."""
     for name, module in state.modules.items():
         for child in module.modules():
             old = hasattr(child, "_get_fsdp_state") and not hasattr(child, "reset_iter_state")

@@ -22,14 +22,16 @@ _PIPELINE_SCRATCH = (
 
 
 def replica_shift(state: RankState, world_size: int) -> int | None:
-    """Return how many ranks further each rank has a replica (HSDP); None if all are replicas (DDP).
+    """Return the offset from each rank to its replica (HSDP); None if all are replicas (DDP).
 
     0 means that no other rank is known to have the same parameters and optimizer state.
     """
     if not _all_kept_equal(state, world_size):
         return 0
-    parameters: list[Any] = [its for module in state.modules.values() for its in module.parameters()]
-    layouts = {(its.device_mesh, its.placements[0].is_replicate()) for its in parameters if is_sharded(its)}
+    parameters: list[Any] = [param for module in state.modules.values() for param in module.parameters()]
+    layouts = {
+        (param.device_mesh, param.placements[0].is_replicate()) for param in parameters if is_sharded(param)
+    }
     shifts = set()
     for mesh, replicated in layouts:
         in_order = mesh.mesh.flatten().tolist() == list(range(world_size))
@@ -47,22 +49,22 @@ def _all_kept_equal(state: RankState, world_size: int) -> bool:
         if name not in ddp.parameters_to_ignore
     }
     optimizers = state.optimizers.values()
-    trained = [its for optimizer in optimizers for its in indexed(optimizer) if its.requires_grad]
-    known = bool(trained or reduced) and all(is_sharded(its) or id(its) in reduced for its in trained)
+    trained = [param for optimizer in optimizers for param in indexed(optimizer) if param.requires_grad]
+    known = bool(trained or reduced) and all(is_sharded(param) or id(param) in reduced for param in trained)
     return known and not any(map(partitioned, optimizers))
 
 
 def fully_sharded(state: RankState) -> Iterator[Any]:
-    """All modules that went through `fully_shard`."""
+    """Yield all modules that went through `fully_shard`."""
     for module in state.modules.values():
         yield from (child for child in module.modules() if hasattr(child, "_get_fsdp_state"))
 
 
 def evaluation_ender(state: RankState) -> Callable[[], None]:
-    """Return what drops the traces of a forward pass that had no backward pass.
+    """Return a function that resets FSDP2 after a forward pass that had no backward pass.
 
     FSDP2 then keeps some parameters gathered and prefetches more in the next backward pass. A rank that
-    repeats the next step has forgotten both, so all must, or their collectives differ.
+    repeats the next step has lost both, so all ranks must reset, or their collectives differ.
     """
     modules = list(fully_sharded(state))
 
@@ -78,7 +80,9 @@ def evaluation_ender(state: RankState) -> Callable[[], None]:
 def forget_step(state: RankState) -> None:
     """Drop gathered parameters, which may be zeros that no peer sent, gradients and micro-batches."""
     schedules = instances("torch.distributed.pipelining.schedules", "_PipelineSchedule")
-    stages = [stage for its in schedules for stage in getattr(its, "_stages", None) or [its._stage]]
+    stages = [
+        stage for schedule in schedules for stage in getattr(schedule, "_stages", None) or [schedule._stage]
+    ]
     for part in (*schedules, *stages):
         for name in _PIPELINE_SCRATCH:
             getattr(part, name, []).clear()
@@ -86,7 +90,7 @@ def forget_step(state: RankState) -> None:
         fsdp = module._get_fsdp_state()
         if fsdp._is_root:
             module.reset_iter_state()
-        for parameter in (its for group in fsdp._fsdp_param_groups for its in group.fsdp_params):
+        for parameter in (param for group in fsdp._fsdp_param_groups for param in group.fsdp_params):
             parameter.unsharded_accumulated_grad = None
             if hasattr(parameter, "_unsharded_param"):
                 parameter._unsharded_param.grad = None

@@ -1,10 +1,10 @@
-"""A step's micro-batches, dealt out so that a slow rank gets fewer.
+"""Distribute a step's micro-batches so that a slow rank gets fewer.
 
-DDP takes the mean over W ranks. With the weight W / M on each of M micro-batches, a rank that has n of them
-weighs n / M: the gradient is the mean over all M, whoever computes which.
+DDP averages over W ranks. With weight W / M on each of M micro-batches, a rank that has n of them
+contributes n / M: the gradient is the mean over all M, whichever rank computes which.
 
-One rank is told new counts. All learn them in the same step by a small collective, and so does a process that
-takes a rank over later: each count carries the number of its order, and the highest wins.
+One rank receives new counts. A small collective spreads them to all ranks in the same step, and to a process
+that takes over a rank later: each count carries its request's sequence number, and the highest wins.
 """
 
 import statistics
@@ -28,11 +28,11 @@ _IN_FORCE_S = 3600.0
 
 
 class Rebalancer:
-    """Of one session."""
+    """Assigns the micro-batches of one session to its ranks."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.counts: list[int] = []  #: by rank, in the last step
-        self.uneven = 0  #: ours, unless they were dealt out evenly
+        self.uneven = 0  #: this rank's count; 0 if the split is even
         self._runtime = runtime
         self._agreed = self._wanted = [0] * runtime.world_size
         self._changed = threading.Condition()
@@ -40,11 +40,11 @@ class Rebalancer:
 
     @property
     def micro_batch_s(self) -> float:
-        """As the host sees it; a step's last one, which waits for the others, is not timed."""
+        """Median host time per micro-batch, without a step's last one, which waits for the other ranks."""
         return statistics.median(self._took_s) if self._took_s else 0.0
 
     def order(self, args: dict[str, Any]) -> dict[str, int]:
-        """Returns once all ranks have it. Raises `SessionError`."""
+        """Request new counts and wait until all ranks have them. Raises `SessionError`."""
         counts = msgspec.convert(args, Portions).counts
         if (len(counts), sum(counts)) != (len(self.counts), sum(self.counts)):
             raise SessionError(f"the job deals {sum(self.counts)} micro-batches to {len(self.counts)} ranks")
@@ -66,24 +66,24 @@ class Rebalancer:
         self._deal(total)
         first, weight = sum(self.counts[: runtime.rank]), runtime.world_size / total
         last = first + self.counts[runtime.rank] - 1
-        for at in range(first, last):
+        for index in range(first, last):
             began_s = time.perf_counter()
             with ExitStack() as unreduced:
                 for module in runtime.state.replicas:
                     unreduced.enter_context(module.no_sync())
-                yield micro_batches[at], weight
+                yield micro_batches[index], weight
             self._took_s.append(time.perf_counter() - began_s)
         yield micro_batches[last], weight
 
     def _deal(self, total: int) -> None:
-        """Counts that were meant for another total, as an epoch's last batch has, do not hold."""
-        runtime, told = self._runtime, torch.tensor(max(self._agreed, self._wanted))
-        dist.all_reduce(told, dist.ReduceOp.MAX)
-        ordered, even = (told % _ORDER).tolist(), Portions.even(total, runtime.world_size).counts
+        """Agree on this step's counts; split evenly if they are for another total (an epoch's last batch)."""
+        runtime, agreed = self._runtime, torch.tensor(max(self._agreed, self._wanted))
+        dist.all_reduce(agreed, dist.ReduceOp.MAX)
+        ordered, even = (agreed % _ORDER).tolist(), Portions.even(total, runtime.world_size).counts
         self.counts = ordered if sum(ordered) == total else even
         before, self.uneven = self.uneven, self.counts[runtime.rank] * (self.counts != even)
         if before != self.uneven:
             runtime.greet()
         with self._changed:
-            self._agreed = told.tolist()
+            self._agreed = agreed.tolist()
             self._changed.notify_all()

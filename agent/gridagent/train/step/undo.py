@@ -1,8 +1,8 @@
-"""What a step changes before its parameters do, kept as the step's window begins, put back if it is void.
+"""Save what a step changes before the optimizer runs, and restore it if the step is aborted.
 
-Random states, buffers, plain values of the registered objects and of the optimizers' groups. Parameters,
-optimizer state and large tensors of other objects are not kept: before the vote nothing may change them,
-and `rewind` refuses if something did.
+Saved at the start of the step's window: random states, buffers, and plain values of the registered objects
+and of the optimizers' groups. Parameters, optimizer state and large tensors of other objects are not saved:
+nothing may change them before the vote, and `rewind` refuses if something did.
 """
 
 import hashlib
@@ -29,8 +29,8 @@ from gridagent.train.state.optimizers import OF_THE_SCALER, plain_groups, put_ba
 from gridagent.train.state.packing import PackError, memory_of, put_back, unpack
 from gridagent.train.state.rng import Rng
 
-#: Buffers and small tensors up to this size are copied each time. Larger buffers are looked at each time and
-#: copied if they changed; larger tensors of other objects are judged by identity and version.
+#: Buffers and tensors up to this size are copied each time. Larger buffers are compared each time and copied
+#: if they changed; larger tensors of other objects are compared by identity and version.
 SMALL_BYTES = 64 << 10
 
 
@@ -42,14 +42,14 @@ def _mark(tensor: Tensor) -> tuple[int, int]:
 class BufferCopy:
     """The values of all buffers at one moment."""
 
-    flats: list[Tensor]  #: small ones, side by side, one tensor for each dtype and device
+    flats: list[Tensor]  #: small buffers, concatenated into one tensor per dtype and device
     large: list[Tensor]
 
 
 class Buffers:
-    """All buffers of the registered modules, and what modules have as extra state.
+    """All buffers and extra state of the registered modules.
 
-    Judged by content: batch norm, and whatever writes through `.data`, changes them without a new version.
+    Compared by content: batch norm and writes through `.data` change them without bumping their version.
     """
 
     def __init__(self, state: RankState) -> None:
@@ -73,7 +73,7 @@ class Buffers:
                     self._large.append(index)
 
     def live(self, index: int) -> Tensor:
-        """The buffer itself, which the script may have replaced by another tensor."""
+        """Return the current buffer, which the script may have replaced by another tensor."""
         place, key = self._places[index]
         buffer = place.get(key)
         if buffer is None:
@@ -81,7 +81,7 @@ class Buffers:
         return local(buffer)
 
     def copy(self) -> BufferCopy:
-        """The values as they are now."""
+        """Copy the current values."""
         flats = [
             torch.cat([self.live(index).reshape(-1) for index in indices]) for indices in self._small.values()
         ]
@@ -95,11 +95,11 @@ class Buffers:
 
     @property
     def large_bytes(self) -> int:
-        """How much is looked at each time because it is too large to be copied each time."""
+        """Total size of the large buffers, which are compared each time instead of copied."""
         return sum(self.live(index).numel() * self.live(index).element_size() for index in self._large)
 
     def put_back(self, copy: BufferCopy) -> None:
-        """Sets every buffer to the value that it had."""
+        """Restore every buffer from `copy`."""
         with torch.no_grad():
             for index, value in self.parts(copy):
                 buffer = self.live(index)
@@ -107,7 +107,7 @@ class Buffers:
                     buffer.copy_(value)
 
     def replaced(self, copy: BufferCopy, values: dict[int, Tensor]) -> BufferCopy:
-        """The same copy with other values for some buffers."""
+        """Return `copy` with the given buffers' values replaced."""
         if not values:
             return copy
         merged = {**dict(self.parts(copy)), **values}
@@ -117,20 +117,20 @@ class Buffers:
         return BufferCopy(flats, [merged[index] for index in self._large])
 
     def parts(self, copy: BufferCopy) -> Iterator[tuple[int, Tensor]]:
-        """(index, value) of every buffer in a copy."""
+        """Yield (index, value) for every buffer in a copy."""
         for indices, flat in zip(self._small.values(), copy.flats, strict=True):
             yield from self._parts(indices, flat)
         yield from zip(self._large, copy.large, strict=True)
 
     def _parts(self, indices: list[int], flat: Tensor) -> Iterator[tuple[int, Tensor]]:
-        at = 0
+        offset = 0
         for index in indices:
             like = self.live(index)
-            yield index, flat[at : at + like.numel()].view(like.shape)
-            at += like.numel()
+            yield index, flat[offset : offset + like.numel()].view(like.shape)
+            offset += like.numel()
 
     def changed(self, one: BufferCopy, two: BufferCopy, known: set[int]) -> set[int]:
-        """Buffers that differ, besides the known ones. Large ones of one process that are the same do not."""
+        """Return the buffers that differ, except `known`. Large ones that share a clone are not compared."""
         found: set[int] = set()
         for indices, before, after in zip(self._small.values(), one.flats, two.flats, strict=True):
             if not known.issuperset(indices) and not torch.equal(before, after):
@@ -146,7 +146,7 @@ class Buffers:
         return found - known
 
     def describe(self) -> list[str]:
-        """One line for each buffer: equal on two ranks whose copies fit each other."""
+        """Return a line per buffer; two ranks with equal lines have compatible copies."""
         return [
             f"{name} {self.live(i).dtype} {tuple(self.live(i).shape)}" for i, name in enumerate(self.names)
         ]
@@ -162,12 +162,12 @@ class Kept:
     marks: list[tuple[int, int]]
 
     def large_digests(self) -> list[bytes]:
-        """Of the large tensors as they are now; read anew only where a version says that one changed."""
+        """Return the large tensors' current digests, recomputed only where the version changed."""
         return [digest_of(t) for t, copy in zip(self.tensors, self.copies, strict=True) if copy is None]
 
     @classmethod
     def of(cls, name: str, value: Any) -> "Kept":
-        """Of a state dict, say. Raises `StateError`."""
+        """Save a value such as a state dict. Raises `StateError`."""
         packed, *rest = tree_entries(name, "other", value)
         assert isinstance(packed.data, bytes)
         tensors = [entry.data for entry in rest if isinstance(entry.data, Tensor)]
@@ -178,39 +178,39 @@ class Kept:
         return cls(packed.data, tensors, copies, [_mark(tensor) for tensor in tensors])
 
     def same(self, other: "Kept") -> bool:
-        """No value differs; large tensors are judged by identity and version."""
+        """Return whether all values are equal; large tensors are compared by identity and version."""
         return self.packed == other.packed and self.copies_equal(other) and not self.large_changed(other)
 
     def copies_equal(self, other: "Kept") -> bool:
-        """The small tensors are equal."""
+        """Return whether the small tensors are equal."""
         return len(self.copies) == len(other.copies) and all(
-            one is two or (one is not None and two is not None and _equal(one, two))
-            for one, two in zip(self.copies, other.copies, strict=True)
+            ours is theirs or (ours is not None and theirs is not None and _equal(ours, theirs))
+            for ours, theirs in zip(self.copies, other.copies, strict=True)
         )
 
     def large_changed(self, other: "Kept") -> bool:
-        """A large tensor is another one, or was written to."""
+        """Return whether a large tensor was replaced or written to."""
         pairs = zip(self.copies, self.marks, other.marks, strict=False)
         return any(copy is None and mark != now for copy, mark, now in pairs)
 
     def values(self) -> list[Tensor]:
-        """The tensors as they were; large ones live."""
+        """Return the saved copies of the small tensors, and the live large ones."""
         pairs = zip(self.copies, self.tensors, strict=True)
         return [live if copy is None else copy for copy, live in pairs]
 
     def entries(self, name: str) -> list[Entry]:
-        """As `RankState.inventory` gives them."""
+        """Return the state as entries like those of `RankState.inventory`."""
         tensors = [Entry(f"{name}#{i}", "other", value) for i, value in enumerate(self.values())]
         return [Entry(name, "other", self.packed), *tensors]
 
 
-#: id of a large tensor -> itself, its version and its digest then
+#: id of a large tensor -> the tensor, and its version and digest when it was hashed
 _digests: dict[int, tuple[weakref.ref[Tensor], int, bytes]] = {}
 _DIGESTS_MAX = 1024
 
 
 def digest_of(tensor: Tensor) -> bytes:
-    """Of a tensor's content; read anew only where its version says that it changed."""
+    """Return the digest of a tensor's content, recomputed only if its version changed."""
     known = _digests.get(id(tensor))
     if known is None or known[0]() is not tensor or known[1] != tensor._version:
         if len(_digests) >= _DIGESTS_MAX:
@@ -221,7 +221,7 @@ def digest_of(tensor: Tensor) -> bytes:
 
 
 def keep_trees(state: RankState) -> dict[str, Kept]:
-    """The registered objects' states as they are now."""
+    """Save the current state of each registered object."""
     return {
         name: Kept.of(name, tree if isinstance(tree, dict) else tree.state_dict())
         for name, tree in state.trees.items()
@@ -229,8 +229,8 @@ def keep_trees(state: RankState) -> dict[str, Kept]:
 
 
 def changed_attributes(state: RankState) -> dict[str, dict[str, Any]]:
-    """What training has changed of the modules' plain values."""
-    return {name: its.now() for name, its in state.attributes.items()}
+    """Return the modules' plain values that training has changed."""
+    return {name: attributes.now() for name, attributes in state.attributes.items()}
 
 
 def _equal(one: Tensor, two: Tensor) -> bool:
@@ -238,7 +238,7 @@ def _equal(one: Tensor, two: Tensor) -> bool:
 
 
 class Window:
-    """One rank's state as the window of the step that runs began."""
+    """One rank's state at the start of the running step's window."""
 
     def __init__(self, state: RankState) -> None:
         self._rng = Rng.read(state.generators)
@@ -251,18 +251,18 @@ class Window:
         self._attributes: list[list[Any]] = []
         self._optimizers: list[Any] = []
         self._groups: list[list[dict[str, Any]]] = []
-        self.ended_trees: dict[str, Kept] = {}  #: as the step before ended
+        self.ended_trees: dict[str, Kept] = {}  #: at the end of the previous step
         self.ended_attributes: dict[str, dict[str, Any]] = {}  #: the same, see `Attributes.changed`
         self._ended_groups: list[list[dict[str, Any]]] = []
         self._ended_versions: list[int] = []
         self._ended_optimizers: list[Any] = []
-        self.trouble = ""  #: why nothing was kept as this window began
+        self.trouble = ""  #: why the state could not be saved at the start of this window
         self._ended_trouble = ""
         self._versions: list[int] = []
         self._without: list[bool] = []  #: which parameters had no gradient
 
     def begin(self) -> None:
-        """A window begins: keeps everything. `rewind` tells what could not be read."""
+        """Save the state at the start of a window. `rewind` reports any error in reading it."""
         self.trouble = _trouble(self._keep)
 
     def ended(
@@ -270,16 +270,15 @@ class Window:
         trees: dict[str, Kept] | None = None,
         attributes: dict[str, dict[str, Any]] | None = None,
     ) -> None:
-        """The step ended: keeps the plain values of this boundary, at which a rank's state moves.
+        """Save the plain values at the end of a step, the boundary at which a rank's state is transferred.
 
-        The next window begins later, with the next batch: meanwhile a script may step a scheduler, say.
-        `trees`, `attributes`: the registered objects' states and `changed_attributes`, where they were read
-        just now.
+        The next window begins only with the next batch, and a script may step a scheduler in between. Pass
+        `trees` and `attributes` if `keep_trees` and `changed_attributes` have just read them.
         """
         self._ended_trouble = _trouble(lambda: self._keep_boundary(trees, attributes))
 
     def spoilt(self) -> str:
-        """Why the step that runs cannot be repeated: it has changed what `rewind` does not put back."""
+        """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
         if self.trouble:
             return self.trouble
         if [parameter._version for parameter in self._parameters] != self._versions:
@@ -293,7 +292,7 @@ class Window:
         return ""
 
     def moved_on(self) -> str:
-        """Why this rank's state at the end of the step before cannot be told any more; "" if it can."""
+        """Return why the state at the end of the previous step is no longer available; "" if it is."""
         if self._ended_trouble:
             return self._ended_trouble
         if self._ended_versions != [parameter._version for parameter in self._parameters]:
@@ -306,10 +305,12 @@ class Window:
         return ""
 
     def contents(self) -> str:
-        """A checksum of all that `rewind` does not put back, by content: reads every byte of it."""
+        """Return a checksum of everything that `rewind` does not restore. Reads every byte of it."""
         tensors = [*self._parameters]
         for optimizer in self._state.optimizers.values():
-            tensors += [v for its in optimizer.state.values() for v in its.values() if isinstance(v, Tensor)]
+            tensors += [
+                v for slots in optimizer.state.values() for v in slots.values() if isinstance(v, Tensor)
+            ]
         for kept in self._trees.values():
             pairs = zip(kept.tensors, kept.copies, strict=True)
             tensors += [tensor for tensor, copy in pairs if copy is None]
@@ -338,7 +339,7 @@ class Window:
 
     @contextmanager
     def as_ended(self) -> Iterator[None]:
-        """Within, the optimizers' groups have the values that they had as the step before ended.
+        """Temporarily give the optimizers' groups their values from the end of the previous step.
 
         Raises `StateError` if something else has changed since.
         """
@@ -355,12 +356,12 @@ class Window:
         return [plain_groups(optimizer) for optimizer in self._state.optimizers.values()]
 
     def _read_optimizers(self) -> list[Any]:
-        """What each parameter's state in the optimizers is, tensors by identity and version."""
+        """Return the optimizers' per-parameter state, with tensors as identity and version."""
         return [
             _mark(value) if isinstance(value, Tensor) else value
             for optimizer in self._state.optimizers.values()
-            for its in optimizer.state.values()
-            for value in its.values()
+            for slots in optimizer.state.values()
+            for value in slots.values()
         ]
 
     def _put_back_groups(self, groups_of: list[list[dict[str, Any]]]) -> None:
@@ -368,7 +369,7 @@ class Window:
             put_back_groups(optimizer, groups)
 
     def rewind(self) -> None:
-        """Puts everything back to where the window began. Raises `StateError` if that cannot be done."""
+        """Restore the state at the start of the window. Raises `StateError` if that is impossible."""
         state = self._state
         if why := self.spoilt():
             raise StateError(why)
@@ -395,7 +396,7 @@ class Window:
         self._rng.put_back()
 
     def rewind_further(self, buffers: BufferCopy) -> None:
-        """After `rewind`: back to the end of the step before, for a script that runs on from there again."""
+        """After `rewind`, go back to the end of the previous step, for a script that reruns from there."""
         now = keep_trees(self._state)
         for name, kept in self.ended_trees.items():
             if not kept.same(now[name]):
@@ -407,7 +408,7 @@ class Window:
 
 
 def _trouble(read: Callable[[], None]) -> str:
-    """What went wrong in reading state: also the script's own code may raise there, which ends nothing."""
+    """Call `read` and return its error, or "". An error in the script's own code must not end the job."""
     try:
         read()
     except Exception as error:
@@ -416,7 +417,7 @@ def _trouble(read: Callable[[], None]) -> str:
 
 
 def _parameters(state: RankState) -> list[Tensor]:
-    """Every parameter of registered modules and optimizers, once."""
+    """Return the distinct parameters of the registered modules and optimizers."""
     found: dict[int, Tensor] = {}
     for module in state.modules.values():
         found |= {id(parameter): parameter for parameter in module.parameters()}
@@ -427,7 +428,7 @@ def _parameters(state: RankState) -> list[Tensor]:
 
 
 def _clear(gradient: Tensor) -> None:
-    """As `Optimizer.zero_grad(set_to_none=False)` does it: a view into DDP's bucket cannot be detached."""
+    """Zero it like `Optimizer.zero_grad(set_to_none=False)`: a view of DDP's bucket cannot be detached."""
     if gradient.grad_fn is not None:
         gradient.detach_()
     else:
