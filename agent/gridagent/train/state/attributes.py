@@ -1,10 +1,9 @@
-"""Plain values that hang on modules and optimizers beside parameters, buffers and groups: `training`, a
-dropout's `p`, a counter, and which parameters are trained at all (`requires_grad`).
+"""Track plain attributes of modules and optimizers: `training`, a dropout's `p`, a counter, `requires_grad`.
 
-They decide what a step computes, so they are part of a rank's state as far as training has changed them. A
-value that is still what it was when its owner was registered stays where it is: it may belong to the place
-(the index of a device, a folder), and a new process makes its own. What is of another kind does not move:
-that one has changed is told.
+They affect what a step computes, so those that training has changed are part of a rank's state. A value that
+is unchanged since its owner was registered is not transferred: it may be specific to the node (a device
+index, a folder), and a new process sets its own. Values of other types are never transferred, but a change
+to one is reported.
 """
 
 import sys
@@ -17,17 +16,17 @@ from torch import nn
 
 from gridagent.train.state.change_detection import ValueDigest, digest_value
 
-#: A flag of each module that scripts switch at will; it belongs to no place and always moves.
+#: A module flag that scripts toggle freely. It is not specific to a node, so it is always transferred.
 _TRAINING = "training"
 _GRAD = ".requires_grad"
 _PLAIN = (bool, int, float, str, type(None))
 _MODULE_HOOKS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 _OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
-#: Where the attributes of a DistributedDataParallel itself stand.
+#: Path under which a DistributedDataParallel's own attributes are listed.
 _WRAPPER = "(ddp)"
-#: What torch keeps itself on every module.
+#: torch's private attributes of every module.
 _MODULES_OWN = frozenset(name for name in dir(nn.Module()) if name.startswith("_"))
-#: torch.compile leaves its own marks on parameters.
+#: Prefix of the attributes that torch.compile sets on parameters.
 _COMPILERS = "_dynamo"
 _NOBODYS = {"torch", *sys.stdlib_module_names}
 _CHANGED = (
@@ -41,14 +40,14 @@ _TOO_LARGE = (
 
 
 class _Absent:
-    """Where there is no such value."""
+    """Marks a missing attribute."""
 
 
 _ABSENT = _Absent()
 
 
 def unwrap(module: nn.Module) -> nn.Module:
-    """The user's module inside DistributedDataParallel."""
+    """Return the user's module inside DistributedDataParallel."""
     if isinstance(module, nn.parallel.DistributedDataParallel):
         inner: nn.Module = module.module
         return inner
@@ -56,33 +55,35 @@ def unwrap(module: nn.Module) -> nn.Module:
 
 
 class Attributes:
-    """The plain values of one registered module and of all modules in it, by "path.name"; or an optimizer's.
+    """The plain values of a registered optimizer, or of a module and its submodules, by "path.name".
 
-    `known`: ids of the objects that are registered and of their parts, which move by themselves.
+    `known`: ids of the registered objects and their parts, which are transferred separately.
     """
 
     def __init__(self, owner: nn.Module | torch.optim.Optimizer, known: Set[int] = frozenset()) -> None:
         self._owner, self._known = owner, known
         self._owners = dict(self._parts())
-        self._modules = {path: vars(its) for path, its in self._owners.items()}
-        #: These tell of themselves what counts.
+        self._modules = {path: vars(part) for path, part in self._owners.items()}
+        #: Modules that declare their state themselves, through `get_extra_state`.
         self._tell = {
-            p for p, its in self._owners.items() if isinstance(its, nn.Module) and has_extra_state(its)
+            path
+            for path, part in self._owners.items()
+            if isinstance(part, nn.Module) and has_extra_state(part)
         }
-        self._classes = {path: _classes(its) for path, its in self._owners.items()}
+        self._classes = {path: _classes(part) for path, part in self._owners.items()}
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         self._shapes: list[tuple[int, str]] = []
         self._look()
         self._first = {where: place[key] for where, (place, key) in self._places.items()}
         named = unwrap(owner).named_parameters() if isinstance(owner, nn.Module) else ()
         self._named = dict(named)
-        self._parameters = {f"{name}{_GRAD}": its for name, its in self._named.items()}
+        self._parameters = {f"{name}{_GRAD}": param for name, param in self._named.items()}
         self._trained = [parameter.requires_grad for parameter in self._parameters.values()]
         self._held = {where: self._like(value) for where, value in self._values()}
         self._hooked = dict(self._hooks())
 
     def _parts(self) -> Iterator[tuple[str, Any]]:
-        """Whatever has attributes, by its path."""
+        """Yield (path, object) for everything whose attributes are tracked."""
         if not isinstance(self._owner, nn.Module):
             yield "", self._owner
             return
@@ -91,7 +92,7 @@ class Attributes:
         yield from unwrap(self._owner).named_modules()
 
     def _counts(self, path: str, key: str) -> bool:
-        """Is it the script's, and not torch's own business?"""
+        """Return whether an attribute is the script's rather than internal to torch."""
         if isinstance(self._owner, nn.Module):
             if (path in self._tell and key != _TRAINING) or derived(self._owners[path], key):
                 return False
@@ -99,7 +100,7 @@ class Attributes:
         return key not in _optimizers_own() and (not key.startswith("_") or bool(self._classes[path]))
 
     def _values(self) -> Iterator[tuple[str, Any]]:
-        """Everything that training might change: of modules, of the script's classes, of parameters."""
+        """Yield the attributes that training might change: of modules, script classes and parameters."""
         for path, place in self._modules.items():
             for key, value in place.items():
                 if self._counts(path, key):
@@ -122,7 +123,7 @@ class Attributes:
         return value if type(value) in _PLAIN else digest_value(value, self._known)
 
     def _hooks(self) -> Iterator[tuple[str, list[Any]]]:
-        """The hooks of each part. Not those of parameters: in a void step torch has some of its own there."""
+        """Yield each part's hooks, but not those of parameters: torch has some there in an aborted step."""
         kinds = _MODULE_HOOKS if isinstance(self._owner, nn.Module) else _OPTIMIZER_HOOKS
         for path, place in self._modules.items():
             hooks = [hook for kind in kinds for hook in (place.get(kind) or {}).values()]
@@ -131,14 +132,14 @@ class Attributes:
             yield "communication hooks", [hook for hook, _ in self._owner._comm_hooks]
 
     def strayed(self) -> dict[str, str]:
-        """What training has changed and does not move, and what nobody can tell of: place -> what to say."""
-        parts = {path: vars(its) for path, its in self._parts()}
-        came_or_went = sorted(
+        """Return path -> warning for untransferred values that changed or are too large to compare."""
+        parts = {path: vars(part) for path, part in self._parts()}
+        replaced = sorted(
             path for path in parts.keys() | self._modules.keys()
             if parts.get(path) is not self._modules.get(path)
         )  # fmt: skip
         moved, now = self.now(), dict(self._values())
-        found = dict.fromkeys(came_or_went, _CHANGED)
+        found = dict.fromkeys(replaced, _CHANGED)
         for where in {**self._held, **now}:
             if where not in moved:
                 first, value = self._held.get(where, _ABSENT), now.get(where, _ABSENT)
@@ -155,7 +156,7 @@ class Attributes:
         return _CHANGED if not first.same(now) else "" if now.whole else _TOO_LARGE
 
     def _look(self) -> None:
-        """Takes up values that have come since."""
+        """Start tracking newly added attributes."""
         self._shapes = self._shape()
         for path, place in self._modules.items():
             for key, value in place.items():
@@ -163,18 +164,18 @@ class Attributes:
                     self._places.setdefault(f"{path}.{key}", (place, key))
 
     def _shape(self) -> list[tuple[int, str]]:
-        """Another one if a value has come since: how many each module has, and the newest."""
+        """Return each module's attribute count and newest key, which change when one is added."""
         return [(len(place), next(reversed(place), "")) for place in self._modules.values()]
 
     def read(self) -> list[Any]:
-        """All of them, for `put_back` and `changed`."""
+        """Return all current values, for `put_back` and `changed`."""
         if self._shapes != self._shape():
             self._look()
         trained = [parameter.requires_grad for parameter in self._parameters.values()]
         return [*trained, *(place.get(key, _ABSENT) for place, key in self._places.values())]
 
     def first(self) -> Iterator[tuple[str, float]]:
-        """What the numbers were that the script has set beside what its classes take, at registration."""
+        """Yield the floats and bools on objects of non-torch classes, as they were at registration."""
         for where, value in self._first.items():
             path = where.rpartition(".")[0]
             if (
@@ -185,7 +186,7 @@ class Attributes:
                 yield f".{where.lstrip('.')}", value
 
     def put_back(self, values: list[Any]) -> None:
-        """Sets what `read` gave, and takes away what came later."""
+        """Restore the values from `read`, and remove attributes added since."""
         self._look()
         count = len(self._parameters)
         for parameter, trained in zip(self._parameters.values(), values[:count], strict=True):
@@ -197,7 +198,7 @@ class Attributes:
             _set(place, key, value)
 
     def changed(self, values: list[Any]) -> dict[str, Any]:
-        """What training has changed, of `values` as `read` gave them; and every `training`."""
+        """Return those of the `values` from `read` that training has changed, and every `training` flag."""
         count = len(self._parameters)
         trained = zip(self._parameters, values[:count], self._trained, strict=True)
         found = {where: value for where, value, first in trained if value is not first}
@@ -209,11 +210,11 @@ class Attributes:
         return dict(sorted(found.items()))
 
     def now(self) -> dict[str, Any]:
-        """What training has changed so far."""
+        """Return the values that training has changed so far."""
         return self.changed(self.read())
 
     def put(self, changed: dict[str, Any]) -> None:
-        """Makes the values what they were where `changed` was read. Raises `KeyError`: no such module."""
+        """Restore the values to when `changed` was read. Raises `KeyError` for an unknown module."""
         self._look()
         for where, (place, key) in self._places.items():
             if where not in changed and (where in self._first or where not in self._held):
@@ -228,21 +229,21 @@ class Attributes:
 
 @cache
 def _optimizers_own() -> frozenset[str]:
-    """What torch keeps on every optimizer, and what schedulers and scalers set on one.
+    """Return the attributes that torch, schedulers and scalers set on an optimizer.
 
-    Late, for making an optimizer brings half of torch in.
+    Lazy, because creating an optimizer imports much of torch.
     """
     own = vars(torch.optim.SGD([torch.zeros(1)])).keys() - {"defaults"}
     return frozenset(own | {"step", "_opt_called", "grad_scale", "found_inf"})
 
 
 def _classes(owner: Any) -> list[type]:
-    """The classes of the script, or of a library, that make it."""
+    """Return the object's classes that come from neither torch nor the standard library."""
     return [kind for kind in type(owner).__mro__ if kind.__module__.partition(".")[0] not in _NOBODYS]
 
 
 def _moves(value: Any) -> bool:
-    """Is it of a kind that moves?"""
+    """Return whether values of this type are transferred."""
     if type(value) in _PLAIN:
         return True
     numpy = sys.modules.get("numpy")
@@ -250,7 +251,7 @@ def _moves(value: Any) -> bool:
 
 
 def _ours(hook: Any) -> bool:
-    """One that a session has set itself."""
+    """Return whether gridagent installed the hook."""
     return str(getattr(hook, "__module__", "")).startswith("gridagent.")
 
 
@@ -264,16 +265,16 @@ def _train(parameter: nn.Parameter, trained: bool) -> None:
 
 
 def derived(module: nn.Module, key: str) -> bool:
-    """Does a hook of torch make the tensor anew before each forward, out of parameters that move?
+    """Return whether a torch hook recomputes this tensor from parameters before each forward pass.
 
-    torch.nn.utils.weight_norm, spectral_norm and prune keep it under the name of the parameter that it was.
+    torch.nn.utils.weight_norm, spectral_norm and prune store it under the original parameter's name.
     """
     names = module._parameters
     return f"{key}_orig" in names or (f"{key}_g" in names and f"{key}_v" in names)
 
 
 def has_extra_state(module: nn.Module) -> bool:
-    """Whether a module has state of its own kind."""
+    """Return whether a module overrides `get_extra_state`."""
     return type(module).get_extra_state is not nn.Module.get_extra_state
 
 
@@ -287,4 +288,4 @@ def _set(place: dict[str, Any], key: str, value: Any) -> None:
 def _same(one: Any, two: Any) -> bool:
     if type(one) is not type(two):
         return False
-    return bool(one == two) or bool(one != one and two != two)  # NaN is what it was, too
+    return bool(one == two) or bool(one != one and two != two)  # NaN counts as unchanged

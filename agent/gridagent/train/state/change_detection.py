@@ -1,9 +1,8 @@
-"""Whether a value of any kind is still what it was, also one that can be neither moved nor compared itself.
+"""Detect whether a value of any type has changed, even one that cannot be transferred or compared directly.
 
-Values are judged by their content: plain ones, arrays, random generators by their state, containers and
-objects by all that they hold. What shows no content (functions, classes, objects of C libraries) is what it
-was while it is the same object. Larger tensors are judged by identity and version, as everywhere: a write
-through `.data` to them is not seen.
+Plain values and arrays are compared by content, random generators by state, containers and objects
+recursively. Opaque values (functions, classes, objects of C libraries) are compared by identity. Large
+tensors are compared by identity and version, as elsewhere, so a write through `.data` is not detected.
 """
 
 import hashlib
@@ -27,12 +26,12 @@ from torch import Tensor
 
 from gridagent.train.state.packing import memory_of
 
-#: So much is looked at in one value; a vocabulary of 90,000 words is within it.
+#: Most parts read of one value; enough for a vocabulary of 90,000 words.
 _PARTS_MAX = 200_000
 _DEPTH_MAX = 100
 _SMALL_BYTES = 64 << 10
 _LARGE_BYTES = 256 << 20
-#: A sampled value is read up to so many parts, and so many at each end of a container or array.
+#: Limits for a sampled value: parts in total, and items at each end of a container or array.
 _SAMPLED_PARTS = 2_000
 _SAMPLED_EACH = 64
 _ITSELF = (
@@ -44,41 +43,43 @@ _ITSELF = (
     io.IOBase,
     threading.Thread,
 )
-#: Machinery of these packages is no state of the script's: its own counters change at each step.
+#: Internals of these packages are not the script's state: their counters change at each step.
 _MACHINERY = ("torch._", "torch.distributed.", "gridagent.", "accelerate.state.", "accelerate.accelerator.")
 _TEXT = (float, complex, PurePath, torch.dtype, torch.device, torch.layout, torch.memory_format)
 
 
 class _TooMuch(Exception):
-    """The value is too large or too deep to be looked at."""
+    """The value is too large or too deep to read."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValueDigest:
-    """What a value was at one moment."""
+    """The digest of a value at one moment."""
 
     digest: bytes
-    selves: list[Callable[[], Any]]  #: objects in it that are judged by identity; None once they are gone
-    whole: bool  #: all of it was looked at
+    selves: list[Callable[[], Any]]  #: references to the objects compared by identity; None once collected
+    whole: bool  #: the whole value was read
 
     def same(self, other: "ValueDigest") -> bool:
-        """Has nothing changed, as far as can be told?"""
+        """Return whether no change is detectable."""
         return (self.digest, self.whole, len(self.selves)) == (
             other.digest, other.whole, len(other.selves)
         ) and all(
-            one() is not None and one() is two() for one, two in zip(self.selves, other.selves, strict=True)
+            a() is not None and a() is b() for a, b in zip(self.selves, other.selves, strict=True)
         )  # fmt: skip
 
 
 def digest_value(value: Any, known: Set[int] = frozenset(), *, sampled: bool = False) -> ValueDigest:
-    """What `value` is now. `known`: ids of objects that move by themselves; they are judged by identity.
+    """Return the digest of `value` as it is now.
 
-    `sampled`: read only a few parts of what is large, so that a data set takes milliseconds.
+    Args:
+        known: ids of objects that are transferred separately; they are compared by identity.
+        sampled: read only a few parts of large values, so that a data set takes milliseconds.
     """
     reader = _Sampler(known) if sampled else _Reader(known)
     try:
         reader.read(value)
-    except (_TooMuch, RuntimeError, RecursionError):  # RuntimeError: another thread changes it just now
+    except (_TooMuch, RuntimeError, RecursionError):  # RuntimeError: another thread is changing it
         return ValueDigest(b"", [_weak(value)], whole=False)
     return ValueDigest(reader.sum.digest(), reader.selves, whole=True)
 
@@ -127,7 +128,7 @@ class _Reader:
                 self._put(memory_of(local.detach().cpu().contiguous()))
                 return
             version = local._version
-        except (RuntimeError, TypeError):  # sparse, meta, of inference mode
+        except (RuntimeError, TypeError):  # sparse, meta or inference tensors
             version = 0
         self._put(b"%d" % version)
         self.selves.append(_weak(tensor))
@@ -143,7 +144,7 @@ def _sample(value: Any) -> Any:
     """Return the size and a few parts of a large container or array; any other value as it is."""
     numpy, each = sys.modules.get("numpy"), _SAMPLED_EACH
     if numpy is not None and isinstance(value, numpy.ndarray) and value.size > 16 * each:
-        # Both ends only: the rest of a mapped file is not to be paged in.
+        # Both ends only, to avoid paging in the rest of a mapped file.
         return value.shape, numpy.array(value.flat[:each]), numpy.array(value.flat[-each:])
     if isinstance(value, str | bytes | bytearray) and len(value) > _SMALL_BYTES:
         return len(value), value[:each], value[-each:]
@@ -163,7 +164,7 @@ def _weak(value: Any) -> Callable[[], Any]:
 
 
 def _plain(value: Any) -> bytes | None:
-    """A value without others inside, as bytes."""
+    """Return a leaf value as bytes; None for any other."""
     if isinstance(value, Enum):
         return f"{value._name_} {value._value_!r}".encode("utf-8", "surrogatepass")
     if isinstance(value, str):
@@ -182,11 +183,11 @@ def _plain(value: Any) -> bytes | None:
         return f"{value.dtype} {value.shape} {content.hexdigest()}".encode()
     if value.flags.writeable:
         raise _TooMuch
-    return None  # a mapped file, say: itself
+    return None  # e.g. a mapped file: compared by identity
 
 
 def _parts(value: Any) -> list[Any] | None:
-    """What a value holds; None where it is judged by identity."""
+    """Return the parts of a value; None if it is compared by identity."""
     kind = type(value)
     module = f"{kind.__module__}."
     if isinstance(value, _ITSELF) or kind is object or isinstance(value, weakref.ref):
@@ -222,7 +223,7 @@ def _random_state(value: Any) -> Any:
 
 
 def _contained(value: Any, package: str) -> list[Any] | None:
-    """What containers and objects hold."""
+    """Return the items and attributes of a container or object."""
     numpy = sys.modules.get("numpy")
     found: list[Any] = []
     if isinstance(value, dict):
@@ -246,17 +247,17 @@ def _contained(value: Any, package: str) -> list[Any] | None:
 
 
 def _reduced(value: Any) -> list[Any] | None:
-    """An object of the standard library as it would be copied: a date, an iterator with its position."""
-    told = value.__reduce_ex__(4)
-    return [list(part) if i > 2 and part is not None else part for i, part in enumerate(told)]
+    """Return a standard library object (a date, an iterator with its position) as `copy` sees it."""
+    reduced = value.__reduce_ex__(4)
+    return [list(part) if i > 2 and part is not None else part for i, part in enumerate(reduced)]
 
 
 def _attributes(value: Any) -> list[Any]:
-    """Names and values of an object's attributes, in `__dict__` and in slots."""
+    """Return the names and values of an object's attributes, from `__dict__` and slots."""
     found = dict(getattr(value, "__dict__", {}))
     for kind in type(value).__mro__:
         for name, slot in vars(kind).items():
-            # `__vectorcalloffset__` and its like read as addresses, which a first call changes.
+            # `__vectorcalloffset__` and the like hold addresses, which change at the first call.
             own = isinstance(slot, types.MemberDescriptorType) and not name.endswith("offset__")
             if own and hasattr(value, name):
                 found[name] = slot.__get__(value)

@@ -1,9 +1,9 @@
-"""One digest of all that is a rank's own at the end of a step, in a file that outlives the process.
+"""Digest a rank's own state at the end of each step, into a file that outlives the process.
 
-Whoever speaks for a dead rank puts its state together from a replica and a memory, and must not be believed:
-the digest of what came out is compared with what the rank itself wrote down last. The file lies beside the
-socket of the node's agent (`marks/SESSION`), which reads it once the process is gone. One write into the page
-cache a step: it needs no agent that listens, and a killed process has written it.
+A dead rank's state is rebuilt from a replica and its buddy state. To verify the result, its digest is
+compared with the last one that the rank itself wrote, its mark. The file is `marks/SESSION` next to the
+socket of the node's agent, which reads it once the process is gone. This costs one write to the page cache
+per step, needs no running agent, and survives a kill of the process.
 """
 
 import hashlib
@@ -19,23 +19,23 @@ from torch import Tensor
 from gridagent.train.state.packing import memory_of
 
 _log = logging.getLogger("gridagent.train")
-#: Of the values of registered objects only numpy's scalars are of a kind that msgspec does not know.
+#: numpy scalars are the only values of registered objects that msgspec cannot encode.
 _encode = msgspec.msgpack.Encoder(enc_hook=lambda value: [value.dtype.str, value.tobytes()]).encode
-#: A step, a blank and a SHA-256, with blanks to the end.
+#: A step, a space and a SHA-256, padded with spaces.
 MARK_BYTES = 96
-#: The process had done all that lies between two steps, such as logging and saving.
+#: Suffix of a mark: the process finished the work between two steps, such as logging and saving.
 BEGUN = " begun"
-#: A prime: rows of any usual width spread over all lanes. Checkpoints hold sums of so many.
+#: A prime, so that rows of any usual width spread over all lanes. Stored checkpoints use this count.
 _LANES = 509
-#: Where a job waits for it: with many, hashing the sums of a small model takes as long as reading it.
+#: For when a job is waiting: with many lanes, hashing a small model's sums takes as long as reading it.
 _FEW_LANES = 67
 _SMALL_BYTES = 4 * 8 * _LANES
 
 
 def checksum(tensor: Tensor, *, whole: bool = False) -> str:
-    """Of a tensor's content: summed as 64-bit words in lanes, where it lies and at the speed of its memory.
+    """Return a tensor's checksum: 64-bit words summed in lanes, on its own device and at memory speed.
 
-    Changes that cancel within every lane do not show. `whole`: SHA-256 of every byte, as of a small one.
+    Changes that cancel out in every lane are missed. `whole`: SHA-256 of every byte, as for small tensors.
     """
     digest = hashlib.sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
     for part in (tensor,) if whole else _condensed(tensor, _LANES):
@@ -44,7 +44,7 @@ def checksum(tensor: Tensor, *, whole: bool = False) -> str:
 
 
 def _condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
-    """The sums of its lanes and the bytes that fill no row; a small one as it is."""
+    """Return the lane sums and the bytes after the last full row; a small tensor unchanged."""
     if tensor.nbytes < _SMALL_BYTES:
         return (tensor,)
     flat = tensor.contiguous().view(-1).view(torch.uint8)
@@ -55,8 +55,10 @@ def _condensed(tensor: Tensor, lanes: int) -> tuple[Tensor, ...]:
 
 
 def checksum_of_all(tensors: Iterable[Tensor]) -> str:
-    """As `checksum`, of many at once: most of a model's are so small that a call costs more than their bytes,
-    and each look at a GPU's memory waits for it."""
+    """Return one checksum of many tensors, like `checksum`.
+
+    Most of a model's tensors are so small that call overhead dominates, and each read from a GPU waits.
+    """
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for tensor in tensors:
         for part in _condensed(tensor, _FEW_LANES):
@@ -68,7 +70,7 @@ def checksum_of_all(tensors: Iterable[Tensor]) -> str:
 
 
 def fingerprint(layout: bytes, rng: bytes, buffers: Iterable[Tensor], objects: Iterable[object]) -> str:
-    """Over tensors (by content), packed random states, and what registered objects hold, in their order."""
+    """Return a digest of buffer contents, packed random states and registered objects' values, in order."""
     digest = hashlib.sha256(layout)
     digest.update(rng)
     for buffer in buffers:
@@ -82,7 +84,7 @@ def fingerprint(layout: bytes, rng: bytes, buffers: Iterable[Tensor], objects: I
 
 
 class MarkFile:
-    """Where this process writes its marks. What cannot be written is told once, and then missing."""
+    """The file of this process's marks. After a write error it warns once and writes no more."""
 
     def __init__(self, socket: str, session: str) -> None:
         self._path = Path(socket).parent / "marks" / session
@@ -94,7 +96,7 @@ class MarkFile:
             self._told(error)
 
     def write(self, step: int, digest: str) -> None:
-        """The state at the start of `step`; `BEGUN` follows the digest once that step has begun."""
+        """Record the digest at the start of `step`; it ends in `BEGUN` once that step has begun."""
         if self._descriptor < 0:
             return
         try:
@@ -103,7 +105,7 @@ class MarkFile:
             self._told(error)
 
     def remove(self) -> None:
-        """The rank has ended, or is somebody else's by now."""
+        """Delete the file once the rank has ended or was handed over."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

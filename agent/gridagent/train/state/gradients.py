@@ -1,6 +1,6 @@
 """Find out whether gradients that are left after a step are cleared before the next step uses them.
 
-Gradients do not move with a rank. That is harmless where `zero_grad` stands at the top of the loop.
+Gradients do not move with a rank. That is harmless if `zero_grad` is called at the top of the loop.
 """
 
 import weakref
@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-#: Steps that are watched. A script clears its gradients alike in every step.
+#: Steps to watch. A script clears its gradients the same way in every step.
 _STEPS = 3
 
 
@@ -26,7 +26,7 @@ class GradientWatch:
         self._accumulated: set[int] = set()
 
     def step_ended(self, modules: Iterable[nn.Module]) -> None:
-        """Judge the step that has ended, and watch the next."""
+        """Evaluate the step that has ended, and watch the next."""
         for hook in self._hooks:
             hook.remove()
         # FSDP2 computes gradients on other tensors, so no hook runs; a cleared one is a new object there.

@@ -1,6 +1,6 @@
-"""The hashes of large state. To hash costs more than to seal, send or write: the quickest is taken.
+"""Choose the fastest hash for large state: hashing costs more than encrypting, sending or writing.
 
-BLAKE3 is used where its package is there, which comes with gridctl-agent. A training process does without.
+BLAKE3 is used if its package is installed. It comes with gridctl-agent; a training process works without it.
 """
 
 import functools
@@ -12,7 +12,7 @@ from gridagent.wire import Hash
 
 
 class Hasher(Protocol):
-    """As those of hashlib. Its digest has 256 bits."""
+    """A hashlib-style hasher with a 256-bit digest."""
 
     def update(self, content: bytes | memoryview, /) -> object: ...
 
@@ -20,14 +20,14 @@ class Hasher(Protocol):
 
 
 class HashMissing(CheckpointError):
-    """A checkpoint is hashed in a way that this process does not have."""
+    """A checkpoint uses a hash that this process does not have."""
 
 
 @functools.cache
 def known_hashes() -> tuple[Hash, ...]:
-    """Those that this process has, the quickest first.
+    """Return the hashes that this process has, fastest first.
 
-    SHA-256 is twice as quick as BLAKE2b where the processor has instructions for it, else two thirds as.
+    SHA-256 is twice as fast as BLAKE2b on a CPU with SHA instructions, and two thirds as fast without.
     """
     try:
         with open("/proc/cpuinfo") as file:
@@ -35,16 +35,16 @@ def known_hashes() -> tuple[Hash, ...]:
     except OSError:
         flags = []
     slow = flags and not {"sha_ni", "sha2"}.intersection(flags)
-    ours: tuple[Hash, ...] = ("blake2b", "sha256") if slow else ("sha256", "blake2b")
+    builtin: tuple[Hash, ...] = ("blake2b", "sha256") if slow else ("sha256", "blake2b")
     try:
         hasher("blake3")
     except HashMissing:
-        return ours
-    return ("blake3", *ours)
+        return builtin
+    return ("blake3", *builtin)
 
 
 def hasher(by: Hash) -> Hasher:
-    """Raises `HashMissing`."""
+    """Return a new hasher. Raises `HashMissing`."""
     if by != "blake3":
         return hashlib.sha256() if by == "sha256" else hashlib.blake2b(digest_size=32)
     try:
@@ -55,7 +55,7 @@ def hasher(by: Hash) -> Hasher:
 
 
 def hash_of(content: bytes | memoryview, by: Hash) -> str:
-    """64 hexadecimal digits. Raises `HashMissing`."""
+    """Return the hash as 64 hexadecimal digits. Raises `HashMissing`."""
     running = hasher(by)
     running.update(content)
     return running.hexdigest()

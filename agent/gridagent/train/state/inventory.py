@@ -1,7 +1,7 @@
 """A rank's state: what it consists of, where each part lives, and its digest.
 
-`RankState` knows the registered objects. `inventory()` lists every part with the live tensor (or the
-packed bytes) behind it, without copying; a source streams from it, a target lands into it.
+`RankState` holds the registered objects. `inventory()` lists every part with its live tensor or packed
+bytes, without copying; a source streams from these entries, and a target receives into them.
 
 Categories: parameters, optimizer, buffers, rng, other (scheduler, scaler, loader, what the user adds).
 A digest is SHA-256 over "name dtype shape sha256(bytes)" of a category's entries, in order of name.
@@ -66,9 +66,9 @@ class Entry:
 
 
 def local(tensor: Tensor) -> Tensor:
-    """This rank's shard of a DTensor; any other tensor as it is. Detached, sharing memory.
+    """Return this rank's shard of a DTensor, or any other tensor, detached and sharing memory.
 
-    Raises `StateError` for a sparse one.
+    Raises `StateError` for a sparse tensor.
     """
     inner = getattr(tensor, "_local_tensor", tensor)
     result: Tensor = inner.detach()
@@ -78,12 +78,12 @@ def local(tensor: Tensor) -> Tensor:
 
 
 def flat_bytes(tensor: Tensor) -> Tensor:
-    """A contiguous tensor as one-dimensional uint8, sharing memory."""
+    """Return a one-dimensional uint8 view of a contiguous tensor."""
     return tensor.reshape(-1).view(torch.uint8)
 
 
 class RankState:
-    """The registered objects of one rank. `objects`: by name, None for one that there is not.
+    """The registered objects of one rank. `objects` are registered by name; None values are skipped.
 
     Raises `StateError` as `register` does.
     """
@@ -95,19 +95,19 @@ class RankState:
         self.trees: dict[str, Any] = {}  #: objects with state_dict/load_state_dict, or dicts
         self.loaders: dict[str, Any] = {}  #: same, but reading their state may have side effects
         self.generators: dict[str, torch.Generator] = {}
-        #: Append-only and alike on all ranks: not kept for an aborted step, and a replica gives its own.
+        #: Append-only and equal on all ranks: not saved for an aborted step, and a replica supplies its own.
         self.logs: dict[str, Any] = {}
-        #: Returns the attributes of modules that a registered object moves, as "model/path.name".
+        #: Returns the module attributes that a registered object transfers, as "model/path.name".
         self.moved_otherwise: Callable[[], set[str]] = set
         self.gradients = GradientWatch()
         given = {name: value for name, value in (objects or {}).items() if value is not None}
-        #: ids of all that moves by itself wherever else it hangs
-        self._known = {its for value in given.values() for its in _ids(value)}
+        #: ids of everything that is transferred in its own right, wherever else it is referenced
+        self._known = {part_id for value in given.values() for part_id in _ids(value)}
         for name, value in given.items():
             self.register(name, value)
 
     def register(self, name: str, value: Any) -> None:
-        """Adds one object under a name that must be the same on every rank. Raises `StateError`."""
+        """Add an object under a name that must be the same on every rank. Raises `StateError`."""
         if name in {*self.modules, *self.optimizers, *self.trees, *self.loaders, *self.generators}:
             raise StateError(f"two objects are registered as {name!r}")
         self._known.update(_ids(value))
@@ -135,32 +135,32 @@ class RankState:
     def replicas(self) -> list[nn.parallel.DistributedDataParallel]:
         """Every DistributedDataParallel of registered parameters, in a fixed order.
 
-        Whoever holds one may have given us the module inside; so all objects are looked through, once.
+        The script may have registered only the inner module, so the heap is scanned once.
         """
         parameters = (p for module in self.modules.values() for p in module.parameters())
-        order = {id(parameter): place for place, parameter in enumerate(parameters)}
+        order = {id(parameter): index for index, parameter in enumerate(parameters)}
         kind = nn.parallel.DistributedDataParallel
         found = {
-            min(order[id(parameter)] for parameter in its.parameters()): its
-            for its in gc.get_objects()
-            if issubclass(type(its), kind) and all(id(parameter) in order for parameter in its.parameters())
+            min(order[id(parameter)] for parameter in ddp.parameters()): ddp
+            for ddp in gc.get_objects()
+            if issubclass(type(ddp), kind) and all(id(parameter) in order for parameter in ddp.parameters())
         }
-        return [its for _, its in sorted(found.items())]
+        return [ddp for _, ddp in sorted(found.items())]
 
     def values(self) -> dict[str, str]:
-        """Short digests of the numbers that the script has set on its modules before they were registered.
+        """Return short digests of the numbers that the script set on its modules before registering them.
 
-        Two processes of a rank that have others would compute something else: such a number came from a
-        collective, say, which a spare's stand-in answers in its own way.
+        Two processes of a rank would compute different results if these differ. Such a number may come from
+        a collective, which a spare's fake process group answers differently.
         """
         return {
             f"value {name}{where}": hashlib.sha256(repr(value).encode()).hexdigest()[:8]
-            for name, its in self.attributes.items()
-            for where, value in its.first()
+            for name, attributes in self.attributes.items()
+            for where, value in attributes.first()
         }
 
     def inventory(self, *, loaders: bool = True) -> list[Entry]:
-        """Every part of the state, in a fixed order. Raises `StateError` for a value that cannot move."""
+        """List all parts of the state in a fixed order. Raises `StateError` for a value that cannot move."""
         entries: list[Entry] = []
         for name, module in self.modules.items():
             entries += _module_entries(name, unwrap(module))
@@ -177,13 +177,13 @@ class RankState:
         return entries
 
     def rng_entries(self) -> list[Entry]:
-        """Every random state of the process that is part of the rank."""
+        """Return the entries of the rank's random states."""
         return rng_entries_of(Rng.read(self.generators))
 
     def blockers(self, *, void: bool = False) -> list[tuple[str, str, bool]]:
-        """(code, text, fatal) for what forbids a swap, or bit identity; `inventory` raises the rest.
+        """Return (code, text, fatal) for what forbids a swap or bit identity; `inventory` raises the rest.
 
-        `void`: the gradients are those of a void step, which are thrown away.
+        `void`: the gradients are those of an aborted step and will be discarded.
         """
         found: list[tuple[str, str, bool]] = []
         loose, moved = set(), self.moved_otherwise()
@@ -198,12 +198,14 @@ class RankState:
         return found + self._unregistered() + self.caveats(loose)
 
     def caveats(self, loose: Collection[str] = ()) -> list[tuple[str, str, bool]]:
-        """Those of the `blockers` that are about what no copy of the state has. Reads no tensor."""
+        """Return the `blockers` about values that no copy of the state includes. Reads no tensor."""
         found: list[tuple[str, str, bool]] = []
         loose = self.moved_otherwise().union(loose)
-        for name, its in self.attributes.items():
-            told = {f"{name}/{where}": why for where, why in its.strayed().items()}
-            found += [("changed-attribute", f"{p} {why}", False) for p, why in told.items() if p not in loose]
+        for name, attributes in self.attributes.items():
+            strayed = {f"{name}/{where}": why for where, why in attributes.strayed().items()}
+            found += [
+                ("changed-attribute", f"{p} {why}", False) for p, why in strayed.items() if p not in loose
+            ]
         found += self._communication()
         for name, loader in self.loaders.items():
             workers = getattr(unwrapped(loader), "num_workers", 0)
@@ -213,7 +215,7 @@ class RankState:
         return found
 
     def _communication(self) -> list[tuple[str, str, bool]]:
-        """What DDP's communication hooks keep for themselves."""
+        """Return blockers for DDP communication hooks that keep state."""
         found = []
         for hook, state in (pair for module in self.replicas for pair in module._comm_hooks):
             if state is not None and not isinstance(state, torch.distributed.ProcessGroup):
@@ -223,14 +225,14 @@ class RankState:
         return found
 
     def _unregistered(self) -> list[tuple[str, str, bool]]:
-        """What must be somewhere and was not given: nobody would move it, and nothing else would say so."""
+        """Return blockers for an unregistered model or optimizer, which would silently be left behind."""
         known = {id(parameter) for m in self.modules.values() for parameter in m.parameters()}
         found = []
         for name, optimizer in self.optimizers.items():
-            strange = sum(id(p) not in known for group in optimizer.param_groups for p in group["params"])
-            if strange:
+            unknown = sum(id(p) not in known for group in optimizer.param_groups for p in group["params"])
+            if unknown:
                 text = (
-                    f"{strange} parameters of {name} belong to no registered module: give Session the model"
+                    f"{unknown} parameters of {name} belong to no registered module: give Session the model"
                 )
                 found.append(("unregistered-model", text, True))
         trained = any(p.requires_grad for m in self.modules.values() for p in m.parameters())
@@ -242,7 +244,7 @@ class RankState:
     # ---------------------------------------------------------------------------------------- writing
 
     def poison(self) -> None:
-        """Spoils all that a restore must overwrite, so that whatever the capture missed shows."""
+        """Fill everything that a restore must overwrite with garbage, to expose what the capture missed."""
         for entry in self.inventory(loaders=False):
             if isinstance(entry.data, Tensor) and entry.category in ("parameters", "optimizer", "buffers"):
                 if entry.data.is_floating_point():
@@ -252,9 +254,9 @@ class RankState:
         scramble(self.generators)
 
     def apply(self, received: dict[str, Entry]) -> None:
-        """Puts received parts that did not land in place where they belong; RNG states go in last.
+        """Load the received parts that did not arrive in place; RNG states go in last.
 
-        `received` maps names to entries with landed tensors or bytes. Raises `StateError`.
+        `received` maps names to entries with the received tensors or bytes. Raises `StateError`.
         """
         try:
             for name, module in self.modules.items():
@@ -269,7 +271,7 @@ class RankState:
             raise StateError(f"the received state does not fit: {type(error).__name__}: {error}") from error
 
     def apply_optimizers(self, received: dict[str, Entry]) -> None:
-        """As much of `apply` as decides an optimizer's step. Raises whatever the objects do."""
+        """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
         for name, optimizer in self.optimizers.items():
             set_further(optimizer, received_tree(f"{name}#further", received))
             _apply_optimizer(name, optimizer, received)
@@ -277,7 +279,7 @@ class RankState:
             attributes.put(received_tree(f"{name}#attributes", received))
 
     def apply_rng(self, received: dict[str, Entry]) -> None:
-        """Sets every random state; the very last act of a restore. Raises `StateError`."""
+        """Set every random state, as the very last step of a restore. Raises `StateError`."""
         try:
             torch.set_rng_state(_tensor(received["rng/torch"]))
             if torch.cuda.is_available():
@@ -293,7 +295,7 @@ class RankState:
 
 
 def _ids(value: Any) -> Iterable[int]:
-    """Of a registered object and of its parts."""
+    """Yield the ids of a registered object and its parts."""
     yield id(value)
     if isinstance(value, nn.Module):
         yield from map(id, value.modules())
@@ -321,12 +323,12 @@ def _module_entries(name: str, module: nn.Module) -> list[Entry]:
 
 
 def attribute_entries(name: str, changed: dict[str, Any]) -> list[Entry]:
-    """The plain values of a registered module in the form in which a rank's state moves."""
+    """Return the entries of a registered module's plain values."""
     return tree_entries(f"{name}#attributes", "other", changed)
 
 
 def with_extra_state(module: nn.Module) -> Iterable[tuple[str, nn.Module]]:
-    """(path, module) of every module inside that has state of its own kind."""
+    """Yield (path, module) for every submodule that has extra state."""
     for path, child in module.named_modules():
         if has_extra_state(child):
             yield path, child
@@ -338,7 +340,7 @@ def _apply_extra_state(name: str, module: nn.Module, received: dict[str, Entry])
 
 
 def _loose_tensors(name: str, module: nn.Module) -> list[str]:
-    """Tensors that hang on a module outside its parameters and buffers; nobody would move them."""
+    """Return the tensor attributes that are neither parameters nor buffers, and so are not transferred."""
     found = []
     for path, child in module.named_modules():
         for key, value in vars(child).items():
@@ -348,7 +350,7 @@ def _loose_tensors(name: str, module: nn.Module) -> list[str]:
 
 
 def rng_entries_of(rng: Rng) -> list[Entry]:
-    """Random states in the form in which a rank's state moves."""
+    """Return the entries of these random states."""
     tensors = {name: Entry(name, "rng", value) for name, value in rng.tensors.items()}
     devices = [name for name in tensors if name == "rng/torch" or name.startswith("rng/cuda:")]
     entries = [*(tensors.pop(name) for name in devices), *tree_entries("rng/python", "rng", rng.python)]
@@ -358,7 +360,7 @@ def rng_entries_of(rng: Rng) -> list[Entry]:
 
 
 def tree_entries(name: str, category: str, tree: Any) -> list[Entry]:
-    """A tree as one packed entry and one entry for each tensor in it. Raises `StateError`."""
+    """Return one packed entry for a tree, and one entry for each tensor in it. Raises `StateError`."""
     tensors: list[Tensor] = []
     try:
         packed = pack(tree, tensors, name)
@@ -370,13 +372,13 @@ def tree_entries(name: str, category: str, tree: Any) -> list[Entry]:
 
 
 def _landed(received: dict[str, Entry]) -> frozenset[int]:
-    """Where the memory of parameters and the like begins: a dict may name a part of it, now or then."""
+    """Return the storage addresses of received parameters and the like, which a dict may alias."""
     tensors = [entry.data for entry in received.values() if entry.category not in ("rng", "other")]
     return frozenset(data.untyped_storage().data_ptr() for data in tensors if isinstance(data, Tensor))
 
 
 def _packed(name: str, received: dict[str, Entry]) -> tuple[bytes, list[Tensor]]:
-    """A received tree as `pack` made it."""
+    """Return a received tree as the bytes and tensors that `pack` made of it."""
     data = received[name].data
     if isinstance(data, Tensor):
         raise StateError(f"{name} should be packed")
@@ -387,7 +389,7 @@ def _packed(name: str, received: dict[str, Entry]) -> tuple[bytes, list[Tensor]]
 
 
 def received_tree(name: str, received: dict[str, Entry]) -> Any:
-    """What `tree_entries` made parts of. Raises `StateError`, `PackError`."""
+    """Rebuild a tree from its `tree_entries`. Raises `StateError`, `PackError`."""
     return unpack(*_packed(name, received))
 
 
@@ -395,15 +397,15 @@ def received_tree(name: str, received: dict[str, Entry]) -> Any:
 
 
 def is_sharded(value: Any) -> bool:
-    """Is it a DTensor?"""
+    """Return whether `value` is a DTensor."""
     return hasattr(value, "_local_tensor")
 
 
 def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entry]:
-    """Tensors of the per-parameter state one by one; everything else in one packed entry.
+    """Return an entry for each tensor of the per-parameter state, and packed entries for the rest.
 
-    The packed tree says for every state value whether it is a tensor, so that a tensor which did not
-    arrive is missed. Raises `StateError` if the state is kept elsewhere.
+    The packed tree marks the state values that are tensors, so that a missing tensor is noticed. Raises
+    `StateError` if the state is kept elsewhere.
     """
     if why := kept_elsewhere(optimizer):
         raise StateError(f"{name}: {why}")
@@ -425,7 +427,7 @@ def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entr
         groups.append(plain)
     shared = {key: value for key, value in optimizer.state.items() if isinstance(key, str)}
     scalars = {"state": states, "groups": groups, "shared": shared}
-    scalars |= {"zeroed": its} if (its := zeroed(optimizer)) else {}
+    scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
     entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
     return entries + tree_entries(f"{name}#further", "optimizer", further(optimizer))
 
@@ -444,8 +446,8 @@ def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict
         for key, value in wanted.items():
             if _is_reference(value):
                 landed = _tensor(received[f"{name}/{index}/{key}"])
-                had = state.get(key)  # LBFGS has a number at first where it has a tensor later
-                if not isinstance(had, Tensor) or local(had).data_ptr() != landed.data_ptr():
+                current = state.get(key)  # LBFGS starts with a number where it later has a tensor
+                if not isinstance(current, Tensor) or local(current).data_ptr() != landed.data_ptr():
                     state[key] = like_parameter(landed, parameter) if value == ("sharded",) else landed
             else:
                 state[key] = value
@@ -464,7 +466,7 @@ def _is_reference(value: Any) -> bool:
 
 
 def like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
-    """A DTensor laid out as `parameter` (itself a DTensor), with `shard` as its local part."""
+    """Return a DTensor laid out as `parameter` (itself a DTensor), with `shard` as its local part."""
     from torch.distributed.tensor import DTensor
 
     if not isinstance(parameter, DTensor):
@@ -484,14 +486,14 @@ def like_parameter(shard: Tensor, parameter: Tensor) -> Tensor:
 
 
 def entry_bytes(entry: Entry) -> memoryview:
-    """The bytes of an entry; a copy where the tensor is not contiguous CPU memory."""
+    """Return an entry's bytes; they are copied if the tensor is not contiguous CPU memory."""
     if isinstance(entry.data, bytes):
         return memoryview(entry.data)
     return memory_of(entry.data.cpu().contiguous())
 
 
 def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
-    """Category -> SHA-256, from (entry, hash of its bytes)."""
+    """Return category -> SHA-256, given (entry, hash of its bytes) pairs."""
     sums = {category: hashlib.sha256() for category in CATEGORIES}
     for entry, digest in sorted(hashed, key=lambda pair: pair[0].name):
         sums[entry.category].update(f"{entry.name} {entry.dtype} {entry.shape} {digest}\n".encode())
@@ -499,11 +501,11 @@ def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
 
 
 def digests(entries: list[Entry], by: Hash = "sha256") -> dict[str, str]:
-    """Category -> digest of the state as it is now."""
+    """Return category -> digest of the current state."""
     return category_digests((entry, hash_of(entry_bytes(entry), by)) for entry in entries)
 
 
 def inventory_digest(entries: list[Entry]) -> str:
-    """Digest over names, dtypes and shapes of all state tensors: equal if two ranks hold the same parts."""
+    """Digest the names, dtypes and shapes of all state tensors: equal if two ranks hold the same parts."""
     lines = sorted(f"{e.name} {e.dtype} {e.shape}" for e in entries if not isinstance(e.data, bytes))
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()

@@ -1,4 +1,4 @@
-"""What optimizers keep beside the state of each parameter: groups, and what other kinds have more."""
+"""Read and restore what optimizers keep besides per-parameter state: groups and subclass extras."""
 
 from collections.abc import Collection
 from typing import Any
@@ -13,9 +13,9 @@ from gridagent.train.state.instances import instances
 from gridagent.train.state.packing import pack
 
 _USUAL = ("state", "param_groups")
-#: A grad scaler sets these on a fused optimizer for the time of its step.
+#: A grad scaler sets these on a fused optimizer during its step.
 OF_THE_SCALER = ("grad_scale", "found_inf")
-#: Parameter -> its place in DDP's bucket, while it is to have no gradient.
+#: Parameter -> its view of DDP's bucket, kept while its gradient must be None.
 _places: Any = WeakTensorKeyDictionary()
 _ZERO = "ZeroRedundancyOptimizer"
 _partitioned: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
@@ -50,25 +50,25 @@ def partitioned(optimizer: Optimizer) -> bool:
     """Return whether it is the local optimizer of a ZeroRedundancyOptimizer, so that each rank's differs."""
     if optimizer not in _partitioned:
         owners = instances("torch.distributed.optim.zero_redundancy_optimizer", _ZERO)
-        _partitioned[optimizer] = any(getattr(its, "optim", None) is optimizer for its in owners)
+        _partitioned[optimizer] = any(getattr(owner, "optim", None) is optimizer for owner in owners)
     return _partitioned[optimizer]
 
 
 def indexed(optimizer: Optimizer) -> list[Tensor]:
-    """Parameters in the order of the optimizer's own state_dict numbering."""
+    """Return the parameters in the order of the optimizer's own state_dict numbering."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def zeroed(optimizer: Optimizer) -> list[int]:
-    """Parameters that have a gradient between two steps, as `zero_grad(set_to_none=False)` leaves them.
+    """Return the indices of parameters that keep a gradient, as after `zero_grad(set_to_none=False)`.
 
-    The optimizer steps these also where a step does not use them, and passes over the others.
+    The optimizer updates these even if a step does not use them, and skips the others.
     """
     return [index for index, parameter in enumerate(indexed(optimizer)) if parameter.grad is not None]
 
 
 def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
-    """Sets what `zeroed` gave."""
+    """Give the `wanted` parameters, as listed by `zeroed`, a gradient, and the others None."""
     for index, parameter in enumerate(indexed(optimizer)):
         if index in wanted and parameter.grad is None:
             place = _places.pop(parameter, None)
@@ -80,7 +80,7 @@ def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
 
 
 def plain_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """A copy of each group's settings."""
+    """Return a copy of each group's settings."""
     return [
         {
             key: value.clone() if isinstance(value, Tensor) else value
@@ -92,7 +92,7 @@ def plain_groups(optimizer: Optimizer) -> list[dict[str, Any]]:
 
 
 def put_back_groups(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
-    """Sets what `plain_groups` gave."""
+    """Restore the settings from `plain_groups`."""
     for group, plain in zip(optimizer.param_groups, groups, strict=True):
         for key, value in plain.items():
             if isinstance(value, Tensor) and isinstance(group.get(key), Tensor):
@@ -102,7 +102,7 @@ def put_back_groups(optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
 
 
 def kept_elsewhere(optimizer: Optimizer) -> str:
-    """Why an optimizer's state cannot be read where it ought to be; "" if it can.
+    """Return why an optimizer's state cannot be read from `optimizer.state`; "" if it can.
 
     Raises whatever the optimizer's own `state_dict` raises.
     """
@@ -119,14 +119,14 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
 
 
 def further(optimizer: Optimizer) -> dict[str, Any]:
-    """What its own `state_dict` tells beside state and groups."""
+    """Return the entries of an optimizer's `state_dict` other than state and groups."""
     if _is_torchs(optimizer):
         return {}
     return {key: value for key, value in optimizer.state_dict().items() if key not in _USUAL}
 
 
 def set_further(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
-    """Gives an optimizer what `further` told of another one. State and groups stay the objects they are."""
+    """Load the result of `further` into an optimizer. Its state and groups keep their identity."""
     tensors: list[Tensor] = []
     if pack(wanted, tensors) == pack(further(optimizer), []) and not tensors:
         return
@@ -136,6 +136,6 @@ def set_further(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
 
 
 def _is_torchs(optimizer: Optimizer) -> bool:
-    """Does its `state_dict` tell no more than state and groups?"""
-    told = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
-    return told and not optimizer._optimizer_state_dict_post_hooks
+    """Return whether its `state_dict` is torch's own, which holds only state and groups."""
+    inherited = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
+    return inherited and not optimizer._optimizer_state_dict_post_hooks

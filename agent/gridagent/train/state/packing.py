@@ -1,9 +1,9 @@
 """Small state as bytes, without pickle: scalars, strings, lists, tuples, dicts, tensors, arrays.
 
-`pack` turns a tree into msgpack and moves every tensor out of it, into a list; `unpack` is the
-inverse, `put_back` puts the values into a dict that is there. Anything else is refused by name, so that
-nothing travels that would be code on arrival. Of a subclass (a namedtuple, an IntEnum, a defaultdict) the
-plain value travels, and the name of the type: the receiver makes it of a type of its own that has that name.
+`pack` encodes a tree as msgpack and moves its tensors into a list; `unpack` is the inverse, and `put_back`
+loads the values into an existing dict. Other types are refused by name, so that the receiver never runs
+received code. A subclass (a namedtuple, an IntEnum, a defaultdict) is sent as its plain value and type name;
+the receiver rebuilds it with its own type of that name.
 """
 
 import ctypes
@@ -21,16 +21,16 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 _AS_THEY_ARE = frozenset({type(None), bool, float, str, bytes})
-#: How a subclass' value becomes a plain one, whatever the subclass makes of `str()` and the like.
+#: Converts a subclass's value to the plain type, even if the subclass overrides `str()` and the like.
 _SCALARS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (int, int.__int__),
     (float, float.__float__),
     (str, str.__str__),
     (bytes, lambda value: bytes(memoryview(value))),
 )
-#: Types of this process by name, as it has met them in its own trees; None where two have the same name.
+#: Types seen in this process's own trees, by name; None where two have the same name.
 _types: dict[str, type | None] = {}
-#: These are made where there is none yet.
+#: Mappings that can be created if the receiver has none yet.
 _MAPPINGS: dict[str, Callable[[dict[Any, Any]], Any]] = {
     "collections.OrderedDict": OrderedDict,
     "collections.Counter": Counter,
@@ -45,11 +45,11 @@ _DAMAGE = (
 
 
 class PackError(Exception):
-    """A value of a kind that is not moved between nodes; the message names where it sits."""
+    """A value of a type that is not moved between nodes; the message gives its path."""
 
 
 def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
-    """Encodes `tree`; its tensors are appended to `tensors` in order of appearance.
+    """Encode `tree`, and append its tensors to `tensors` in order of appearance.
 
     The bytes are canonical: trees of equal values and types give equal bytes (dicts keep their order).
     Raises `PackError`.
@@ -61,10 +61,10 @@ def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
 
 
 def unpack(data: bytes, tensors: list[torch.Tensor]) -> Any:
-    """The tree again. `tensors` are those that `pack` moved out, in the same order.
+    """Decode a tree. `tensors` are those that `pack` moved out, in the same order.
 
-    A value whose type this process does not know, or could not fill without an object of that type, comes
-    as the plain value. Raises `PackError`.
+    A value is returned as its plain type if this process does not know its type, or would need an existing
+    instance to fill. Raises `PackError`.
     """
     return _read(data, _Reader(tensors), None, "")
 
@@ -78,12 +78,15 @@ def put_back(
     fill: bool,
     landed: frozenset[int] = frozenset(),
 ) -> None:
-    """Makes `target`, and what it holds, what was packed: objects that fit stay the same and get the values.
+    """Load a packed tree into `target` in place, so that references to its containers and tensors stay valid.
 
-    So whoever holds a dict, list, tensor or array of the tree sees them. `fill`: copy tensors into those of
-    the target; otherwise `tensors` themselves are put there, unless the target's have their memory anyway.
-    `landed`: addresses of storages that have their values already (parameters) and are not written to.
-    Raises `PackError` where the target has no object or type that it takes.
+    Args:
+        fill: copy the tensors into the target's. Otherwise `tensors` replace those, unless they already
+            share memory.
+        landed: addresses of storages that already have their values (parameters) and are not written to.
+
+    Raises:
+        PackError: the target lacks an object or type that is needed.
     """
     reader = _Reader(tensors, strict=True, fill=fill, landed=landed)
     if _read(data, reader, target, path) is not target:
@@ -101,14 +104,14 @@ def _read(data: bytes, reader: "_Reader", own: Any, path: str) -> Any:
 
 
 def _name(kind: type) -> str:
-    """By which another process knows the type."""
+    """Return the name by which another process knows the type, and remember the type."""
     name = f"{kind.__module__}.{kind.__qualname__}"
     if _types.setdefault(name, kind) is not kind:
         _types[name] = None
     return name
 
 
-_name(torch.Size)  # is made as itself in any process
+_name(torch.Size)  # known in every process
 _PARAMETER = _name(nn.Parameter)
 
 
@@ -154,7 +157,7 @@ def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> 
 
 
 def _of_tensor(tensor: torch.Tensor) -> tuple[Any, ...]:
-    """What a tensor is beside its values, if anything: type, is it a leaf that needs gradients, device."""
+    """Return (type name, is a leaf that requires grad, device); () for a plain CPU tensor."""
     kind, grad = type(tensor), tensor.requires_grad and tensor.is_leaf
     if kind is torch.Tensor and not grad and tensor.is_cpu:
         return ()
@@ -177,7 +180,7 @@ def _array_to_plain(value: Any, path: str) -> list[Any]:
 
 
 class _Reader:
-    """Makes values of what `_to_plain` gave. `own` is always what the receiver has at that place, or None."""
+    """Decodes the output of `_to_plain`. `own` is always the receiver's value at that path, or None."""
 
     def __init__(
         self,
@@ -228,7 +231,7 @@ class _Reader:
         return self._unknown(items, name, path) if name else items
 
     def _free(self, own: Any, told: Any) -> bool:
-        """Not if it stands at another place as well, which has got other values: it cannot have both."""
+        """Return whether `own` can be filled: not if it also occurs at a path that got other values."""
         before = self._taken.setdefault(id(own), (own, told))[1]
         return before is told or (isinstance(told, list) and before == told)
 
@@ -242,8 +245,8 @@ class _Reader:
     def _dict(self, told: list[Any], name: str, own: Any, path: str) -> Any:
         fits = _fits(own, name, dict) and isinstance(own, MutableMapping) and self._free(own, told)
         made = {}
-        for told_key, item in told:
-            key = self.read(told_key, None, path)
+        for packed_key, item in told:
+            key = self.read(packed_key, None, path)
             made[key] = self.read(item, _of_key(own, key, item) if fits else None, f"{path}.{key}")
         if fits:
             own.clear()
@@ -271,7 +274,7 @@ class _Reader:
         return self._unknown(made, name, path) if name else made
 
     def _filled(self, own: torch.Tensor, given: torch.Tensor, device: str) -> bool:
-        """Has a tensor of the receiver the value now? Not if it is unlike, or what must not be written to."""
+        """Fill `own` if it matches and may be written to. Return whether it now holds the value."""
         inner = getattr(own, "_local_tensor", own)  # a DTensor's
         if (inner.shape, inner.dtype, inner.device.type) != (given.shape, given.dtype, device):
             return False
@@ -297,7 +300,7 @@ class _Reader:
         return self._unknown(array.copy(), name, path) if name else array.copy()
 
     def _typed(self, plain: Any, name: str, own: Any, path: str) -> Any:
-        """A value that does not change, as one of the type of this name."""
+        """Convert an immutable plain value to the named type."""
         kind = type(own) if _fits(own, name, object) else _types.get(name)
         if kind is None or not issubclass(kind, (type(plain), Enum)):
             return self._unknown(plain, name, path)
@@ -317,7 +320,7 @@ class _Reader:
 
 
 def _fits(own: Any, name: str, plain: type) -> bool:
-    """Is `own` of the type of this name? "" is that of the plain type itself."""
+    """Return whether `own` has the named type; "" names `plain` itself."""
     return _name(type(own)) == name if name else type(own) is plain
 
 
@@ -330,7 +333,7 @@ def _at(olds: Any, index: int) -> Any:
 
 
 def _of_key(own: Any, key: Any, told: Any) -> Any:
-    """What a dict has by this key; what it would make of its own, if a container comes."""
+    """Return the dict's value for `key`, or a defaultdict's new default if a container is being loaded."""
     if key in own:
         return own[key]
     container = isinstance(told, list) and told[0] in ("l", "d")
@@ -340,7 +343,7 @@ def _of_key(own: Any, key: Any, told: Any) -> Any:
 
 
 def memory_of(tensor: torch.Tensor) -> memoryview:
-    """The memory of a contiguous CPU tensor as a writable byte view (torch gives none without numpy)."""
+    """Return a writable byte view of a contiguous CPU tensor (torch offers none without numpy)."""
     count = tensor.numel() * tensor.element_size()
     if count == 0:
         return memoryview(bytearray())

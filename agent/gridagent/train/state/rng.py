@@ -1,7 +1,7 @@
-"""The random states of a process as one value: read once, compared, put back, packed small.
+"""The random states of a process as one value that can be read, compared, restored and packed.
 
-Which random states belong to a rank stands here alone; `state.rng_entries_of` brings them into the form in
-which a rank's state moves.
+Only this module defines which random states belong to a rank; `inventory.rng_entries_of` converts them to
+entries for a transfer.
 """
 
 import ctypes
@@ -23,7 +23,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class _Packed(msgspec.Struct, frozen=True, array_like=True):
-    """`Rng` on its way to another rank."""
+    """The wire form of `Rng`."""
 
     names: list[str]
     tensors: list[bytes]
@@ -39,13 +39,13 @@ class Rng:
     """Every random state that is part of a rank."""
 
     generators: dict[str, torch.Generator]  #: the registered ones
-    tensors: dict[str, Tensor]  #: name of the part of the rank's state -> random state
+    tensors: dict[str, Tensor]  #: entry name -> random state
     python: tuple[Any, ...]
     numpy: tuple[Any, ...] | None
 
     @classmethod
     def read(cls, generators: dict[str, torch.Generator]) -> "Rng":
-        """The random states as they are now; `generators` are those that the script has registered."""
+        """Read the current random states; `generators` are those that the script has registered."""
         tensors = {"rng/torch": torch.get_rng_state()}
         if torch.cuda.is_available():
             for i, value in enumerate(torch.cuda.get_rng_state_all()):
@@ -55,7 +55,7 @@ class Rng:
         return cls(generators, tensors, random.getstate(), _numpy_state())
 
     def same(self, other: "Rng") -> bool:
-        """Has nobody drawn a random number between the two?"""
+        """Return whether no random number was drawn between the two."""
         return (
             self.python == other.python
             and all(torch.equal(value, other.tensors[name]) for name, value in self.tensors.items())
@@ -63,7 +63,7 @@ class Rng:
         )
 
     def put_back(self) -> None:
-        """Sets every random state of the process to this."""
+        """Restore every random state of the process."""
         torch.set_rng_state(self.tensors["rng/torch"])
         for name, value in self.tensors.items():
             kind, _, device = name.partition(":")
@@ -77,32 +77,32 @@ class Rng:
             sys.modules["numpy"].random.set_state(self.numpy)
 
     def pack(self) -> bytes:
-        """As bytes, for `unpack` in another process of the same job."""
+        """Encode the states, for `unpack` in another process of the same job."""
         tensors = [bytes(memory_of(value)) for value in self.tensors.values()]
         return _encode(_Packed(list(self.tensors), tensors, self.python, _plain(self.numpy)))
 
     @classmethod
     def unpack(cls, packed: bytes) -> "Rng":
-        """What `pack` was called of, in another process: to be moved on, not to be put back here.
+        """Decode the result of `pack`. It has no `generators`, so `put_back` would not restore those.
 
         Raises `msgspec.MsgspecError` for damaged bytes.
         """
-        told = _decode(packed)
+        decoded = _decode(packed)
         tensors = {
             name: torch.frombuffer(bytearray(data), dtype=torch.uint8)
-            for name, data in zip(told.names, told.tensors, strict=True)
+            for name, data in zip(decoded.names, decoded.tensors, strict=True)
         }
         numpy_state: tuple[Any, ...] | None = None
-        if told.numpy is not None:
+        if decoded.numpy is not None:
             import numpy
 
-            key = numpy.frombuffer(told.numpy[1], dtype=numpy.uint32).copy()
-            numpy_state = (told.numpy[0], key, *told.numpy[2:])
-        return cls({}, tensors, told.python, numpy_state)
+            key = numpy.frombuffer(decoded.numpy[1], dtype=numpy.uint32).copy()
+            numpy_state = (decoded.numpy[0], key, *decoded.numpy[2:])
+        return cls({}, tensors, decoded.python, numpy_state)
 
 
 def scramble(generators: dict[str, torch.Generator]) -> None:
-    """Sets every random state of the process, and of these generators, to what nobody can foretell."""
+    """Reseed the process's random states and these generators with unpredictable seeds."""
     torch.manual_seed(_seed())
     random.seed(_seed())
     for generator in generators.values():
@@ -116,12 +116,12 @@ def _seed() -> int:
     return int.from_bytes(os.urandom(7))
 
 
-#: The bytes of numpy's generator, and its whole state, as they were last.
+#: Cache of the last read: the raw bytes of numpy's generator -> its whole state.
 _numpy_seen: dict[bytes, tuple[Any, ...]] = {}
 
 
 def _numpy_state() -> tuple[Any, ...] | None:
-    """numpy's global random state. Reading it takes 50 us, seeing that nobody has drawn from it takes 1."""
+    """Return numpy's global random state. Reading it takes 50 us; checking that it is unchanged, 1 us."""
     numpy = sys.modules.get("numpy")
     if numpy is None:
         return None
@@ -130,13 +130,13 @@ def _numpy_state() -> tuple[Any, ...] | None:
     if type(generator).__name__ != "MT19937":
         return tuple(legacy.get_state())
     data = ctypes.string_at(generator.ctypes.state_address, _MT19937_BYTES)
-    told = _numpy_seen.get(data)
-    # A second normal number waits beside the generator's bytes: its use would not show in them.
-    if told is None or told[3]:
-        told = tuple(legacy.get_state())
+    state = _numpy_seen.get(data)
+    # A cached second Gaussian is stored outside the generator's bytes, so its use would not show in them.
+    if state is None or state[3]:
+        state = tuple(legacy.get_state())
         _numpy_seen.clear()
-        _numpy_seen[data] = told
-    return told
+        _numpy_seen[data] = state
+    return state
 
 
 def _plain(numpy: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
