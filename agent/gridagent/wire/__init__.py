@@ -1,10 +1,12 @@
-"""Every message that crosses a process border, versioned.
+"""The versioned messages that processes exchange.
+
 * agent <-> training process or parked spare, over the node's Unix socket: length-prefixed msgpack
   (`gridagent.framing`), the unions `FromSession` and `ToSession`;
 * controller -> agent and agent -> agent, over HTTPS with client certificates: JSON;
-* agent -> controller, the resumable stream: one JSON `StreamRecord` a line.
-A reader ignores fields that it does not know. A change that an older one would misunderstand raises
-`WIRE_VERSION`; both ends compare it when they meet.
+* agent -> controller, the resumable stream: one JSON `StreamRecord` per line.
+
+A reader ignores unknown fields. A change that an older reader would misunderstand must increment
+`WIRE_VERSION`, which both ends compare when they connect.
 """
 
 from gridagent.wire.checkpoint import (

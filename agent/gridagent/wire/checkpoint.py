@@ -1,4 +1,4 @@
-"""Checkpoints: how they are ordered, what a manifest says, where copies lie, how keys are released."""
+"""Checkpoint messages: schedules, manifests, copies, and the release of data keys."""
 
 from typing import Annotated, Literal
 
@@ -6,31 +6,31 @@ import msgspec
 
 from gridagent.wire.message import Count, Message, Series
 
-#: Where a copy may lie, the nearest first.
+#: Where a copy can be stored, nearest first.
 CHECKPOINT_TIERS = ("disk", "memory", "erasure", "object")
-#: No chunk has bytes of two.
+#: A chunk holds bytes of only one part.
 PARTS = ("parameters", "optimizer", "transient")
-#: Of each rank, in a buddy's memory: the newest may not have all others' beside it yet.
+#: Checkpoints kept per rank in a buddy's memory: other ranks may not have written the newest yet.
 MEMORY_KEPT = 2
 DEFAULT_TENANT = "default"
-#: Of a job, a node or a tenant: safe as a part of a path.
+#: The name of a job, node or tenant; safe as a path component.
 Name = Annotated[str, msgspec.Meta(pattern=r"\A(?!\.)[A-Za-z0-9_.:-]{1,64}\Z")]
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Positive = Annotated[int, msgspec.Meta(ge=1)]
-#: Of 256 bits each.
+#: All have 256-bit digests.
 Hash = Literal["sha256", "blake2b", "blake3"]
 
 
 class Schedule(Message):
-    """When checkpoints are taken, and where they go beside the node's disk: each so many of them; 0: none."""
+    """When checkpoints are taken. Besides the node's disk, a tier gets every `*_each`-th one; 0: none."""
 
-    every_steps: Count = 0  #: 0: never. With `every_s`: so often the clock is looked at
+    every_steps: Count = 0  #: 0: never. With `every_s`: steps between two checks of the clock
     every_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     memory_each: Count = 1
     erasure_each: Count = 0
     object_each: Count = 0
-    data: Positive = 2  #: k: so many fragments give a chunk back
-    parity: Positive = 1  #: m: so many may be lost
+    data: Positive = 2  #: k: fragments needed to rebuild a chunk
+    parity: Positive = 1  #: m: fragments that may be lost
     keep: Positive = 3  #: in each tier
 
 
@@ -42,28 +42,28 @@ class Holder(Message):
 
 
 class Checkpointing(Message):
-    """One rank's order. A series goes on over hand-overs and restores."""
+    """One rank's checkpoint settings. A series continues across handovers and restores."""
 
     series: Series
     tenant: Name
     escrow: Sha256  #: the tenant's public X25519 key, to which data keys are wrapped
     schedule: Schedule
     buddy: list[Holder] = []  #: one, or none
-    stripe: list[Holder] = []  #: fragment i goes to the i-th
-    #: First epoch, last epoch, step: later steps of those epochs are not this job's past.
+    stripe: list[Holder] = []  #: fragment i goes to the i-th holder
+    #: (first generation, last generation, step): later steps of those generations were rolled back.
     rewinds: list[tuple[int, int, int]] = []
     hash: Hash = "sha256"  #: of chunks; one for the whole series, so that its digests can be compared
 
 
 class Saving(Message):
-    """How a rank's checkpoints go. Times and bytes are those of the last one."""
+    """The status of a rank's checkpointing. Times and bytes are those of the last checkpoint."""
 
     order: Checkpointing
     step: int = -1
-    stall_s: float = 0.0  #: training stood still for it
+    stall_s: float = 0.0  #: how long training paused for it
     write_s: float = 0.0  #: from the boundary until it was on the node's disk
-    waited_s: float = 0.0  #: back-pressure: in all, training has waited so long for earlier ones
-    missed: int = 0  #: so many were due and not written
+    waited_s: float = 0.0  #: back-pressure: total time that training has waited for earlier checkpoints
+    missed: int = 0  #: checkpoints that were due and not written
     trouble: str = ""
 
 
@@ -75,21 +75,21 @@ class Item(Message):
     dtype: str
     shape: list[int]
     bytes: Count
-    at: int = -1  #: where it begins among the shard's bytes; -1: a replica's rank stores it
+    at: int = -1  #: byte offset in the shard; -1: a replica's rank stores it
     digest: str = ""  #: SHA-256 over the hashes of its chunks
-    whole: list[int] | None = None  #: shape of the tensor that ranks share; None: it is the rank's own
-    offset: list[int] = []  #: within that
-    checksum: str = ""  #: of one that has replicas: of this rank's
+    whole: list[int] | None = None  #: global shape of a tensor that ranks share; None: it is the rank's own
+    offset: list[int] = []  #: within `whole`
+    checksum: str = ""  #: of this rank's copy, if the tensor has replicas
 
 
 class Chunk(Message):
-    """A stretch of a shard's bytes; it is stored under its content's name."""
+    """A range of a shard's bytes, stored under a name derived from its content."""
 
     part: str
     at: Count
     bytes: Count
     digest: Sha256  #: by `Checkpointing.hash`
-    born: Count = 0  #: `Shard.number` since which its writer has had it without a break
+    born: Count = 0  #: the `Shard.number` since which each of its writer's shards has contained it
 
     @property
     def name(self) -> str:
@@ -97,7 +97,7 @@ class Chunk(Message):
 
 
 class Shard(Message):
-    """One rank's part of a checkpoint, which is the state before `step`: where it has come from."""
+    """Metadata of one rank's part of a checkpoint, which holds the state before `step`."""
 
     job: Name
     order: Checkpointing
@@ -106,19 +106,19 @@ class Shard(Message):
     rank: Count
     world_size: Positive
     t_unix_s: float
-    parent: str = ""  #: the checkpoint that this process has taken, or was restored from, before
-    facts: dict[str, str] = {}  #: code, and what decides numerics
-    caveats: list[str] = []  #: what the rank had, and no checkpoint holds
-    loss: str = ""  #: of the last step, as Python writes it: JSON has no NaN
+    parent: str = ""  #: the previous checkpoint that this process took or was restored from
+    facts: dict[str, str] = {}  #: the code, and whatever affects numerics
+    caveats: list[str] = []  #: state of the rank that no checkpoint holds
+    loss: str = ""  #: of the last step, as a Python literal: JSON has no NaN
     step_s: float = 0.0
     replicas: tuple[str, str] = ("", "")  #: digests of which tensors have replicas, and of their checksums
-    # The node's vault adds:
+    # Added by the node's checkpoint server:
     node: Name = "-"
     key_id: Series = "00000000"
     wrapped_key: str = ""
-    number: Count = 0  #: among those under that key
+    number: Count = 0  #: sequence number among the shards with this key
     bytes: dict[str, int] = {}  #: by part
-    written_bytes: dict[str, int] = {}  #: by part: of chunks that are new
+    written_bytes: dict[str, int] = {}  #: by part, counting new chunks only
 
     @property
     def checkpoint(self) -> str:
@@ -127,7 +127,7 @@ class Shard(Message):
 
     @property
     def folder(self) -> str:
-        """Of its chunks and its manifest, in every tier."""
+        """The folder of its chunks and its manifest, in every tier."""
         return f"{self.job}/{self.order.series}/{self.node}/{self.key_id}"
 
     @property
@@ -136,35 +136,35 @@ class Shard(Message):
 
 
 class Manifest(Message):
-    """Written last, and signed by its node."""
+    """A shard's table of contents. Written last, and signed by its node."""
 
     shard: Shard
     items: list[Item]
     chunks: list[Chunk]
-    launch: str = ""  #: the rank's `LaunchSpec`, sealed
+    launch: str = ""  #: the rank's `LaunchSpec`, encrypted
 
 
 class Copy(Message):
-    """A shard as one holder has it in one tier."""
+    """One holder's copy of a shard in one tier."""
 
     shard: Shard
     sha256: str  #: of the manifest
     tier: str
     holder: str
-    flaw: str = ""  #: as far as names and sizes of its chunks tell
-    revoked: bool = False  #: the certificate that has signed it
+    flaw: str = ""  #: damage that the names and sizes of its chunks show
+    revoked: bool = False  #: the certificate that signed it is revoked
 
 
 class Holdings(Message):
     """GET /v1/checkpoints"""
 
     copies: list[Copy] = []
-    flaws: list[str] = []  #: what is no manifest of this fleet
+    flaws: list[str] = []  #: files that are not manifests of this fleet
     unread: list[str] = []  #: tiers that could not be listed, and why
 
 
 class Sought(Message):
-    """A shard that is to be read, and where it was seen."""
+    """A shard to read, and the holders that have it."""
 
     path: str
     sha256: str
@@ -172,9 +172,9 @@ class Sought(Message):
 
 
 class Terms(Message):
-    """What data keys are released for; they open under no other."""
+    """The terms on which data keys are released; the keys cannot be unwrapped under any others."""
 
-    offer: str  #: the public X25519 key that the node has made for this one use
+    offer: str  #: the node's single-use public X25519 key
     node: str
     tenant: str
     checkpoint: str
@@ -191,19 +191,19 @@ class Release(Message):
 
 
 class Vitals(Message):
-    """What the tensors of a checkpoint, or of a rank's part, look like. A magnitude is a mean of |x|."""
+    """Statistics of the tensors of a checkpoint, or of a rank's part. A magnitude is a mean of |x|."""
 
-    diverged: str = ""  #: one with NaN or infinity
+    diverged: str = ""  #: a tensor with NaN or infinity
     magnitude: float = 0.0  #: of all parameters
     count: int = 0  #: of their elements
     faintest: str = ""  #: the parameter of the least magnitude that is not all zeros
     faintest_magnitude: float = 0.0
-    probe_loss: str = ""  #: of one step from there, as Python writes it; "": the script tells none
+    probe_loss: str = ""  #: of one step from this state, as a Python literal; "": the script reports none
     notes: list[str] = []
 
 
 class Resume(Message):
-    """A rank that has loaded this checkpoint trains on from it."""
+    """Lets a rank that has loaded this checkpoint resume training from it."""
 
     checkpoint: str
     epoch: Count

@@ -1,4 +1,4 @@
-"""Where a process sits, how a node is slowed down, and what it has done under a test's load."""
+"""Messages about how a process was launched, about throttling a node, and about load tests."""
 
 from typing import Annotated
 
@@ -13,28 +13,28 @@ class Launcher(Message):
     """The program that started a rank's process and watches it."""
 
     name: str  #: "torchrun", "srun" or "accelerate"
-    supervised: bool = False  #: `gridagent exec` stays between the two, so the process may leave or die
-    rendezvous: str = ""  #: torchrun's: "static" or "c10d"; "": not known
-    serves_store: bool = False  #: this torchrun serves the store in which all meet
+    supervised: bool = False  #: `gridagent exec` runs between the two, so the process may exit or die
+    rendezvous: str = ""  #: torchrun's: "static" or "c10d"; "": unknown
+    serves_store: bool = False  #: this torchrun hosts the rendezvous store
     nodes: int = 0
 
 
 class Seat(Message):
-    """What a process was started within."""
+    """The allocation and launcher under which a process was started."""
 
     allocation: str = ""  #: Slurm's job; the process ends with it
-    slot_of: str = ""  #: the job whose `gridagent exec --spares` has started it, and will park the next
-    fraction: str = ""  #: of a GPU, where it has no whole one: "MIG", "50 % by MPS", "2 shards"
+    slot_of: str = ""  #: the job whose `gridagent exec --spares` started it, and will park the next spare
+    fraction: str = ""  #: its share of a GPU, if less than a whole one: "MIG", "50 % by MPS", "2 shards"
     launcher: Launcher | None = None
 
     @property
     def managed(self) -> bool:
-        """Then it is not for the agent to park another in its place."""
+        """Whether Slurm or a launcher owns the process, so that the agent must not park a replacement."""
         return bool(self.allocation or self.slot_of)
 
 
 class SupervisorStatus(Message):
-    """A `gridagent exec` that stays under its launcher until the job ends, also once its rank has left."""
+    """A `gridagent exec` that stays under its launcher until the job ends, even after its rank has left."""
 
     job: str
     pid: int
@@ -52,16 +52,16 @@ class Portions(Message):
 
 
 class PowerCap(Message):
-    """gpu.cap, and what the status tells of it."""
+    """A GPU's power cap: the arguments of gpu.cap, and its entry in the status."""
 
     device: Annotated[str, msgspec.Meta(pattern=r"\Agpu:[0-9]{1,4}\Z")]
     uuid: str
-    limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)]  #: 0: as it was before the first cap
+    limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)]  #: 0: restore the limit from before the first cap
     before_w: float = 0.0
 
 
 class LoadReport(Message):
-    """node.load. Readings are by device and metric; a device that has told nothing since is not `after`."""
+    """The result of node.load. Readings are by device and metric; `after` omits devices with no new ones."""
 
     status: int  #: of the command
     text: str

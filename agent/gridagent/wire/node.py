@@ -1,4 +1,4 @@
-"""Between an agent and a controller, or another agent."""
+"""Messages between an agent and a controller, or another agent."""
 
 from typing import Any
 
@@ -21,11 +21,11 @@ class RankStatus(Message):
     epoch: int
     step: int
     connected: bool
-    #: training, standing (in a step that a peer's death spoilt: nobody has applied it, or all will), frozen
-    #: (a source after commit), finished, lost
+    #: `training`, `standing` (blocked in an aborted step, which no rank has applied or all will), `frozen`
+    #: (a source after commit), `finished`, `lost`
     state: str = "training"
-    ward: int = -1  #: while it stands: the rank whose small rank-local state it keeps
-    mark: str = ""  #: of a process that is gone: "STEP DIGEST", what it wrote down last of its small state
+    ward: int = -1  #: while it is blocked: the peer whose buddy state it stores
+    mark: str = ""  #: of a dead process: "STEP DIGEST", the last digest that it wrote of its small state
     t_step_unix_s: float = 0.0
     step_s_median: float = 0.0
     loss: float | None = None
@@ -50,7 +50,7 @@ class SpareStatus(Message):
 
 
 class OpStatus(Message):
-    """How an operation stands; `value` is what its kind answers, once it is done."""
+    """The status of an operation; once it is done, `value` is its result, which depends on its kind."""
 
     id: str
     kind: str
@@ -66,10 +66,10 @@ class NodeStatus(Message):
 
     node: str
     url: str
-    serial: str  #: chassis serial: "the replacement is the same machine" is noticed by it
+    serial: str  #: chassis serial, to detect that a replacement is the same machine
     boot_id: str
     version: str
-    now_unix_s: float  #: skew is noticed by it
+    now_unix_s: float  #: to detect clock skew
     rack: str = ""
     nvlink_domain: str = ""
     cooling_zone: str = ""
@@ -89,12 +89,12 @@ class NodeStatus(Message):
     attestation: str = "not_attested"
     ranks: list[RankStatus] = []
     spares: list[SpareStatus] = []
-    complete: bool = True  #: False: sessions that an agent before this one had may be on their way here
+    complete: bool = True  #: False: sessions of the previous agent process may still reconnect
     marks: dict[str, str] = {}  #: session -> RankStatus.mark, of processes that this agent does not know
     running_op: str = ""
     resets: list[str] = []  #: what agent.toml has a command for: "gpu", "reboot", "renew"
     power_caps: list[PowerCap] = []
-    series: list[str] = []  #: of which it may keep snapshots
+    series: list[str] = []  #: the series whose snapshots it may keep
     object_store: str = ""  #: where it can put checkpoints
     stream_seq: int = 0
     wire: int = WIRE_VERSION
@@ -103,7 +103,7 @@ class NodeStatus(Message):
 
 class LeaseRequest(Message):
     """POST /v1/lease. Granted if no other holder's lease is live and `fence` exceeds the highest seen
-    (or equals it, from the same holder: a renewal). `ttl_s` 0 gives the lease back."""
+    (or equals it, from the same holder: a renewal). `ttl_s` 0 releases the lease."""
 
     holder: str
     fence: int
@@ -111,7 +111,7 @@ class LeaseRequest(Message):
 
 
 class LeaseReply(Message):
-    """Who holds the node's lease now, and for how long yet."""
+    """Who holds the node's lease now, and for how much longer."""
 
     granted: bool
     fence: int  #: highest seen
@@ -129,7 +129,7 @@ class FreezeRequest(Message):
 
 
 class FreezeReply(Message):
-    """The freeze, or thaw, is in force. `durable` False: not on the agent's disk yet; `text` says why."""
+    """The freeze or thaw is in force. If not `durable`, it is not on disk yet, and `text` says why."""
 
     durable: bool = True
     text: str = ""
@@ -142,7 +142,7 @@ class OpRequest(Message):
     checkpoint|probe|resume (args: see `Command`, plus `session`), rank.kill {session, step},
     snapshot.list|expect|fetch|free, checkpoint.expect|offer|verify|load|drop,
     node.cordon {reason, owner="gridctl", quarantine}, node.uncordon {owner="gridctl"}, run.end {} (the run
-    lets go of the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
+    releases the node), spare.park {count, gpus}, job.describe {session}, evidence.collect {incident}
     -> `Evidence`, node.reset {boot, device} -> `ResetReport`, node.clear {}, node.renew {} -> `ResetReport`,
     node.load {seconds} -> `LoadReport`, spare.end {session}, gpu.cap `PowerCap`, job.portions `Portions`,
     supervisor.end {pid}.
@@ -160,24 +160,24 @@ class OpRequest(Message):
 
 
 class ResetReport(Message):
-    """How the command ended that resets a device, or reboots the node: where no device is named."""
+    """The result of the command that resets a device or, if none is named, reboots the node."""
 
-    status: int | None = None  #: its exit status; None: not known, the node has booted since
-    text: str = ""  #: what it printed, bounded and without secrets, or why it was not begun
-    t_unix_s: float = 0.0  #: when it had ended, by the node's clock
+    status: int | None = None  #: its exit status; None: unknown, the node has rebooted since
+    text: str = ""  #: its output, truncated and without secrets, or why it did not start
+    t_unix_s: float = 0.0  #: when it ended, by the node's clock
 
 
 class EvidenceItem(Message):
-    """One file of an archive of evidence, or what could not be had: then without a digest."""
+    """One file of an evidence archive. One that could not be collected has no digest."""
 
     name: str
     bytes: int = 0
     sha256: str = ""
-    note: str = ""  #: what is missing or was cut, and why
+    note: str = ""  #: what is missing or was truncated, and why
 
 
 class Evidence(Message):
-    """An archive (tar.gz) in the agent's home; GET /v1/evidence/ID gives its bytes, a part at a time."""
+    """An archive (tar.gz) in the agent's home; GET /v1/evidence/ID returns its bytes in parts."""
 
     id: str
     bytes: int
@@ -187,10 +187,10 @@ class Evidence(Message):
 
 
 class Refusal(Message):
-    """Body of every 4xx/5xx answer."""
+    """Body of every 4xx/5xx response."""
 
-    code: str  #: stable word: fenced, frozen, busy, forbidden, unknown-op, disk-full, bad-request, ...
-    text: str  #: what, to what, what to do next
+    code: str  #: stable identifier: fenced, frozen, busy, forbidden, unknown-op, disk-full, bad-request, ...
+    text: str  #: what failed, on what, and what to do next
 
 
 class MeetCall(Message):
@@ -199,12 +199,12 @@ class MeetCall(Message):
     request: MeetRequest
 
 
-#: For so long an agent keeps a connection that it does not use; its server does for longer.
+#: How long an agent keeps an idle connection open; its server keeps one for longer.
 INTRODUCED_S = 180.0
 
 
 class Introduction(Message):
-    """POST /v1/introduce: nodes that this one may have to meet in a hurry."""
+    """POST /v1/introduce: nodes that this one may need to reach at short notice."""
 
     urls: dict[str, str]  #: by node
 
@@ -216,7 +216,7 @@ class StreamRecord(Message):
     """One line of the stream, and of the spool. `seq` rises by one per node and never repeats.
 
     `kind` and `v` follow the recording format (sample, log, beat, progress, probe, note) plus
-    `phase` (hand-over phases), `op` (what the agent carried out), `session` (hello, farewell, lost)
+    `phase` (handover phases), `op` (what the agent carried out), `session` (hello, farewell, lost)
     and `gap` (records that had to be dropped, with their number).
     """
 

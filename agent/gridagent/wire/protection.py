@@ -1,4 +1,4 @@
-"""What keeps a rank's state beyond its process: a spare that follows it, snapshots elsewhere."""
+"""Messages about what preserves a rank's state if its process dies: hot standbys and snapshots."""
 
 from typing import Annotated
 
@@ -7,17 +7,17 @@ import msgspec
 from gridagent.wire.checkpoint import DEFAULT_TENANT, Saving
 from gridagent.wire.message import Count, Message, Series
 
-#: Where a snapshot may lie, the nearest first.
+#: Where a snapshot can be stored, nearest first.
 TIERS = ("memory", "disk", "remote")
 
 
 class Cadence(Message):
-    """Every how many steps a snapshot goes where; 0: never. The others are multiples of `memory_steps`."""
+    """Steps between snapshots, for each tier; 0: never. The others are multiples of `memory_steps`."""
 
     memory_steps: Count = 0  #: into the memory of the rank's node and of its buddy
     disk_steps: Count = 0
     remote_steps: Count = 0
-    keep: Annotated[int, msgspec.Meta(ge=2)] = 4  #: so many of a rank stay on disk and in the remote store
+    keep: Annotated[int, msgspec.Meta(ge=2)] = 4  #: snapshots kept per rank on disk and in the remote store
 
 
 class Replication(Message):
@@ -25,14 +25,14 @@ class Replication(Message):
 
     series: Series
     cadence: Cadence
-    buddy: str = ""  #: the node whose agent gets each; "": there is no other
+    buddy: str = ""  #: the node whose agent gets a copy of each; "": there is no other node
     buddy_url: str = ""
-    #: Epoch and step of each time that the job went back: later steps, up to that epoch, are not its past.
+    #: Generation and step of each rollback: later steps, up to that generation, were discarded.
     rewinds: list[list[int]] = []
 
 
 class Snapshot(Message):
-    """All of one rank's state before `step`. Those of one series, epoch and step belong together."""
+    """All of one rank's state before `step`. Those of one series, generation and step belong together."""
 
     series: Series
     rank: Count
@@ -45,29 +45,29 @@ class Snapshot(Message):
 class Protection(Message):
     """What can be done for a job when this rank, or another one, dies."""
 
-    attempts: bool = False  #: it stands then, and keeps its process
-    buddy: int = -1  #: the rank that keeps its memory, and speaks for it when it is dead
-    sharded: bool = False  #: its parameters and optimizer are not those of its ward
-    shrinks: bool = False  #: its script can take a dead rank's batches on
-    absent: list[int] = []  #: ranks without which the job goes on
+    attempts: bool = False  #: the rank blocks when a peer dies, and keeps its process
+    buddy: int = -1  #: the rank that stores its buddy state, and supplies its state if it dies
+    sharded: bool = False  #: its parameters and optimizer state differ from its peer's
+    shrinks: bool = False  #: its script can adopt a dead rank's batches
+    absent: list[int] = []  #: ranks without which the job continues
     replication: Replication | None = None
-    trouble: str = ""  #: why its last snapshot was not kept as it should be
-    given_up: list[str] = []  #: sessions of spares that it has stopped feeding
+    trouble: str = ""  #: why its last snapshot was not stored as configured
+    given_up: list[str] = []  #: sessions of hot standbys that it has dropped
     saving: Saving | None = None  #: its checkpoints
-    resuming: bool = False  #: it does not train before it has been given one
+    resuming: bool = False  #: it waits for a checkpoint before it trains
     tenant: str = DEFAULT_TENANT
-    portion: int = 0  #: its micro-batches of a step, while they are not dealt out evenly
+    portion: int = 0  #: its micro-batches per step, while they are split unevenly
 
 
 class Following(Message):
     """How a spare follows a rank, as of its last change of state."""
 
-    handover: str  #: that it was specialised for
+    handover: str  #: the handover that it was specialised for
     job: str
     rank: int
     leader: str  #: session of the rank's process
-    standby: bool  #: it stays, to take over when that dies; else it is there for one planned swap
-    state: str = "copying"  #: hot: equal at every boundary; orphaned: it hears nothing any more
-    step: int = -1  #: the last boundary at which it had all; -1: none yet
-    tail: bool = False  #: orphaned: it has that step's gradients too, and they have always been enough
-    why: str = ""  #: it is orphaned
+    standby: bool  #: it stays to take over if the leader dies; otherwise it serves one planned swap
+    state: str = "copying"  #: hot: equal at every boundary; orphaned: it receives nothing any more
+    step: int = -1  #: the last boundary at which its state was complete; -1: none yet
+    tail: bool = False  #: orphaned: it has that step's gradients too, and gradients have always sufficed
+    why: str = ""  #: why it is orphaned

@@ -1,4 +1,4 @@
-"""Between an agent and the training processes and spares of its node."""
+"""Messages between an agent and the training processes and spares of its node."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ class Hello(Message, tag="hello"):
     world_size: int = 0
     epoch: int = 0
     step: int = 0
-    facts: dict[str, str] = {}  #: what decides numerics: torch, threads, CPU flags, GPU, ...
+    facts: dict[str, str] = {}  #: what affects numerics: torch, threads, CPU flags, GPU, ...
     environment: dict[str, str] | None = None  #: variable -> digest: `gridagent.environment`; None: unknown
     state: str = ""  #: as in RankStatus or SpareStatus; "": training, or parked
     ward: int = -1  #: as in RankStatus
@@ -54,7 +54,7 @@ class Progress(Message, tag="progress"):
 
 
 class Phase(Message, tag="phase"):
-    """A hand-over reached a phase in this process."""
+    """A handover reached a phase in this process."""
 
     handover: str
     phase: str
@@ -72,10 +72,16 @@ class Reply(Message, tag="reply"):
 
 
 class Ask(Message, tag="ask"):
-    """The session wants of its agent: "meet" (args: `MeetRequest` fields + url) -> `MeetReply`; "damage"
-    (may a drill spoil what is handed over?) -> {}, or a refusal; "saved" (a checkpoint) -> {};
-    "shelf" {series} -> its folder in memory; "snapshot" (`Snapshot`, written there) -> {};
-    "vault" -> the path of its socket."""
+    """A request from the session to its agent.
+
+    Kinds and their args -> value of the answer:
+    meet      `MeetRequest` fields + url   `MeetReply`
+    damage    {}                           {} if a drill may corrupt the transfer, else a refusal
+    saved     (a checkpoint was written)   {}
+    shelf     {series}                     the in-memory folder of the series' snapshots
+    snapshot  `Snapshot`, written there    {}
+    vault     {}                           the path of the checkpoint server's socket
+    """
 
     id: int
     kind: str
@@ -104,20 +110,20 @@ class Command(Message, tag="command"):
     describe        {}                     `SessionReport`
     startup         `Startup`              {} once the spare has the recording
     specialise      `Specialise`           `SessionReport`, once warmed up (parked spares only)
-    open            `HandoverOpen`         `ChairOffer` (the chair only): listens, hosts the new store
-    meet            `MeetRequest`          `MeetReply`: key agreement for one sealed channel
-    join            `HandoverJoin`         `Joined`, once the groups of the next epoch are built
-    cut             `HandoverCut`          `CutReport` (the chair only): arm ... resume, or abort
+    open            `HandoverOpen`         `ChairOffer` (coordinator only): listens, hosts the new store
+    meet            `MeetRequest`          `MeetReply`: key agreement for one encrypted channel
+    join            `HandoverJoin`         `Joined`, once the groups of the next generation are built
+    cut             `HandoverCut`          `CutReport` (coordinator only): arm ... resume, or abort
     abort           {handover, reason}     {} ; drops what was prepared, never after a commit
     release         {handover}             {} ; a frozen source ends its process
-    retire          {handover, reason}     {} ; a spare specialised for this hand-over ends its process
+    retire          {handover, reason}     {} ; a spare specialised for this handover ends its process
     shadow          `Shadow`               once it is hot: `Following` of the spare, {} of the rank
     replicate       `Replication`          {} ; snapshots from now on, or none
     checkpoint      `Checkpointing`        {} ; checkpoints from now on, or none
-    load            {vault, offer}         `Vitals`; this and the next two of a process that resumes
-    probe           {}                     the loss of one step that is thrown away
+    load            {vault, offer}         `Vitals`; this and the next two are for a resuming process
+    probe           {}                     the loss of one step that is discarded
     resume          `Resume`               {} ; it trains
-    interrupt       {step}                 {} ; breaks its groups' connections, so that it stands
+    interrupt       {step}                 {} ; breaks its groups' connections, so that it blocks
     digest          {}                     {"step", "epoch", "digests"} at the next boundary
     """
 
@@ -149,13 +155,13 @@ UNREGISTERED_CONTROL = "unregistered-control"
 class Blocker(Message):
     """Why a swap is impossible, or possible but not bit-identical."""
 
-    code: str  #: stable word, e.g. "unregistered-tensor", "threads-differ"
+    code: str  #: stable identifier, e.g. "unregistered-tensor", "threads-differ"
     text: str  #: what, where, what to do next
     fatal: bool  #: True: not possible. False: possible, not bit-identical
 
 
 class SessionReport(Message):
-    """What a session says of itself; the pre-flight compares a source's with a spare's."""
+    """A session's description of itself; the pre-flight check compares a source's with a spare's."""
 
     role: str
     job: str
@@ -173,8 +179,8 @@ class SessionReport(Message):
     blockers: list[Blocker] = []
     step_s_median: float = 0.0
     portions: list[int] = []  #: micro-batches by rank, where the script calls `Session.portion`
-    micro_batch_s: float = 0.0  #: what one of them takes here; 0: not known
-    quick_hash: Hash = "sha256"  #: of those that it has, on its processor
+    micro_batch_s: float = 0.0  #: time per micro-batch on this rank; 0: unknown
+    quick_hash: Hash = "sha256"  #: the fastest hash that it has, on its CPU
     startup_bytes: int = 0  #: size of the start-up recordings that it holds, see `Startup`
     unverified: list[str] = []  #: what could not be checked, so that bit identity is not promised
     notes: list[str] = []  #: what a swap changes without an effect on training, such as a logged mean
@@ -189,39 +195,42 @@ class LaunchSpec(Message):
     argv: list[str]  #: as after `--`, e.g. ["python", "train.py", "--lr", "3e-4"]
     cwd: str
     env: dict[str, str] = {}  #: allow-listed names only; those like *_KEY, *TOKEN*, *SECRET*, *PASS* never
-    withheld: int = 0  #: so many variables look like secrets: they are neither in `env` nor compared
+    withheld: int = 0  #: number of variables that look like secrets: they are neither in `env` nor compared
     local_rank: int = 0
     gpus: list[int] = []  #: device indices on the node; [] on CPU
     python: str = ""  #: sys.version of the interpreter
 
 
 class Specialise(Message):
-    """A parked spare becomes rank `launch.rank` of the job: runs the script against stand-in groups."""
+    """A parked spare becomes rank `launch.rank` of the job: runs the script against fake process groups."""
 
     handover: str
     launch: LaunchSpec
     epoch: int
-    step: int  #: the job's step about now: a script that makes groups late sees a realistic number
+    step: int  #: roughly the job's current step, so a script that makes groups late sees a realistic one
     warmup_steps: int = 3
-    buckets: str = ""  #: the job's DDP bucket layout, replayed by the stand-in
+    buckets: str = ""  #: the job's DDP bucket layout, replayed by the fake process group
 
 
 class Member(Message):
-    """One process of a hand-over. A source whose session is a survivor's stands for a rank whose process has
-    died: that survivor, its deputy, has its state from its own replica and from its memory of the rank."""
+    """One process of a handover.
+
+    A source with a survivor's session represents a dead rank. That survivor, the donor replica, rebuilds the
+    rank's state from its own replica and the rank's buddy state.
+    """
 
     role: str  #: "survivor", "source" or "target"
     rank: int
     node: str
     url: str  #: https URL of the node's agent
     session: str  #: session id of the process
-    mark: str = ""  #: of a rank that a deputy stands for: see `RankStatus.mark`
+    mark: str = ""  #: of a dead rank that a donor replica represents: see `RankStatus.mark`
     state_from: str = ""  #: of a source whose target has the state already: "shadow" or "snapshot"
-    adopts: int = -1  #: of a survivor: the dead rank whose batches it takes on; that one gets no process
+    adopts: int = -1  #: of a survivor: the dead rank whose batches it adopts; that rank gets no process
 
 
 class Startup(Message):
-    """A parked spare receives what a rank's collectives returned at start-up. Both get the same order."""
+    """A parked spare receives what a rank's collectives returned at start-up. Both get this command."""
 
     handover: str
     job: str
@@ -230,28 +239,28 @@ class Startup(Message):
 
 
 class Shadow(Message):
-    """A warm spare begins to follow a rank. Both get the same order."""
+    """A warm spare begins to follow a rank as its hot standby. Both get this command."""
 
     handover: str
     job: str
     members: tuple[Member, Member]  #: source, target
     standby: bool = False  #: see `Following`
-    ttl_s: float = 120.0  #: it is hot by then, or given up
+    ttl_s: float = 120.0  #: it is dropped unless it is hot by then
 
 
 class HandoverOpen(Message):
-    """The chair opens a hand-over. `members` also says which node may meet as which (role, rank)."""
+    """The coordinator opens a handover. `members` also says which node may connect as which (role, rank)."""
 
     handover: str  #: transfer id; never reused, keys are bound to it
     job: str
     epoch_from: int
     epoch_to: int
     members: list[Member]
-    ttl_s: float = 120.0  #: whatever was prepared is dropped by itself after this
+    ttl_s: float = 120.0  #: whatever was prepared is dropped automatically after this
 
 
 class ChairOffer(Message):
-    """Where the new epoch's store listens. The nonce proves that the right server answered."""
+    """Where the new generation's store listens. The nonce proves that the right server answered."""
 
     store_host: str
     store_port: int
@@ -259,7 +268,7 @@ class ChairOffer(Message):
 
 
 class HandoverJoin(Message):
-    """A member joins: meets the chair, builds the next epoch's groups, a source meets its target."""
+    """A member connects to the coordinator and builds the next groups; a source connects to its target."""
 
     handover: str
     job: str
@@ -270,13 +279,13 @@ class HandoverJoin(Message):
     members: list[Member]
     store: ChairOffer
     ttl_s: float = 120.0
-    arm_deadline_s: float = 20.0  #: bounds of the cut, the same for all: see `HandoverCut`
+    arm_deadline_s: float = 20.0  #: deadlines of the cutover, the same for all: see `HandoverCut`
     cut_deadline_s: float = 10.0
     resume_deadline_s: float = 10.0
-    frozen_s: float = 1800.0  #: a source ends so long after it gave its rank away, if nobody releases it
-    standing: bool = False  #: all ranks stand in a spoilt step: that step, or the next, is the boundary
-    back_to: Snapshot | None = None  #: this member's, where all ranks go back to one
-    damage: str = ""  #: spoils the transfer on purpose; agents refuse it unless started to allow it
+    frozen_s: float = 1800.0  #: a source that is not released exits this long after giving up its rank
+    standing: bool = False  #: all ranks are blocked in an aborted step; it or the next is the boundary
+    back_to: Snapshot | None = None  #: this member's snapshot, if all ranks roll back to one
+    damage: str = ""  #: corrupts the transfer on purpose; agents refuse it unless started to allow it
 
 
 class Joined(Message):
@@ -288,22 +297,22 @@ class Joined(Message):
 
 
 class MeetRequest(Message):
-    """One process asks another for a sealed channel: X25519 public key in, public key out.
+    """One process asks another for an encrypted channel: X25519 public key in, public key out.
 
     Goes process -> own agent -> (mutual TLS) -> peer's agent -> peer process. The peer's agent
-    checks that the caller's certificate names the node of `role`/`rank` in the hand-over.
+    checks that the caller's certificate names the node of `role`/`rank` in the handover.
     """
 
     handover: str
     role: str  #: role of the caller
     rank: int  #: rank of the caller
-    purpose: str  #: "star" (member -> chair), "state", "shadow" or "startup" (source -> target)
-    to_session: str  #: session id of the process that is to be met
+    purpose: str  #: "star" (member -> coordinator), "state", "shadow" or "startup" (source -> target)
+    to_session: str  #: session id of the process that is called
     public_key: bytes  #: 32 bytes, X25519
 
 
 class MeetReply(Message):
-    """Where the process that was met listens, and its half of the key agreement."""
+    """Where the called process listens, and its half of the key agreement."""
 
     public_key: bytes
     host: str
@@ -311,29 +320,29 @@ class MeetReply(Message):
 
 
 class HandoverCut(Message):
-    """The chair runs arm -> boundary -> capture -> verify -> commit -> resume. All bounds in seconds."""
+    """The coordinator runs the cutover: arm -> boundary -> capture -> verify -> commit -> resume."""
 
     handover: str
-    lead_steps: int = 3  #: boundary S = the chair's step + this
+    lead_steps: int = 3  #: boundary S = the coordinator's step + this
     arm_deadline_s: float = 20.0  #: all must have armed and reached S by then, else abort
     cut_deadline_s: float = 10.0  #: from the first rank at S to the outcome, else abort
-    resume_deadline_s: float = 10.0  #: from commit to the new epoch's first step, else the old members go on
+    resume_deadline_s: float = 10.0  #: from commit to the first step after it, else the old members continue
 
 
 class CutReport(Message):
-    """How a cut ended. Every duration is measured on one clock (the chair's, or the named process's)."""
+    """How a cutover ended. Each duration is measured on one clock: the coordinator's or a named process's."""
 
     handover: str
     outcome: str  #: "commit", "abort" or "returned" (committed, but the target died before any step)
-    epoch: int  #: the epoch that trains on
+    epoch: int  #: the generation that continues training
     boundary_step: int
-    reason: str = ""  #: why not commit
+    reason: str = ""  #: why it did not commit
     found: list[str] = []  #: what verification found, one line each
     parts_ms: dict[str, float] = {}  #: capture, transport, verify, switch
     cut_ms: float = 0.0
     state_bytes: int = 0
     digests: dict[str, dict[str, str]] = {}  #: rank -> category -> digest, equal at both ends
-    key_ids: dict[str, str] = {}  #: rank -> of the keys that its state was sealed with: `sealed.key_id`
+    key_ids: dict[str, str] = {}  #: rank -> `encrypted.key_id` of the keys that encrypted its state
     owners: dict[str, str] = {}  #: rank -> session id
     t_boundary_unix_s: float = 0.0
     t_resume_unix_s: float = 0.0
