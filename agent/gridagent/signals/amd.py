@@ -1,4 +1,4 @@
-"""What the AMD kernel driver prints of a GPU: RAS errors, resets, hung rings, failed initialisation.
+"""Parse the AMD kernel driver's messages: RAS errors, resets, hung rings, failed initialisation.
 
 Forms as printed by amdgpu (drivers/gpu/drm/amd/amdgpu in the Linux kernel: amdgpu_ras.c, amdgpu_device.c,
 amdgpu_job.c, amdgpu_ras_eeprom.c; amdgpu_ras.h for the number of an event in braces) and in public reports
@@ -39,7 +39,10 @@ _LOST_MEMORY = re.compile(r"\[drm\] VRAM is lost")
 
 
 class AmdEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """`says`: ras, corrected, lost, init_failed, reset, reset_failed, worn, hang, memory_lost."""
+    """An AMD GPU event.
+
+    `says` is its kind: ras, corrected, lost, init_failed, reset, reset_failed, worn, hang, memory_lost.
+    """
 
     says: str
     pci: str = ""  #: "" where the line names none
@@ -47,7 +50,7 @@ class AmdEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def amd_event(message: str) -> AmdEvent | None:
-    """What a kernel message says of an AMD GPU; None for every other message."""
+    """Parse a kernel message about an AMD GPU; return None for any other message."""
     if _RING.match(message):
         return AmdEvent(says="hang")
     if _LOST_MEMORY.match(message):
@@ -60,9 +63,9 @@ def amd_event(message: str) -> AmdEvent | None:
         count = int(match["count"])
         if count == 0:
             return None
-        says = "ras" if match["kind"].startswith(("uncorrectable", "poison")) else "corrected"
-        return AmdEvent(says=says, pci=pci, count=count)
-    for says, pattern in _FORMS:
+        kind = "ras" if match["kind"].startswith(("uncorrectable", "poison")) else "corrected"
+        return AmdEvent(says=kind, pci=pci, count=count)
+    for kind, pattern in _FORMS:
         if pattern.match(rest):
-            return AmdEvent(says=says, pci=pci)
+            return AmdEvent(says=kind, pci=pci)
     return None

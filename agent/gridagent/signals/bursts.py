@@ -1,4 +1,4 @@
-"""Repeats collapse here: one public storm was 800,000 lines of 29 distinct messages."""
+"""Collapse repeated messages: one publicly reported storm had 800,000 lines of 29 distinct messages."""
 
 from collections.abc import Hashable
 
@@ -16,7 +16,7 @@ class Bursts:
         self._seen: dict[Hashable, tuple[float, int]] = {}
 
     def add(self, key: Hashable, t_s: float) -> bool:
-        """Takes one event at time `t_s`. True if it starts a burst."""
+        """Record one event at time `t_s`. Return whether it starts a burst."""
         last_t_s, count = self._seen.pop(key, (t_s, 0))
         if count and t_s - last_t_s > self._gap_s:
             count = 0
@@ -26,5 +26,5 @@ class Bursts:
         return count == 0
 
     def count(self, key: Hashable) -> int:
-        """Events of the key's present (or last) burst."""
+        """Return the number of events in the key's current or last burst."""
         return self._seen.get(key, (0.0, 0))[1]

@@ -1,8 +1,8 @@
-"""What the kernel says of the machine around the GPUs: boots, memory, heat, hung tasks, slots, ports, drives.
+"""Parse kernel messages about the host: boots, memory, heat, hung tasks, slots, ports, drives.
 
 Forms as printed by the Linux kernel (drivers/edac/edac_mc.c, arch/x86 therm_throt.c, kernel/hung_task.c,
 mm/oom_kill.c, drivers/nvme/host, net/sunrpc), by network drivers, Lustre's client and systemd-journald.
-Names of tasks are their users' choice: data, and never what decides by itself.
+Users choose task names, so a name is only data and never decides anything by itself.
 """
 
 import re
@@ -31,14 +31,14 @@ _SLOT = re.compile(
     r"mlx5_core (?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.[0-7])[: ].{0,80}?"
     r"Detected insufficient power on the PCIe slot \((?P<watts>[0-9]{1,4})W\)"
 )
-#: mlx5's health check. Severities are the kernel's: 3 is an error, what is less is worse.
+#: mlx5's health check. Severities are the kernel's: 3 is an error, lower is worse.
 _FIRMWARE = re.compile(
     r"mlx5_core (?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.[0-7])[: ].{0,80}?"
     r"(?:(?P<dead>device's health compromised|Health issue observed, .{1,60}, severity\([0-3]\)"
     r"|synd 0x(?:1|7|8): |health recovery flow aborted|health recovery failed)"
     r"|(?P<back>health recovery succeeded))"
 )
-#: Most drivers of adapters word it alike: "ice 0000:5e:00.0 eth0: NIC Link is Down".
+#: Most NIC drivers use the same wording: "ice 0000:5e:00.0 eth0: NIC Link is Down".
 _PORT = re.compile(
     r"[a-z][a-z0-9_]{1,15} (?P<pci>[0-9a-fA-F]{4,8}:[0-9a-fA-F]{2}:[0-9a-fA-F]{2}\.[0-7])(?: [\w.-]{1,32})?: "
     r"(?:(?:Port: [0-9]{1,3} )?(?:NIC )?Link (?:is )?(?:(?P<down>down)|up|active)\b"
@@ -67,7 +67,7 @@ _FILES = re.compile(
     r"(?:EXT4-fs|XFS|BTRFS|btrfs)(?: \S{1,20})? \((?:device )?(?P<drive>[\w-]{1,40})\)?.{0,200}?"
     r"(?:Remounting filesystem read-only|[Ss]hutting down filesystem|forced readonly)"
 )
-#: One of these is in what `_FILES` fits: it is slow to see that a line tells of a mount only.
+#: Every match of `_FILES` contains one of these; the pattern is slow to reject an ordinary mount message.
 _FILES_WORDS = ("Remounting", "hutting down", "forced readonly")
 _RESET_REQUIRED = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_RESET_REQUIRED")
 _OUT_OF_SYNC = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_FABRIC_STATE_OUT_OF_SYNC")
@@ -75,26 +75,29 @@ _GAP = re.compile(r"/dev/kmsg buffer overrun, some messages lost|(?:imjournal|im
 
 
 class HostEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """`says`: boot, ce, ue, hot, cool, hung, slot_power, nic_dead, nic_back, port_down, port_up, cable, oom,
-    drive_lost, drive_error, files_away, files_back, reset_required, fabric_out_of_sync, panic, lockup,
-    gap."""
+    """A host event.
+
+    `says` is its kind: boot, ce, ue, hot, cool, hung, slot_power, nic_dead, nic_back, port_down, port_up,
+    cable, oom, drive_lost, drive_error, files_away, files_back, reset_required, fabric_out_of_sync, panic,
+    lockup, gap.
+    """
 
     says: str
-    unit: str = ""  #: the DIMM, CPU, task, device, drive or server that is meant
+    unit: str = ""  #: the affected DIMM, CPU, task, device, drive or server
     count: int = 1  #: errors, or watts, or the CPU's own count of events
     mark: str = ""  #: OVERFLOW; Core or Package; cgroup
 
 
 def host_event(message: str) -> HostEvent | None:
-    """What a kernel message says of the machine; None for every other message."""
+    """Parse a kernel message about the host; return None for any other message."""
     if _BOOT.match(message):
         return HostEvent(says="boot")
     if match := _EDAC.match(message):
         return _memory(match)
     if match := _HEAT.match(message):
-        says = "hot" if match["above"] else "cool"
+        kind = "hot" if match["above"] else "cool"
         return HostEvent(
-            says=says, unit=f"CPU{match['cpu']}", count=int(match["total"] or 0), mark=match["scope"]
+            says=kind, unit=f"CPU{match['cpu']}", count=int(match["total"] or 0), mark=match["scope"]
         )
     if match := _HUNG.match(message):
         return HostEvent(says="hung", unit=match["task"], count=int(match["seconds"]))
@@ -112,7 +115,7 @@ def host_event(message: str) -> HostEvent | None:
 
 
 def log_gap(message: str) -> HostEvent | None:
-    """A log keeper's word that records were lost; `message` is one of a process, not of the kernel."""
+    """Parse a log daemon's notice of lost records; `message` comes from a process, not from the kernel."""
     return HostEvent(says="gap") if _GAP.search(message[:300]) else None
 
 
@@ -130,8 +133,8 @@ def _port(message: str) -> HostEvent | None:
     match = _PORT.match(message)
     if match is None:
         return None
-    says = "cable" if match["cable"] else "port_down" if match["down"] else "port_up"
-    return HostEvent(says=says, unit=match["pci"].lower())
+    kind = "cable" if match["cable"] else "port_down" if match["down"] else "port_up"
+    return HostEvent(says=kind, unit=match["pci"].lower())
 
 
 def _server(message: str) -> HostEvent | None:

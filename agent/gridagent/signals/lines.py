@@ -1,11 +1,11 @@
-"""Takes the wrapper off a kernel log line.
+"""Strip the wrapper (time, host, priority) from a kernel log line.
 
 Known wrappers, as printed by dmesg (plain, -r, -T, -x, -d, -e, -H, --time-format iso; with or without the
 caller), by syslog with and without a year and of RFC 5424, by journalctl (short, short-iso, short-precise,
-short-full, short-unix, short-monotonic), and by /dev/kmsg itself; days and months in any language. Each also
-behind what tools put before it: the name of a file or node (grep, pdsh, clush), a number (pagers), the mark
-of a container engine, whose container reads the log. What comes from a process and not from the kernel is
-marked as such: anybody may write to a log, also a line that looks like a driver's.
+short-full, short-unix, short-monotonic), and by /dev/kmsg itself; days and months in any language. Each may
+follow a prefix from another tool: a file or node name (grep, pdsh, clush), a line number (pagers), or the tag
+of a container engine whose container reads the log. Lines from a process rather than the kernel are flagged:
+anybody can write a line to a log that looks like a driver's.
 """
 
 import calendar
@@ -15,7 +15,7 @@ from functools import lru_cache
 import msgspec
 from msgspec import structs
 
-#: The kernel cuts its own lines at about 1 kB; what is longer is read up to here.
+#: The kernel truncates its own lines at about 1 kB; longer lines are read up to this length.
 LINE_CHARS_MAX = 8192
 
 _MONTHS = {
@@ -31,8 +31,8 @@ _ISO = (
     r"(?:[.,](?P<fraction>[0-9]{1,9}))?"
     r"(?P<zone>Z|[+-][0-9]{2}:?[0-9]{2})?"
 )
-#: The short name of a day or month, as the locale has it: "Mar", "Mär", "juil.", "3月". Of names that are not
-#: English the date is not known, and the line is read all the same.
+#: The locale's short name of a day or month: "Mar", "Mär", "juil.", "3月". With a non-English name the date
+#: is unknown, but the line is still parsed.
 _WORD = r"[0-9]{0,2}[^\W0-9_]{1,9}\.?"
 _UPTIME = re.compile(r"\[ *(?P<uptime>[0-9]{1,10}\.[0-9]{1,9})\] ?")
 _CTIME = re.compile(
@@ -47,15 +47,15 @@ _SYSLOG_ISO = re.compile(_ISO + r" (?P<host>\S{1,255}) (?P<program>[^:\[\] ]{1,6
 _SYSLOG = re.compile(
     rf"(?P<month>{_WORD}) (?P<day>[ 0-9][0-9]) (?P<clock>[0-9]{{2}}:[0-9]{{2}}:[0-9]{{2}})"
     r"(?:\.(?P<fraction>[0-9]{1,9}))? "
-    r"(?P<host>\S{1,255}) (?:(?P<facility>[a-z][a-z0-9]{1,9})\.[a-z]{3,7} )?"  # busybox tells who wrote it
+    r"(?P<host>\S{1,255}) (?:(?P<facility>[a-z][a-z0-9]{1,9})\.[a-z]{3,7} )?"  # busybox adds the facility
     r"(?P<program>[^:\[\] ]{1,64})(?:\[[0-9]{1,10}\])?: "
 )
 _FULL = re.compile(rf"{_WORD} (?=[0-9]{{4}}-)(?P<iso>\S{{10}} \S{{8,18}}) (?P<zone>[A-Z]{{3,5}}) ")
 _REPEATED = re.compile(r"message repeated (?P<times>[0-9]{1,7}) times: \[ ?(?P<message>.*)\]\s*$", re.DOTALL)
 
-#: What `dmesg --color` and journalctl put into a line, and what a crash leaves in a file: no text.
+#: Colour codes from `dmesg --color` and journalctl, and the NULs that a crash leaves in a file.
 _COLOUR = re.compile(r"\x1b\[[0-9;]{0,32}[mK]|\0")
-#: dmesg's time since the message before, and its short form of a date; and which thread or processor spoke.
+#: dmesg's time since the previous message, its short date, and the calling thread or CPU.
 _DELTA = re.compile(r"\[(?P<stamp>[^\[\]<>]{1,32}?) {0,3}<[ 0-9.+-]{1,20}>\] ?")
 _SHORT = re.compile(
     rf"\[(?:{_WORD} ?[ 0-9]?[0-9] [0-9]{{2}}:[0-9]{{2}}| {{0,8}}[+-][0-9]{{1,9}}\.[0-9]{{1,9}})\] ?"
@@ -70,9 +70,9 @@ _RFC5424 = re.compile(
     rf"1 {_ISO} (?P<host>\S{{1,255}}) (?P<program>\S{{1,64}}) \S{{1,128}} \S{{1,32}} "
     r"(?:-|(?:\[[^\]]{0,500}\]){1,8})(?: \ufeff?|$)"
 )
-#: What tools put before a line: a name (grep, pdsh), a number (cat -n, srun -l), an engine's mark (docker,
-#: containerd, kubectl), labels (logcli), another time (ts), the blanks and marks of a quotation; only where a
-#: wrapper follows that has a time, so no text can pass for one.
+#: Prefixes from tools: a name (grep, pdsh), a number (cat -n, srun -l), an engine's tag (docker, containerd,
+#: kubectl), labels (logcli), another time (ts), indentation and quote marks. Matched only before a wrapper
+#: with a time, so that ordinary text cannot pass for a prefix.
 _PREFIX = re.compile(
     r"(?:(?P<name>[\w.+@/-]{1,200}):(?:[0-9]{1,9}:)? {0,2}"
     r"| {0,8}[0-9]{1,9}(?:\t|:? {1,2})"
@@ -90,30 +90,29 @@ class KernelLine(msgspec.Struct, frozen=True, kw_only=True):
     """A log line without its wrapper."""
 
     message: str
-    kernel: bool = True  #: False: a process wrote it, whatever it says
+    kernel: bool = True  #: False: a process wrote it, whatever it claims
     host: str = ""
-    program: str = ""  #: who wrote it, where the wrapper tells
+    program: str = ""  #: the program that wrote it, if the wrapper names one
     t_unix_s: float | None = None  #: None where the wrapper has no full date; no zone is read as UTC
     uptime_s: float | None = None
     year_s: float | None = None  #: seconds since New Year, where the wrapper has a date without a year
-    repeats: int = 1  #: how often the message came, where the syslog daemon has folded repeats
+    repeats: int = 1  #: how often the message occurred, if the syslog daemon folded repeats
 
 
 def plain(text: str) -> str:
-    """Text without a terminal's colours and without NULs, which hide what a line begins with."""
+    """Remove terminal colours and NULs, which hide what a line begins with."""
     return _COLOUR.sub("", text) if "\x1b" in text or "\0" in text else text
 
 
 def unwrap(line: str) -> KernelLine:
-    """The message of a log line, and what its wrapper tells. Without a known wrapper all is message."""
+    """Split a log line into message and wrapper fields. Without a known wrapper, all of it is message."""
     line = plain(line[:LINE_CHARS_MAX]).rstrip("\r\n")
     if (prefix := _PREFIX.match(line)) is None:
         return _unwrap(line)
     record, name = _unwrap(line[prefix.end() :]), prefix["name"]
-    of_node = name and not (
-        record.host or "/" in name or name.isdecimal()
-    )  # and no file, nor a line's number
-    return structs.replace(record, host=name) if of_node else record
+    # A prefix may also be a file name or a line number.
+    is_node = name and not (record.host or "/" in name or name.isdecimal())
+    return structs.replace(record, host=name) if is_node else record
 
 
 def _unwrap(line: str) -> KernelLine:
@@ -143,7 +142,7 @@ def _unwrap(line: str) -> KernelLine:
 
 
 def _without_facility(line: str) -> tuple[bool, bool, str]:
-    """Did the kernel write the line, may a syslog wrapper follow, and what follows."""
+    """Return (whether the kernel wrote the line, whether a syslog wrapper may follow, the rest)."""
     if match := _PRIORITY.match(line):
         return int(match["priority"]) >> 3 == 0, True, line[match.end() :]
     if match := _FACILITY.match(line):
@@ -153,7 +152,7 @@ def _without_facility(line: str) -> tuple[bool, bool, str]:
 
 def _syslog(rest: str) -> KernelLine | None:
     full = _FULL.match(rest)
-    if full is not None:  # the zone's name stands before the host: "Sun 2026-02-22 16:24:18 UTC host ..."
+    if full is not None:  # the zone's name precedes the host: "Sun 2026-02-22 16:24:18 UTC host ..."
         zone = "Z" if full["zone"] in ("UTC", "GMT") else ""
         rest = f"{full['iso']}{zone} {rest[full.end() :]}"
     match = _SYSLOG_ISO.match(rest) or _SYSLOG.match(rest) or _UNIX.match(rest) or _RFC5424.match(rest)
@@ -214,7 +213,7 @@ def _unix(year: str, month: int, day: str, clock: str) -> float | None:
     return float(midnight_unix_s + int(clock[:2]) * 3600 + int(clock[3:5]) * 60 + int(clock[6:]))
 
 
-@lru_cache(maxsize=64)  # the lines of a log are of few days
+@lru_cache(maxsize=64)  # a log spans few days
 def _midnight_unix_s(year: str, month: int, day: str) -> int | None:
     try:
         return calendar.timegm((int(year), month, int(day), 0, 0, 0))

@@ -1,9 +1,9 @@
-"""What the NVIDIA kernel driver prints: Xid lines, a GPU that left the bus, failed initialisation.
+"""Parse the NVIDIA kernel driver's messages: Xid lines, a GPU that left the bus, failed initialisation.
 
 Forms as printed by the open kernel modules (github.com/NVIDIA/open-gpu-kernel-modules) and described in
 NVIDIA's Xid documentation (docs.nvidia.com/deploy/xid-errors). The name of a process is chosen by its
-user and printed as it is: it may hold commas, brackets or the beginning of another Xid line. So patterns
-match from the start of the message only, and nothing that decides is looked for inside the name.
+user and printed verbatim: it may hold commas, brackets or the beginning of another Xid line. So patterns
+match from the start of the message only, and no decision depends on text inside the name.
 """
 
 import re
@@ -49,7 +49,7 @@ _INIT_FAILED = re.compile(
 _SILENCED = re.compile(r"NVRM: Rate limiting GSP RPC error prints for GPU at (?P<pci>[0-9A-Fa-f:.PCI]{7,24})")
 _IDENTITY = re.compile(r"NVRM: GPU at (?P<pci>[0-9A-Fa-f:.PCI]{7,24}): (?P<uuid>GPU-[0-9a-f-]{36})\s*$")
 _INTERESTING = ("NVRM: ", "fallen off", "installed in")
-#: Other records may stand between the first and the last line of the form without a number.
+#: Other records may come between the first and last line of a "fallen off the bus" message without an Xid.
 _PENDING_LINES = 64
 _PENDING_MAX = 32
 
@@ -61,23 +61,22 @@ class Xid(msgspec.Struct, frozen=True, kw_only=True, tag="xid"):
     xid: int
     text: str = ""
     pid: int | None = None
-    process: str = ""  #: as its user named it: data, never markup
+    process: str = ""  #: chosen by its user: treat it as data, never as markup
     mig: str = ""  #: GPU instance and compute instance, where the GPU is partitioned
     caused_by: int | None = None  #: an earlier Xid of which this one is only the consequence
     recovery_action: int | None = None  #: of Xid 154: the value of NVML field 230
-    reset_advice: int | None = (
-        None  #: of Xid 94 and 95: 1 reset, 4 drain and reset, 0 neither; None: not told
-    )
+    #: Of Xid 94 and 95: 1 reset, 4 drain and reset, 0 neither; None: not reported.
+    reset_advice: int | None = None
 
     @property
     def unit(self) -> tuple[int, int] | None:
-        """Of a compute exception: the GPC and TPC that it names."""
+        """The GPC and TPC that a compute exception names."""
         match = _UNIT.search(self.text[:400])
         return (int(match[1]), int(match[2])) if match else None
 
 
 class GpuLost(msgspec.Struct, frozen=True, kw_only=True, tag="gpu_lost"):
-    """A GPU has fallen off the bus, told without an Xid number. It means what Xid 79 means."""
+    """A GPU has fallen off the bus, reported without an Xid number. Equivalent to Xid 79."""
 
     pci: str
 
@@ -89,20 +88,20 @@ class InitFailed(msgspec.Struct, frozen=True, kw_only=True, tag="init_failed"):
 
 
 class Silenced(msgspec.Struct, frozen=True, kw_only=True, tag="silenced"):
-    """The driver prints only some of its time-outs of a GPU's system processor from here on."""
+    """From here on the driver rate-limits its messages about timeouts of a GPU's system processor (GSP)."""
 
     pci: str
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True, tag="identity"):
-    """Which GPU sits at an address; printed once, before the GPU's first Xid."""
+    """The UUID of the GPU at an address; printed once, before the GPU's first Xid."""
 
     pci: str
     uuid: str
 
 
 class Unreadable(msgspec.Struct, frozen=True, kw_only=True, tag="unreadable"):
-    """A line begins like an Xid line and cannot be read: cut off, or with a number that none is."""
+    """A line that begins like an Xid line but cannot be parsed: truncated, or with an invalid number."""
 
     pci: str
 
@@ -111,7 +110,7 @@ Event = Xid | GpuLost | InitFailed | Silenced | Identity | Unreadable
 
 
 def canonical_pci(text: str) -> str:
-    """A PCI address as "dddd:bb:dd.f", lower case, function 0 if none is given; "" if it is none."""
+    """Return a PCI address as lower-case "dddd:bb:dd.f", by default with function 0; "" if invalid."""
     match = _PCI.match(text.strip()[:40])
     if match is None:
         return ""
@@ -120,7 +119,7 @@ def canonical_pci(text: str) -> str:
 
 
 def burst_key(event: Event) -> tuple[str, str, int, int, str]:
-    """What makes two events repeats of one. A teardown (45) names another channel each time."""
+    """Return a key that is equal for repeats of an event. Xid 45 (teardown) names a new channel each time."""
     if isinstance(event, Xid):
         text = "" if event.xid == 45 and event.caused_by is None else event.text[:160]
         return ("xid", event.pci, event.xid, event.pid or 0, text)
@@ -141,7 +140,7 @@ _WORDS = (
 
 
 def recovery_value(value: object) -> int | None:
-    """The value of NVML field 230 for a number or for what tools print ("Drain and Reset"); None: unknown."""
+    """Return NVML field 230's value for a number or a tool's text ("Drain and Reset"); None if unknown."""
     text = str(value).strip().lower()[:60]
     if text.isdecimal() and len(text) <= 3:
         return int(text)
@@ -154,21 +153,21 @@ def recovery_value(value: object) -> int | None:
 
 
 class KernelParser:
-    """Reads the kernel log of one node, line by line; remembers only messages that are still unfinished."""
+    """Parses the kernel log of one node, line by line; remembers only unfinished messages."""
 
     def __init__(self) -> None:
         self._lines = 0
         self._pending: deque[tuple[str, int]] = deque(maxlen=_PENDING_MAX)  #: address, number of the line
 
     def feed(self, line: str) -> list[Event]:
-        """Events of one log line in any known wrapper; [] for everything else, whatever it contains."""
+        """Return the events of a log line in any known wrapper; [] for any other line, whatever it holds."""
         if any(word in line for word in _INTERESTING) and (record := unwrap(line)).kernel:
             return self.take(record.message)
         self._lines += 1
         return []
 
     def take(self, message: str) -> list[Event]:
-        """Events of a message whose wrapper is off and that the kernel wrote."""
+        """Return the events of an unwrapped message that the kernel wrote."""
         self._lines += 1
         return [event for part in message.split("\n") if (event := self._message(part)) is not None]
 
@@ -225,7 +224,7 @@ def _reset_advice(text: str) -> int | None:
 
 
 def _process(rest: str) -> tuple[int | None, str, str]:
-    """Splits "pid=P, name=S, text". All parts but the text may be missing."""
+    """Split "pid=P, name=S, text". All parts but the text may be missing."""
     match = _PID.match(rest)
     if match is None:
         return None, "", rest

@@ -1,4 +1,4 @@
-"""NVLink errors in detail: what the texts of Xid 74, of Xid 144 to 150 and of NVSwitch errors (SXid) carry.
+"""Parse the details of NVLink errors: Xid 74, Xid 144 to 150, and NVSwitch errors (SXid).
 
 Forms as in NVIDIA's Xid documentation (docs.nvidia.com/deploy/xid-errors), whose sheet for 144 to 150 gives
 the layout before and since driver branch R575, and as printed by the NVSwitch driver and into the log of the
@@ -23,7 +23,7 @@ _SXID = re.compile(
     r"(?P<sxid>[0-9]{1,6}), (?P<rest>.{0,400})",
     re.DOTALL,
 )
-#: fabricmanager.log; what it says of an SXid the driver says, too, if the kernel's log is at hand.
+#: fabricmanager.log. The driver reports the same SXids, if the kernel log is available.
 _MANAGER = re.compile(
     r"(?:\[[A-Z][a-z]{2} [0-9]{2} [0-9]{4} [0-9:]{8}\] )?\[[A-Z]{4,8}\] (?:\[tid [0-9]{1,10}\] )?"
     r"detected NVSwitch "
@@ -35,14 +35,14 @@ _SEVERITY = re.compile(r"Severity (?P<severity>[0-9]{1,3})\b")
 
 
 class LinkRegisters(msgspec.Struct, frozen=True, kw_only=True):
-    """Of Xid 74: the link, and its registers from the first one on."""
+    """The link and registers, from the first one on, of an Xid 74."""
 
     link: int
     registers: list[int]
 
 
 class LinkFault(msgspec.Struct, frozen=True, kw_only=True):
-    """Of Xid 144 to 150. `link` is None if the whole device is meant (-1) or none is told."""
+    """The details of an Xid 144 to 150. `link` is None for the whole device (-1) or if none is given."""
 
     unit: str
     fatal: bool
@@ -56,7 +56,7 @@ class LinkFault(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def status(self) -> int:
-        """The error status; 0 if it is not told."""
+        """The error status; 0 if it is not given."""
         return self.words[1] if len(self.words) > 1 else 0
 
 
@@ -72,7 +72,7 @@ class SwitchError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def registers(text: str) -> LinkRegisters | None:
-    """The registers in the text of an Xid 74; None if it has none."""
+    """Parse the registers in the text of an Xid 74; return None if it has none."""
     match = _REGISTERS.search(text[:400])
     if match is None:
         return None
@@ -80,7 +80,7 @@ def registers(text: str) -> LinkRegisters | None:
 
 
 def link_fault(text: str) -> LinkFault | None:
-    """Unit, severity, link and words in the text of an Xid 144 to 150; None if it is worded otherwise."""
+    """Parse the text of an Xid 144 to 150; return None if it has another format."""
     match = _FAULT.match(text[:400])
     if match is None:
         return None
@@ -94,7 +94,7 @@ def link_fault(text: str) -> LinkFault | None:
 
 
 def switch_error(message: str) -> SwitchError | None:
-    """What an NVSwitch's driver, or the fabric manager, says of an SXid; None for every other message."""
+    """Parse an SXid message of the NVSwitch driver or the fabric manager; return None for any other."""
     match = _SXID.match(message)
     if match is None:
         return _managed(message)

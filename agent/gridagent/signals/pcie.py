@@ -22,20 +22,20 @@ _BIT = re.compile(r"\[ {0,2}(?P<bit>[0-9]{1,2})\] (?P<name>[\w ]{1,40}?) {0,40}(
 class PcieLine(msgspec.Struct, frozen=True, kw_only=True):
     """One line about a PCIe error.
 
-    `says`: report (a port received an error message), error (what it was), detail, unrecoverable (the
-    device's driver cannot recover), failed, recovered, contained, link_down.
+    `says` is its kind: report (a port received an error message), error (its type), detail, unrecoverable
+    (the device's driver cannot recover), failed, recovered, contained, link_down.
     """
 
     pci: str
     driver: str
     says: str
-    severity: str = ""  #: corrected, nonfatal or fatal; "" where the line does not tell
+    severity: str = ""  #: corrected, nonfatal or fatal; "" if the line gives none
     source: str = ""  #: of a report: the device that sent the message
     error: str = ""  #: of a detail: the name of its bit
 
 
 def pcie_line(message: str) -> PcieLine | None:
-    """What a kernel message says of a PCIe error; None for every other message."""
+    """Parse a kernel message about a PCIe error; return None for any other message."""
     head = _HEAD.match(message)
     if head is None:
         return None
@@ -56,8 +56,8 @@ def _outcome(pci: str, driver: str, rest: str) -> PcieLine | None:
     if rest.lower().startswith("can't recover"):
         return PcieLine(pci=pci, driver=driver, says="unrecoverable")
     if rest.startswith("device recovery "):
-        says = "recovered" if rest.startswith("device recovery successful") else "failed"
-        return PcieLine(pci=pci, driver=driver, says=says)
+        kind = "recovered" if rest.startswith("device recovery successful") else "failed"
+        return PcieLine(pci=pci, driver=driver, says=kind)
     if rest.startswith("DPC: containment event"):
         return PcieLine(pci=pci, driver=driver, says="contained", severity="fatal")
     if rest.startswith("pciehp: Slot(") and "Link Down" in rest[:80]:
