@@ -28,7 +28,7 @@ _ADAPTERS = {
 
 
 def enable() -> None:
-    """Serve the `transformers.Trainer`, Lightning or torchtitan trainer of this script. Idempotent.
+    """Give this script's `transformers.Trainer`, Lightning or torchtitan trainer a session. Idempotent.
 
     Call it before the process group is made. Without an agent it changes nothing.
     """

@@ -1,4 +1,4 @@
-"""Loops on Accelerate: the session finds what was prepared, serves the loader, and ends steps by itself."""
+"""Accelerate adapter: the session finds the prepared objects, wraps the loader, and ends steps itself."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -23,7 +23,7 @@ class AccelerateSession(Session):
     the optimizer has stepped.
 
     Args:
-        accelerator: the script's.
+        accelerator: the script's `Accelerator`.
         loader: the prepared training loader; by default the first that was prepared.
         objects: further state, as for `Session`.
     """
@@ -67,7 +67,7 @@ class AccelerateSession(Session):
     def batches(self, loader: Any) -> Iterator[Any]:
         final = None
         for batch in super().batches(loader):
-            # A step's batches may come a second time, and only the last of them ends the epoch.
+            # A step's batches may be repeated, and only the last of them ends the epoch.
             if loader is self._loader and hasattr(loader, "end_of_dataloader"):
                 final = self.state.loaders["loader"].last if loader.end_of_dataloader else final
                 loader.end_of_dataloader = batch is final
@@ -97,8 +97,8 @@ def _unsupported(accelerator: Any) -> str:
 
 
 def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
-    """Return what the accelerator knows, by the names for `Session`."""
-    # It keeps the modules inside DistributedDataParallel.
+    """Return the accelerator's prepared objects, named as `Session` expects."""
+    # The accelerator holds the inner modules, not their DistributedDataParallel wrappers.
     replicas = RankState({str(i): model for i, model in enumerate(accelerator._models)}).replicas
     wrapped = {id(replica.module): replica for replica in replicas}
     kinds = {
@@ -117,7 +117,7 @@ def _prepared(accelerator: Any, loader: Any) -> dict[str, Any]:
 
 
 class _Accumulation:
-    """Where the accelerator is in accumulating gradients."""
+    """The accelerator's position in gradient accumulation."""
 
     def __init__(self, accelerator: Any) -> None:
         self._accelerator = accelerator

@@ -1,7 +1,7 @@
-"""Lightning's `Trainer.fit`, under both of its package names.
+"""Adapter for Lightning's `Trainer.fit`, under both of its package names.
 
 A step ends just before the callbacks' `on_train_batch_end`; logging, validation and checkpoints lie between
-two steps. Lightning keeps its position in attributes, so its loop goes on wherever they are set to.
+two steps. Lightning keeps its position in attributes, so setting them moves its loop.
 """
 
 import contextlib
@@ -33,7 +33,7 @@ _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
 def install(package: ModuleType) -> None:
-    """Serve the first `Trainer.fit()` of this process."""
+    """Give the first `Trainer.fit()` of this process a session."""
     hooks = importlib.import_module(f"{package.__name__}.trainer.call")
     needs = [(package.Trainer, "_run_stage"), (hooks, "_call_setup_hook _call_callback_hooks")]
     if why := untested(package.__name__.partition(".")[0], needs=needs):
@@ -46,7 +46,7 @@ def install(package: ModuleType) -> None:
 
 
 class _Adapter:
-    """What happens before there is a session, and outside the served run."""
+    """Handles Lightning's hooks before there is a session, and outside the session's run."""
 
     def __init__(self, package: ModuleType, hooks: ModuleType) -> None:
         self.package, self.hooks = package, hooks
@@ -101,8 +101,8 @@ class _Adapter:
         if getattr(strategy, "_start_method", "popen") != "popen":
             return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"
         if any(
-            isinstance(one, callbacks.LearningRateFinder | callbacks.BatchSizeFinder)
-            for one in trainer.callbacks
+            isinstance(callback, callbacks.LearningRateFinder | callbacks.BatchSizeFinder)
+            for callback in trainer.callbacks
         ):
             return "the tuner starts the training several times"
         signature = importlib.import_module(f"{self.package.__name__}.utilities.signature_utils")
@@ -114,7 +114,7 @@ class _Adapter:
 
 
 class _Step:
-    """What follows a step needs of it."""
+    """The values of a step that the code after it needs."""
 
     def __init__(self) -> None:
         self.output: Any = None
@@ -129,7 +129,7 @@ class _FitRun(Run):
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._stepped = False
-        self._redone_unix_s = (0.0, 0.0)  #: what was saved in this span of time is saved again
+        self._redone_unix_s = (0.0, 0.0)  #: checkpoints from this time span are saved again
         self._wrapped: list[tuple[Any, str, Any]] = []
         model = trainer.strategy.model
         kinds = {
@@ -204,7 +204,7 @@ class _FitRun(Run):
         wrap(self._adapter.package.callbacks.ModelCheckpoint, "file_exists", self._file_exists)
 
     def unwrap(self) -> None:
-        """Give the trainer back as it was."""
+        """Restore the trainer's original methods."""
         self._loader.detach()
         for owner, name, before in self._wrapped:
             vars(owner).pop(name)
@@ -214,13 +214,13 @@ class _FitRun(Run):
     # The loop.
 
     def _opened(self) -> None:
-        """Lightning begins to read its loader, for the first time or for a new epoch."""
+        """Open a feed when Lightning starts reading its loader, at first or for a new epoch."""
         if self._feed is not None:
             self.session.feeds.close(self._feed)
         self._feed = self.session.feeds.open(self._loader)
 
     def _advance(self, advance: Callable[[Any], None], _fetcher: Any) -> None:
-        """Do one batch and what follows it, or what follows the step that this process was restored to."""
+        """Run one batch and what follows it, or what follows the step that this process was restored to."""
         module, finished = self._trainer.lightning_module, False
         forward = vars(module).get("forward")
         self.unmute()
@@ -245,7 +245,7 @@ class _FitRun(Run):
         return self.session.attempts.next(self._feed)
 
     def _after_restore(self) -> None:
-        """Do what `advance` does behind the end of a step."""
+        """Run the part of `advance` that follows the end of a step."""
         trainer, loop, hooks = self._trainer, self._loop, self._adapter.hooks
         self._redone_unix_s = (self._step.began_unix_s, time.time())
         (batch, *_), _ = self._loader.last
@@ -269,7 +269,7 @@ class _FitRun(Run):
         if not self._trainer.lightning_module.automatic_optimization:
             self._step.output = output
         if self.session.attention and self._trainer.is_global_zero:
-            for logger in self._trainer.loggers:  # a process that leaves takes its buffers with it
+            for logger in self._trainer.loggers:  # buffered metrics are lost if the process exits
                 logger.save()
                 if flush := getattr(getattr(logger, "_experiment", None), "flush", None):
                     flush()
@@ -285,7 +285,7 @@ class _FitRun(Run):
     def _optimizer_step(
         self, optimizer: Any, step: Callable[..., Any], closure: Any = None, **kwargs: Any
     ) -> Any:
-        """Lightning computes the gradients in the optimizer's closure. They must be complete at the vote."""
+        """Step the optimizer. Lightning computes gradients in its closure, so the vote must follow that."""
 
         def evaluate() -> Any:
             loss = closure() if closure else None
@@ -330,7 +330,7 @@ class _FitRun(Run):
             self.session.saved(filepath)
 
     def _file_exists(self, exists: Callable[..., bool], callback: Any, filepath: Any, trainer: Any) -> bool:
-        """A checkpoint that is saved a second time keeps its name, and gets no "-v1"."""
+        """Check for a checkpoint file, such that one that is saved again keeps its name, without "-v1"."""
         since_s, until_s = self._redone_unix_s
         saved_since = os.path.exists(filepath) and since_s <= os.path.getmtime(filepath) <= until_s
         return exists(callback, f"{filepath}.absent" if saved_since else filepath, trainer)
@@ -351,7 +351,7 @@ class _FitRun(Run):
 
 
 def _continue_csv(logger: Any) -> None:
-    """Open the logger's writer without deleting the metrics so far, as it would."""
+    """Open the logger's writer without deleting the existing metrics, as it normally would."""
     writer = importlib.import_module(type(logger).experiment.fget.__module__).ExperimentWriter
     continuing = type("ExperimentWriter", (writer,), {"_check_log_dir_exists": lambda _: None})
     experiment = logger._experiment = continuing(log_dir=logger.log_dir)
@@ -361,7 +361,7 @@ def _continue_csv(logger: Any) -> None:
 
 
 class _Batches:
-    """Stands in for the data fetcher in `advance`, so that an aborted step gets its batches again."""
+    """Replaces the data fetcher in `advance`, so that an aborted step gets its batches again."""
 
     def __init__(self, take: Callable[[], Any]) -> None:
         self._take = take
@@ -395,7 +395,7 @@ class _Validation:
         self._loop._seen_batches_per_dataloader.update(state["seen"])
 
     def set_up(self) -> None:
-        """Make the validation loaders if the other ranks have theirs: that takes collectives."""
+        """Create the validation loaders if the other ranks have theirs: that takes collectives."""
         if self._set_up and self._loop._combined_loader is None:
             self._trainer.validating = True
             self._loop.setup_data()

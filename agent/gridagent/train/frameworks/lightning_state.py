@@ -19,7 +19,7 @@ _VALUES = ("cumulated_batch_size", "_forward_cache", "_computed", "has_reset", "
 class Fetcher(ReplayedLoader):
     """The fit loop's fetcher. Its items are (what the fetcher gave, whether that was the epoch's last).
 
-    `opened` is called in the place of Lightning's `iter(fetcher)`, and must lead to `begin`.
+    `opened` is called instead of Lightning's `iter(fetcher)`, and must lead to `begin`.
     """
 
     def __init__(self, fit_loop: Any, opened: Callable[[], None]) -> None:
@@ -37,11 +37,11 @@ class Fetcher(ReplayedLoader):
 
     @property
     def fetcher(self) -> Any:
-        """Lightning makes a new one whenever it reloads the loaders."""
+        """The current fetcher: Lightning makes a new one whenever it reloads the loaders."""
         return self._loop._data_fetcher
 
     def detach(self) -> None:
-        """Leave the fetcher to Lightning again."""
+        """Return control of the fetcher to Lightning."""
         self._attached = False
 
     def roots(self) -> list[Any]:
@@ -73,7 +73,7 @@ class Fetcher(ReplayedLoader):
 
 
 class Results:
-    """What the training loop has been given by `self.log`, with the running means of the epoch."""
+    """The training loop's `self.log` results, with the running means of the epoch."""
 
     def __init__(self, package: str, trainer: Any) -> None:
         self._kinds = importlib.import_module(f"{package}.trainer.connectors.logger_connector.result")

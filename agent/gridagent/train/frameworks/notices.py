@@ -1,4 +1,4 @@
-"""The one line that says whether a script is served, and the check of a framework's version."""
+"""Print whether a script supports handover, and check a framework's version."""
 
 import sys
 from collections.abc import Iterable
@@ -18,7 +18,7 @@ TESTED = {
 
 
 class Notices:
-    """One for a process."""
+    """Prints the notice of a process, and records that it was given."""
 
     def __init__(self) -> None:
         self.given = False
@@ -29,7 +29,7 @@ class Notices:
         say(text)
 
     def not_served(self, why: str) -> None:
-        """Warn that the script runs as it would without us."""
+        """Warn that the script runs without handover."""
         self.say(f"WARNING: training goes on without handover: {why}")
 
 
@@ -39,7 +39,7 @@ def version_of(package: str) -> str:
 
 
 def untested(*packages: str, needs: Iterable[tuple[Any, str]] = ()) -> str:
-    """Return why an adapter must keep out; "" if it may. `needs`: objects and their private names."""
+    """Return why an adapter must stay disabled, or "". `needs`: objects and private names they must have."""
     for package in packages:
         version = version_of(package)
         if not any(f"{version}.".startswith(f"{tested}.") for tested in TESTED[package]):

@@ -1,7 +1,7 @@
 """Move the attributes of objects that have no `state_dict`: callbacks, trainers, progress counters.
 
-An attribute moves once it differs from what it was at start-up. What never changes stays as the new process
-has made it, since it may belong to the place: a process id, a device, an open file.
+An attribute moves once it differs from its value at start-up. An unchanged one keeps the new process's value,
+since it may be specific to that process: a process id, a device, an open file.
 """
 
 import random
@@ -30,12 +30,12 @@ _ABSENT = object()
 
 
 def is_scripts(kind: type) -> bool:
-    """Is this class defined by the script, and not by an installed library?"""
+    """Return whether the script, rather than an installed library, defines this class."""
     return kind.__module__ in sys.modules and is_scripts_module(sys.modules[kind.__module__])
 
 
 def is_scripts_module(module: ModuleType) -> bool:
-    """Is this module part of the script, and not of an installed library?"""
+    """Return whether this module is part of the script rather than of an installed library."""
     return _is_scripts_file(module.__name__, vars(module).get("__file__"))
 
 
@@ -88,7 +88,7 @@ class ObjectState:
 
     Args:
         objects: by names that are equal on all ranks.
-        known: ids of objects that move by themselves, and so are not followed.
+        known: ids of objects that are transferred separately, and so are not followed.
         skip: names of attributes that never move.
         always: names of attributes that move even if they have not changed.
         deferred: `load_state_dict` only keeps the state, until `apply`.
@@ -129,7 +129,7 @@ class ObjectState:
             self.apply()
 
     def apply(self) -> None:
-        """Set what was loaded, and put everything else back to what it was at start-up."""
+        """Apply the loaded state, and reset all other attributes to their values at start-up."""
         state, self._pending, self.deferred = self._pending, None, False
         if state is None:
             return
@@ -146,7 +146,7 @@ class ObjectState:
         return list(self._objects.values())
 
     def covered(self) -> Iterator[tuple[str, str]]:
-        """Yield (object, attribute) of all that moves if it changes."""
+        """Yield (object, attribute) for everything that moves if it changes."""
         for name, key, value in self._attributes():
             if self._packs((name, key), value):
                 yield name, key
@@ -160,11 +160,11 @@ class ObjectState:
                 yield name, key
 
     def is_scripts(self, name: str) -> bool:
-        """Is the object of this name of one of the script's classes?"""
+        """Return whether the named object is an instance of one of the script's classes."""
         return any(map(is_scripts, type(self._objects[name]).__mro__))
 
     def everything(self) -> Iterator[tuple[str, str, Any]]:
-        """Yield (object, attribute, value) of all that does not move by itself."""
+        """Yield (object, attribute, value) for everything that is not transferred separately."""
         for name in self._objects:
             for key, value in list(self._variables(name).items()):
                 if key not in self._skip and id(value) not in self.known:
@@ -183,7 +183,7 @@ class ObjectState:
             return _First(value, length, None)
         try:
             return _First(value, length, Kept.of("", _read(value)))
-        except Exception:  # it cannot move; also whatever its own state_dict raises
+        except Exception:  # it cannot move, or its own state_dict raised
             return _First(value, -1, None)
 
     def _moves(self, place: tuple[str, str], value: Any) -> bool:

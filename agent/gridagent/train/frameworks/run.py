@@ -38,12 +38,12 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     def call(*args: Any, **kwargs: Any) -> Any:
         return wrapper(original, *args, **kwargs)
 
-    call.__module__ = __name__  # by which a plan knows that it is not the script's
+    call.__module__ = __name__  # so that a plan does not take it for the script's
     setattr(owner, name, call)
 
 
 def keep_out(trainer_class: type, method: str, why: str) -> None:
-    """Leave a framework as it is, but for a warning when its training begins."""
+    """Leave a framework unchanged, except for a warning when its training begins."""
 
     def warn(train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         NOTICES.not_served(why)
@@ -53,7 +53,7 @@ def keep_out(trainer_class: type, method: str, why: str) -> None:
 
 
 def is_warming() -> bool:
-    """Does this process run the script without holding a rank?"""
+    """Return whether this process runs the script without holding a rank."""
     session = CONTEXT.session
     return not session.is_owner if session else CONTEXT.registry.standin is not None
 
@@ -97,7 +97,7 @@ class Run:
             module_internals: attributes that the framework keeps on modules, and that need not move.
         """
         Run.count += 1
-        self.muted = False  #: the process does not repeat effects that the rank has had already
+        self.muted = False  #: suppress side effects that the rank has already had
         self._callbacks = callbacks
         known = {id(part) for part in (*model.modules(), *model.parameters(), *model.buffers())}
         callbacks.known |= known.union(id(value) for value in objects.values() if value is not None)
@@ -134,14 +134,14 @@ class Run:
             NOTICES.say(f"serving {package} {version_of(package)} on {dist.get_backend()}: {place} can move")
 
     def keeps_state(self, module: nn.Module) -> bool:
-        """Might this module keep lists or tensors beside its parameters and buffers?"""
+        """Return whether this module might keep lists or tensors besides its parameters and buffers."""
         return any(map(is_scripts, type(module).__mro__))
 
     def start_callbacks(self) -> None:
         """In a new process: call the hooks with which a run begins, which were held back."""
 
     def unmute(self) -> None:
-        """Let effects through from here on."""
+        """Stop suppressing side effects."""
         if self.muted and self.session.is_owner:
             self.muted = False
             OUTPUTS.release()
@@ -156,7 +156,7 @@ class Run:
             raise Restart
 
     def was_restored(self) -> bool:
-        """Return, once, whether the state is that of another boundary: what follows a step is due."""
+        """Return, once, whether the state was replaced, so that the code after a step must run."""
         restored, self._takeovers = self.session.takeovers != self._takeovers, self.session.takeovers
         return restored
 
@@ -165,7 +165,7 @@ class Run:
         try:
             with _alone():
                 self.start_callbacks()
-        except Exception:  # the rank is this process's by now
+        except Exception:  # this process already holds the rank
             _log.exception("a callback failed to start on rank %s; training goes on", self.session.rank)
         self._callbacks.apply()
         self._globals.apply()
@@ -176,7 +176,7 @@ class Run:
 
 @contextlib.contextmanager
 def _alone() -> Iterator[None]:
-    """Within, collectives are answered locally: the other ranks have made them long ago."""
+    """Temporarily answer collectives locally: the other ranks completed them long ago."""
     registry = CONTEXT.registry
     real = {group: group.inner for group in registry.groups()}
     registry.standin = FakeGroup

@@ -1,4 +1,4 @@
-"""torchtitan's `Trainer`.
+"""Adapter for torchtitan's `Trainer`.
 
 A step ends just after the schedulers' step; logging, saving and validation lie between two steps.
 `python -m torchtitan.train` defines the trainer's class in `__main__`, where no import hook sees it. So the
@@ -28,12 +28,12 @@ from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
 
 _log = logging.getLogger("gridagent.train")
-#: Of the metrics processor: they measure this process, or belong to it.
+#: Attributes of the metrics processor that measure this process or belong to it.
 _LOCAL = ("ntokens_since_last_log", "data_loading_times", "time_last_log", "logger", "device_memory_monitor")
 
 
 def install(_package: ModuleType) -> None:
-    """Serve the first `Trainer.train()` of this process."""
+    """Give the first `Trainer.train()` of this process a session."""
     if why := untested("torchtitan"):
         NOTICES.not_served(why)
         return
@@ -53,7 +53,7 @@ def install(_package: ModuleType) -> None:
 
 
 def _load(load: Callable[..., bool], checkpointer: Any, *args: Any, **kwargs: Any) -> bool:
-    """A spare loads nothing: it gets the rank's state, and the folder may be half written just now."""
+    """Load a checkpoint, except on a spare: it gets the rank's state, and the folder may be half written."""
     loaded = not is_warming() and load(checkpointer, *args, **kwargs)
     trainer = checkpointer.states.get("train_state")
     if why := unservable() or _unsupported(trainer):
@@ -157,8 +157,8 @@ class _TitanRun(Run):
         parts = trainer.model_parts
         model = parts[0] if len(parts) == 1 else nn.ModuleList(parts)
         objects = {
-            **{f"optimizer{index or ''}": one for index, one in enumerate(trainer.optimizers)},
-            **{f"scheduler{index or ''}": one for index, one in enumerate(trainer.lr_schedulers)},
+            **{f"optimizer{index or ''}": optimizer for index, optimizer in enumerate(trainer.optimizers)},
+            **{f"scheduler{index or ''}": scheduler for index, scheduler in enumerate(trainer.lr_schedulers)},
             "loader": self._loader,
             "counters": trainer,
             "log_line": self._line,
@@ -166,7 +166,7 @@ class _TitanRun(Run):
         others = {"trainer": trainer, "metrics": trainer.metrics_processor}
         if trainer.job_config.validation.enable:
             others["validator"] = trainer.validator
-            # Each validation goes on with the tokens that the one before has left.
+            # Each validation continues with the tokens that the previous one left.
             loader = getattr(trainer.validator, "validation_dataloader", None)
             if hasattr(dataset := getattr(loader, "dataset", None), "__dict__"):
                 others["validation_data"] = dataset
@@ -271,7 +271,7 @@ class _TitanRun(Run):
         self._flush()
 
     def _flush(self) -> None:
-        """TensorBoard keeps events for two minutes, and a process that leaves does not close it."""
+        """Flush TensorBoard: it buffers events for two minutes, and a departing process does not close it."""
         for tracker in getattr(self._trainer.metrics_processor.logger, "_loggers", ()):
             if hasattr(tracker, "writer"):
                 tracker.writer.flush()
@@ -291,7 +291,7 @@ class _TitanRun(Run):
         self._flush()
 
     def _between(self, call: Callable[..., None], *args: Any, **kwargs: Any) -> bool:
-        """Run what follows a step, if it is due in this process. Returns whether it ran to its end."""
+        """Run what follows a step, if it is due in this process. Return whether it ran to its end."""
         if is_warming() or self.session.takeovers != self._takeovers:
             return False
         try:
@@ -333,7 +333,7 @@ class _TitanRun(Run):
         rng, build = Rng.read({}), metrics.logger.build
         try:
             metrics.logger = build()
-        except Exception:  # the rank is this process's by now
+        except Exception:  # this process already holds the rank
             _log.exception("a tracker failed to start on rank %s; training goes on", self.session.rank)
             metrics.logger = importlib.import_module("torchtitan.components.metrics").BaseLogger()
         rng.put_back()
@@ -341,7 +341,7 @@ class _TitanRun(Run):
 
 @contextlib.contextmanager
 def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Set an object's method for the time of the block."""
+    """Replace an object's method for the duration of the block."""
     own = vars(owner).get(name)
     setattr(owner, name, value)
     try:

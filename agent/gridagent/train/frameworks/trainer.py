@@ -1,4 +1,4 @@
-"""`transformers.Trainer`.
+"""Adapter for `transformers.Trainer`.
 
 A step ends just before the callbacks' `on_step_end`; logging, evaluation and saving lie between two steps.
 The position in an epoch is a local variable of `_run_epoch`. So after a take-over or an aborted step that
@@ -25,7 +25,7 @@ _PRIVATE = (
     "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"
     " _get_learning_rate _load_rng_state get_resumed_dataloader get_batch_samples"
 )
-#: Of a trainer: what is data, or moves in another way.
+#: Trainer attributes that are data, or move in another way.
 _NOT_MOVED = (
     *("train_dataset", "eval_dataset", "data_collator", "processing_class", "args", "state", "control"),
     *("optimizer", "_created_lr_scheduler", "_eval_dataloaders"),
@@ -36,7 +36,7 @@ _TRACKERS = "transformers.integrations"
 
 
 def install(module: ModuleType) -> None:
-    """Serve the first `Trainer.train()` of this process."""
+    """Give the first `Trainer.train()` of this process a session."""
     why = untested("transformers", "accelerate", needs=[(module.Trainer, _PRIVATE)])
     if why:
         keep_out(module.Trainer, "train", why)
@@ -46,7 +46,7 @@ def install(module: ModuleType) -> None:
 
 
 def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
-    """Without callbacks a spare does not log, evaluate or save either: they decide when."""
+    """Call the callbacks, except on a spare. They also trigger logging, evaluation and saving."""
     return args[2] if is_warming() else call(handler, event, *args, **kwargs)
 
 
@@ -79,7 +79,7 @@ class _Loader(PreparedLoader):
         self._whole, self._shorten, self._left_out = loader, shorten, 0
 
     def leave_out(self, batches: int) -> None:
-        """Let the next iteration begin so many batches into the epoch."""
+        """Make the next iteration begin `batches` batches into the epoch."""
         if batches != self._left_out:
             self.close()
             self.wrapped = self._shorten(self._whole, batches) if batches else self._whole
@@ -141,7 +141,7 @@ class _TrainerRun(Run):
         self._feed: Feed | None = None
         self._attempt = contextlib.ExitStack()
         self._loss: Any = 0.0
-        self._logged = 0  #: entries of the history as the running step began
+        self._logged = 0  #: length of the history at the start of the running step
         self._in_step = self._reentered = self._stops = False
         optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
         counters = {"state": trainer.state, "position": self._position}
@@ -254,7 +254,7 @@ class _TrainerRun(Run):
                 del trainer.state.log_history[self._logged :]
 
     def _after_restore(self, arguments: dict[str, Any]) -> int:
-        """Do what follows a step's end. Returns the update step at which the loop goes on."""
+        """Run what follows a step's end. Return the update step at which the loop continues."""
         trainer, position = self._trainer, self._position
         self._event("on_step_end")
         names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
@@ -309,7 +309,7 @@ class _TrainerRun(Run):
     def _log_save_evaluate(
         self, call: Callable[..., None], loss: Tensor, grad_norm: Any, *args: Any, **kwargs: Any
     ) -> None:
-        """A loop that was entered again has forgotten the last step's gradient norm and learning rate."""
+        """Log, save and evaluate with the last gradient norm and learning rate, which re-entry loses."""
         if kwargs.get("learning_rate") is None:
             kwargs["learning_rate"] = self._position.learning_rate
         call(loss, self._step.grad_norm if grad_norm is None else grad_norm, *args, **kwargs)
@@ -346,7 +346,9 @@ class _TrainerRun(Run):
             return call(event, *args, **kwargs)
         handler = self._trainer.callback_handler
         everyone = handler.callbacks
-        handler.callbacks = [one for one in everyone if not type(one).__module__.startswith(_TRACKERS)]
+        handler.callbacks = [
+            callback for callback in everyone if not type(callback).__module__.startswith(_TRACKERS)
+        ]
         try:
             return call(event, *args, **kwargs)
         finally:
@@ -377,7 +379,7 @@ class _Control:
 
 
 def _only_reports(callback: Any) -> bool:
-    """Is it one of Trainer's own, which start afresh in a new process?"""
+    """Return whether it is one of Trainer's reporting callbacks, which start afresh in a new process."""
     own = type(callback).__name__ in ("ProgressCallback", "PrinterCallback", "NotebookProgressCallback")
     return own or type(callback).__module__.startswith(_TRACKERS)
 

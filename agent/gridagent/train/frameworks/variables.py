@@ -1,7 +1,7 @@
 """State that a framework script keeps outside its objects: globals, class attributes and closures.
 
-What is small moves like a callback's attribute. The rest is data or a cache of it, which would be sent along
-in every step, so it is only watched: a change makes the plan "unverified".
+Small values move like a callback's attributes. The rest is data or a cache of it, too large to send in every
+step, so it is only watched: a change makes the plan "unverified".
 """
 
 import functools
@@ -195,7 +195,7 @@ class Unmoved:
         self._first: dict[str, ValueDigest] | None = None
 
     def note(self) -> None:
-        """Take the present values for those that a new process would have."""
+        """Record the current values as those that a new process would have."""
         self._first = self._now(everything=True)
 
     def changed(self) -> list[str]:
@@ -220,7 +220,7 @@ class Unmoved:
 
 
 def is_a(value: Any, kinds: type | tuple[type, ...]) -> bool:
-    """As `isinstance`, which would run the code of proxies and lazy modules."""
+    """Check the type like `isinstance`, but without running the code of proxies and lazy modules."""
     return issubclass(type(value), kinds)
 
 
@@ -242,7 +242,7 @@ def _is_record(value: Any) -> bool:
 
 
 def _is_small(value: Any, parts_max: int) -> bool:
-    """Is it a number, a flat list of any length, or a few of those and of small tensors?"""
+    """Return whether it is a number, a flat list of any length, or a few of those and of small tensors."""
     if type(value) in PLAIN:
         return True
     if is_a(value, _CODE):
@@ -268,7 +268,7 @@ def _is_small(value: Any, parts_max: int) -> bool:
 
 
 def _may_hold_state(value: Any) -> bool:
-    """Not a library's tokenizer, tracker or file: those keep caches and counters of their own."""
+    """Return whether to watch it. A library's tokenizer, tracker or file has its own caches and counters."""
     if type(value) in PLAIN or is_a(value, (*_CODE, Dataset)):
         return False
     kinds = (*_CONTAINERS, Tensor, nn.Module, torch.Generator, torch.optim.Optimizer, random.Random)
