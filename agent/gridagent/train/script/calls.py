@@ -133,7 +133,7 @@ class Calls(Expressions):
             )
 
     def _finish(self, reached: bool) -> Value:
-        """Merge the ways out of the function at hand, and return its result."""
+        """Merge the exits of the current function, and return its result."""
         memory, call = self.memory, self._calls[-1]
         memory.store = memory.merged([self._after(reached), *call.returns]) or memory.store
         return call.result or CLEAN

@@ -17,7 +17,7 @@ class Severity(enum.Enum):
 
 
 class Variable(NamedTuple):
-    """A place whose value is another one than at the first boundary."""
+    """A place whose value has changed since the first boundary."""
 
     place: Place
     value: Any
@@ -46,10 +46,10 @@ def judge(variable: Variable, flows: Flows, step: int) -> tuple[Severity, str]:
     if variable.weights and kept and worst < Reach.TRAINING and not (loop and loop.data):
         severity, consequence = Severity.DIFFERS, "It holds weights, which would be lost"
     elif severity is Severity.FATAL and not kept and not isinstance(value, int):
-        # The last loss, say: wrong for one step only, in which it rarely decides anything.
+        # E.g. the last loss: wrong for one step only, in which it rarely decides anything.
         severity, consequence = Severity.UNVERIFIED, f"It decides a branch at {reach[worst]}"
     elif severity is Severity.FATAL and type(value) is list and not loop:
-        # What is still to do, say, which a new process may work off by `session.step`.
+        # E.g. a list of pending work, which a new process may process by `session.step`.
         severity, consequence = Severity.UNVERIFIED, f"It decides a branch at {reach[worst]}"
     elif place in flows.doubtful and worst:
         severity, consequence = Severity.UNVERIFIED, "It reads through the session but keeps more state"

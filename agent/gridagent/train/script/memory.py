@@ -1,4 +1,4 @@
-"""The analysis's picture of the script's variables and objects as it follows the code."""
+"""The analysis's model of the script's variables and objects as it follows the code."""
 
 import builtins
 import inspect
@@ -23,7 +23,7 @@ from gridagent.train.script.values import (
     part_of,
 )
 
-#: What has been written since the boundary. None: the code at hand is not reached.
+#: What has been written since the boundary. None: the current code is unreachable.
 Store = dict[Hashable, Value]
 #: Key of the loop counters that decide at which step the code between two inner loops runs.
 _PHASE = "phase"
@@ -36,7 +36,7 @@ class Memory:
         self.registered = registered
         self.flows = Flows()
         self.store: Store = {}
-        self.control = NONE  #: what decides whether the code at hand runs
+        self.control = NONE  #: what decides whether the current code runs
         self.position = ("", 0)  #: file and line
         self.recording = True
         self._initial: Store = {}
@@ -49,7 +49,7 @@ class Memory:
 
     @property
     def timing(self) -> Sources:
-        """Return all that decides whether, or at which step, the code at hand runs."""
+        """Return all that decides whether, or at which step, the current code runs."""
         return self.control | self.store.get(_PHASE, CLEAN).sources
 
     def set_phase(self, sources: Sources) -> None:
@@ -137,10 +137,10 @@ class Memory:
         result = dict(reached[0])
         for other in reached[1:]:
             for key in result.keys() | other.keys():
-                one, two = result.get(key), other.get(key)
-                if one is not two:
-                    initial = self._initial.get(key) or one or two or CLEAN
-                    result[key] = either(one or initial, two or initial)
+                ours, theirs = result.get(key), other.get(key)
+                if ours is not theirs:
+                    initial = self._initial.get(key) or ours or theirs or CLEAN
+                    result[key] = either(ours or initial, theirs or initial)
         return result
 
     def _variable(self, scope: Scope, name: str) -> Value:

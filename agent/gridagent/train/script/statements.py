@@ -1,8 +1,8 @@
-"""Follow the script from a step boundary onwards, as a process would run it that took over there.
+"""Follow the script from a step boundary onwards, as a process that took over there would run it.
 
 Each variable starts out depending on its own value at the boundary. The result says which of these values
 can reach training, a collective or the end of a loop before they are overwritten. Both sides of every
-branch are followed, and loops until nothing new comes of them.
+branch are followed, and loops until they reach a fixed point.
 """
 
 import ast

@@ -102,7 +102,7 @@ class ScriptWatch:
         stack = _stack()
         callers = [frame for frame in stack if source.package_of(frame.f_globals) != "gridagent"]
         adapted = any(_ADAPTER.match(str(frame.f_globals.get("__name__"))) for frame in stack)
-        # Whoever ends the step is the script, even if it is installed; but not a progress bar's generator.
+        # The caller that ends the step is the script, even if installed; but not a progress bar's generator.
         plain = [frame for frame in callers if not frame.f_code.co_flags & inspect.CO_GENERATOR]
         self._packages = {source.package_of(frame.f_globals) for frame in ([] if adapted else plain[-1:])}
         own = self._own(stack)
@@ -217,7 +217,7 @@ class ScriptWatch:
                 report.unverified.append(text)
             elif severity is findings.Severity.DIFFERS:
                 report.blockers.append(wire.Blocker(code="unregistered-state", text=text, fatal=False))
-            else:  # a stalled job has nothing to lose: a person may try
+            else:  # a stalled job has nothing to lose, so the operator may try
                 report.blockers.append(
                     wire.Blocker(code=wire.UNREGISTERED_CONTROL, text=text, fatal=not stalled)
                 )
