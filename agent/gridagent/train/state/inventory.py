@@ -254,7 +254,7 @@ class RankState:
         scramble(self.generators)
 
     def apply(self, received: dict[str, Entry]) -> None:
-        """Load the received parts that did not arrive in place; RNG states go in last.
+        """Load the received parts that did not arrive in place; `apply_rng` sets the RNG states afterwards.
 
         `received` maps names to entries with the received tensors or bytes. Raises `StateError`.
         """
