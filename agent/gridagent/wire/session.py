@@ -77,7 +77,7 @@ class Ask(Message, tag="ask"):
     Kinds and their args -> value of the answer:
     meet      `MeetRequest` fields + url   `MeetReply`
     damage    {}                           {} if a drill may corrupt the transfer, else a refusal
-    saved     (a checkpoint was written)   {}
+    saved     a checkpoint just written    {}
     shelf     {series}                     the in-memory folder of the series' snapshots
     snapshot  `Snapshot`, written there    {}
     vault     {}                           the path of the checkpoint server's socket
