@@ -1,1 +1,1 @@
-"""The nouns, as frozen structs. No I/O and no clock: whoever needs the time is given it."""
+"""The data model, as frozen structs. It does no I/O and reads no clock: callers pass the time in."""

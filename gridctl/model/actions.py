@@ -1,10 +1,10 @@
-"""What may be asked for because of a finding, as one ladder: of two actions, one is always the stronger.
+"""The actions that a finding can call for, totally ordered by strength.
 
-A rung does what those below it do for the node, or makes them needless: who replaces a GPU need not reset it.
-Actions that concern the application, the site or a checkpoint leave the node as it is and stand lowest.
+For the node, an action includes the weaker ones or makes them unnecessary: a GPU that is replaced needs no
+reset. Actions on the application, the site or a checkpoint leave the node unchanged and rank lowest.
 """
 
-#: A job stands for want of a rank's process: it is the job that is brought on, not the node that is left.
+#: A job is stalled because a rank's process died: recover the job, without evacuating the node.
 RECOVER = "recover_rank"
 
 #: From the mildest to the strongest.
@@ -13,7 +13,7 @@ ACTIONS = (
     "observe",
     "per_gpu",
     "per_node",
-    # somebody looks, or changes something that is not the node
+    # investigate, or change something other than the node
     "run_ab_test",
     "collect_stacks",
     "gather_shards_before_evacuation",
@@ -30,26 +30,26 @@ ACTIONS = (
     "page_facility",
     "check_cooling",
     "check_power",
-    # later, while the job runs on
+    # deferred; the job keeps running
     "defer_reset_to_window",
     "replace_dimm_in_window",
     "reset_gpu_before_reuse",
     "rollback_driver",
-    # the node leaves its job when that ends, and comes back
+    # the node is drained when its job ends, and returns to service
     "drain_and_check_cable",
     "drain_then_restart_fabricmanager",
     "drain_and_reset_gpu",
     "drain_and_diagnose",
     "drain_and_reseat",
     "drain_and_replace_drive",
-    # it leaves now
+    # the node is evacuated now
     "isolate_suspect_rank",
     "isolate_suspect_peer",
     "evacuate_and_reset_gpu",
     "evacuate_and_reboot",
     "evacuate_and_inspect_pcie",
     "evacuate_domain_check_switch",
-    # and stays out until a part is new
+    # the node stays out until a part is replaced
     "keep_drained",
     "hold_node_out_of_service",
     "drain_and_replace_gpu",
@@ -61,10 +61,10 @@ _RUNG = {action: rung for rung, action in enumerate(ACTIONS)}
 
 
 def rung(action: str) -> int:
-    """Where an action stands; a word that is not known stands with `manual_review`: a person looks."""
+    """Return an action's strength. An unknown action ranks as `manual_review`, so a person checks it."""
     return _RUNG.get(action, _RUNG["manual_review"])
 
 
 def stronger(one: str, other: str) -> str:
-    """The stronger of two actions. Of words on one rung the first by name, so that order changes nothing."""
+    """Return the stronger of two actions. Ties go to the first by name, whatever the argument order."""
     return max(sorted((one, other)), key=rung)

@@ -1,4 +1,4 @@
-"""Checkpoints as an operator sees them, and what is asked about them."""
+"""Checkpoints as an operator sees them, and the requests that act on them."""
 
 from collections.abc import Mapping
 
@@ -7,7 +7,7 @@ import msgspec
 from gridagent.wire import Copy, Holder, Shard, Sought
 from gridctl.model.plans import Gate
 
-#: Nothing is known against a checkpoint in such a state.
+#: States of a checkpoint with no known defect.
 GOOD = ("written", "verified")
 
 
@@ -26,28 +26,28 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
     sha256: str  #: over its manifests
     bytes: dict[str, int]  #: by part
     written_bytes: dict[str, int]
-    #: written, verified, failed (when it was tried last), damaged (by a listing), rejected (its content),
-    #: untrusted (its signer), retired (its key), incomplete
+    #: written, verified, failed (its last trial), damaged (per a listing), rejected (bad content), untrusted
+    #: (signer), retired (key), incomplete
     state: str
     why: str = ""
-    tiers: list[str] = []  #: that have all of it
-    needs: list[str] = []  #: nodes that have a part which is nowhere else
+    tiers: list[str] = []  #: tiers that hold a complete copy
+    needs: list[str] = []  #: nodes that hold the only copy of some part
     pinned: bool = False
-    abandoned: bool = False  #: the job has gone back to before it
-    kept: str = ""  #: why retention spares it, however old it is
+    abandoned: bool = False  #: the job was rolled back to an earlier step
+    kept: str = ""  #: why retention keeps it regardless of age
     copies: list[Copy] = []
 
     @property
     def shards(self) -> list[Shard]:
-        """By rank."""
+        """Return the shards, ordered by rank."""
         return [shard for _, shard in sorted({copy.shard.rank: copy.shard for copy in self.copies}.items())]
 
     def is_called(self, name: str) -> bool:
-        """By its job, or by its id as far as a dot."""
+        """Return whether `name` is the checkpoint's job, its id, or a prefix of its id up to a dot."""
         return f"{self.id}.".startswith(f"{name}.") if "@" in name else name == self.job
 
     def sought(self, urls: Mapping[str, str]) -> list[Sought]:
-        """Where a node is to look for each rank's shard."""
+        """Return the locations from which a node can fetch each rank's shard."""
         found: dict[int, Sought] = {}
         for copy in self.copies:
             places = found.setdefault(copy.shard.rank, Sought(copy.shard.path, copy.sha256, {})).places
@@ -56,25 +56,25 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Catalog(msgspec.Struct, frozen=True):
-    """What the nodes and their object stores have just now."""
+    """The checkpoints currently on the nodes and in their object stores."""
 
-    checkpoints: list[Checkpoint]  #: the oldest first
-    flaws: list[str] = []  #: files that are no manifests of this fleet
-    blind: list[str] = []  #: who has not told, and why: there may be more
+    checkpoints: list[Checkpoint]  #: oldest first
+    flaws: list[str] = []  #: files that are not manifests of this fleet
+    blind: list[str] = []  #: sources that did not answer, and why; the list may be incomplete
 
 
 class Wish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """POST /v1/checkpoint/VERB. Without a gate nothing is changed."""
+    """POST /v1/checkpoint/VERB. Without a confirmation (`gate`) nothing is changed."""
 
     name: str = ""  #: JOB, JOB@STEP or an id
-    other: str = ""  #: diff: a second one; verify: the node; restore: the job, where it has another name
-    keep: int = 0  #: gc; 0: as its schedule says
-    force: bool = False  #: restore: in spite of its statistics, or its signer
+    other: str = ""  #: diff: second checkpoint; verify: node; restore: job, if its name differs
+    keep: int = 0  #: gc; 0: use the job's schedule
+    force: bool = False  #: restore: even if its statistics or its signer are rejected
     gate: Gate | None = None
 
 
 class Trial(msgspec.Struct, frozen=True):
-    """What has come of trying one."""
+    """The result of trying to verify or restore a checkpoint."""
 
     checkpoint: str
     outcome: str  #: verified, restored, rejected, failed, passed over; of a dry run: first, fallback
@@ -84,7 +84,7 @@ class Trial(msgspec.Struct, frozen=True):
 
 
 class Removal(msgspec.Struct, frozen=True):
-    """A checkpoint leaves a tier."""
+    """The removal of a checkpoint from a tier."""
 
     checkpoint: str
     tier: str
@@ -92,9 +92,9 @@ class Removal(msgspec.Struct, frozen=True):
 
 
 class Difference(msgspec.Struct, frozen=True):
-    """Of one tensor, value or fact between two checkpoints."""
+    """How one tensor, value or fact differs between two checkpoints."""
 
     name: str
     category: str
-    change: str  #: same, changed, added, removed, resharded (and so not compared), or what has become of what
+    change: str  #: same, changed, added, removed, resharded (so not compared), or "OLD -> NEW"
     bytes: int = 0

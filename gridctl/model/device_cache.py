@@ -1,4 +1,4 @@
-"""What every device has told of itself last, and what it is, as the nodes' streams have it."""
+"""The latest sample and the identity of every device, taken from the nodes' streams."""
 
 from collections.abc import Iterable
 from statistics import fmean
@@ -8,25 +8,25 @@ from gridagent.signals.values import number
 from gridagent.wire import StreamRecord
 from gridctl.model.fleet import Sample
 
-#: More devices than a node has are somebody's mistake.
+#: Limit per node. No real node has more, so further devices are a reporting error.
 DEVICES_MAX = 1024
-#: What says which device it is. Not every sample tells it.
+#: Fields that identify a device. Not every sample has them.
 _ABOUT = ("pci", "uuid", "serial", "model")
-#: What the journal calls otherwise.
+#: Fields that have another name in the journal.
 _NAMES = {"model": "name"}
 _TEXT_CHARS_MAX = 80
-#: Collectives come in bursts: traffic is a mean over about so long.
+#: Collectives come in bursts, so traffic is averaged over about this long.
 _TRAFFIC_S = 60.0
 
 
 class DeviceLog:
-    """Fed by the followers, read by plans and runs that reset a device, and by what is journaled of nodes."""
+    """Fed by the stream readers; read by device resets (plans and runs) and for journaled node facts."""
 
     def __init__(self) -> None:
         self._newest: dict[str, dict[str, Sample]] = {}  #: node -> device -> its newest sample
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes a `sample` record; any other is passed over."""
+        """Store a `sample` record; ignore any other kind."""
         device, values = record.v.get("device"), record.v.get("v")
         if record.kind != "sample" or not isinstance(device, str) or not isinstance(values, dict):
             return
@@ -41,28 +41,32 @@ class DeviceLog:
             known[device] = Sample(record.t_unix_s, values, about, traffic_gbps)
 
     def of(self, node: str) -> dict[str, Sample]:
-        """The devices of a node, each with its newest sample."""
+        """Return the newest sample of each device of a node."""
         return dict(self._newest.get(node, {}))
 
     def gpu_power_w(self, nodes: Iterable[str]) -> float | None:
-        """The mean of what the GPUs of these nodes told last; None: none tells it."""
-        gpus = (its for node in nodes for device, its in self.of(node).items() if device.startswith("gpu:"))
-        told = [power_w for sample in gpus if (power_w := number(sample.values.get("power_w"))) is not None]
-        return round(fmean(told), 1) if told else None
+        """Return the mean of the latest power readings of these nodes' GPUs, or None if there are none."""
+        gpus = (
+            sample for node in nodes for device, sample in self.of(node).items() if device.startswith("gpu:")
+        )
+        powers_w = [
+            power_w for sample in gpus if (power_w := number(sample.values.get("power_w"))) is not None
+        ]
+        return round(fmean(powers_w), 1) if powers_w else None
 
     def identities(self, node: str) -> dict[str, dict[str, str]]:
-        """The devices of a node that have said what they are: uuid, serial, pci, name, as far as known."""
+        """Return uuid, serial, pci and name, where known, of each device that reported a uuid or serial."""
         known = self._newest.get(node, {})
-        told = {device: sample.about for device, sample in known.items()}
+        about_by_device = {device: sample.about for device, sample in known.items()}
         return {
             device: {_NAMES.get(key, key): text[:_TEXT_CHARS_MAX] for key, text in about.items()}
-            for device, about in told.items()
+            for device, about in about_by_device.items()
             if about.get("uuid") or about.get("serial")
         }
 
 
 def _traffic_gbps(last: Sample, t_unix_s: float, values: dict[str, Any]) -> float | None:
-    """A counter that has begun anew, or a clock that was set back, changes nothing."""
+    """Return a link's smoothed traffic. A counter reset or a clock set back leaves it unchanged."""
     pairs = [
         (number(last.values.get(name)), number(values.get(name)))
         for name in ("tx_bytes_total", "rx_bytes_total")

@@ -1,4 +1,4 @@
-"""What `gridctl diagnose` says of what an engineer has in hand: materials in, diagnoses out."""
+"""The inputs and outputs of `gridctl diagnose`."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -7,30 +7,31 @@ import msgspec
 
 from gridctl.model.findings import SEVERITIES
 
-#: Characters of a text that is held as a whole. A JSON document cannot be cut: a longer one is not read.
+#: The longest text that is loaded whole. JSON cannot be split, so a longer document is not read.
 WHOLE_CHARS_MAX = 32 << 20
 _PIECE_CHARS = 64 << 10
 
 
 class Material(msgspec.Struct, frozen=True):
-    """One input: a log, the output of a tool, telemetry. It may be larger than memory.
+    """One input: a log, the output of a tool, or telemetry. It may be larger than memory.
 
-    `text` is all of it, or a function that gives it from its beginning in pieces of whole lines, the same
-    each time; of a line longer than `WHOLE_CHARS_MAX` at least one character more than these.
+    `text` is the whole text, or a function that yields it from the start in chunks of whole lines,
+    identically on every call. Of a line longer than `WHOLE_CHARS_MAX`, it yields at least one character over
+    that limit.
     """
 
-    name: str  #: of its file; "-" for standard input
+    name: str  #: file name; "-" for standard input
     text: str | Callable[[], Iterator[str]]
 
     def pieces(self) -> Iterator[str]:
-        """The text in pieces that end with a line; none is empty."""
+        """Yield the text in non-empty chunks of whole lines."""
         if isinstance(self.text, str):
             yield from _pieces(self.text)
         else:
             yield from self.text()
 
     def head(self, chars: int) -> str:
-        """The first characters."""
+        """Return the first `chars` characters."""
         if isinstance(self.text, str):
             return self.text[:chars]
         parts: list[str] = []
@@ -43,7 +44,7 @@ class Material(msgspec.Struct, frozen=True):
         return "".join(parts)
 
     def whole(self) -> str | None:
-        """All of it; None if that is more than `WHOLE_CHARS_MAX`."""
+        """Return the whole text, or None if it is longer than `WHOLE_CHARS_MAX`."""
         head = self.head(WHOLE_CHARS_MAX + 1)
         return head if len(head) <= WHOLE_CHARS_MAX else None
 
@@ -57,11 +58,11 @@ def _pieces(text: str) -> Iterator[str]:
 
 
 class Why(msgspec.Struct, frozen=True, kw_only=True):
-    """What a diagnosis rests on."""
+    """The rule and the evidence behind a diagnosis."""
 
-    rule: str  #: its id
+    rule: str  #: rule id
     evidence: list[str]  #: what was seen, a few lines at most, cleaned of control characters
-    source: str  #: of the rule: a vendor's document, a public report
+    source: str  #: the rule's source: a vendor's document, a public report
 
 
 class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):

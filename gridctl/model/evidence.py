@@ -1,4 +1,4 @@
-"""Evidence that was taken of a node, as the controller has it."""
+"""Evidence collected from a node, as the controller records it."""
 
 import msgspec
 
@@ -9,12 +9,12 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """POST /v1/evidence"""
 
     target: str  #: a node, or an incident
-    folder: str  #: where the archive is to lie, absolute
+    folder: str  #: absolute path of the folder for the archive
     who: str
 
 
 class Collected(msgspec.Struct, frozen=True, kw_only=True):
-    """An archive of a node, fetched and found to be what the node said it is."""
+    """An archive fetched from a node and verified against the node's description of it."""
 
     id: str
     node: str
@@ -28,5 +28,5 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lacking(self) -> list[EvidenceItem]:
-        """What could not be had."""
+        """Return the items that could not be collected."""
         return [item for item in self.items if not item.sha256]

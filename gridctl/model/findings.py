@@ -1,4 +1,4 @@
-"""What detection says: findings, verdicts, decisions, and what it held back and why.
+"""The outputs of detection: findings, verdicts, decisions, and what was suppressed and why.
 
 Every output has the keys that `gridctl replay` prints: t, type, node, device, kind, severity, action,
 preempt_job, when, why, rule.
@@ -10,7 +10,7 @@ import msgspec
 
 #: From harmless to worst; the order is total.
 SEVERITIES = ("info", "warning", "critical", "fatal")
-#: The kernel cuts its own lines at about this length; who needs more finds it in the log itself.
+#: The kernel truncates its own lines at about this length. The full line remains in the log.
 RAW_CHARS_MAX = 1024
 RAW_LINES_MAX = 8
 
@@ -37,43 +37,43 @@ class _Said(msgspec.Struct, frozen=True, kw_only=True, tag_field="type"):
     preempt_job: bool = False
     when: str = "none"
     why: list[str] = []  #: the evidence, one line each
-    raw: list[str] = []  #: lines of logs that it rests on, its own last; `gridctl replay` does not print them
+    raw: list[str] = []  #: supporting log lines, its own last; not printed by `gridctl replay`
     rule: str = ""
-    job: str = ""  #: where it is about one job and not about the node; `gridctl replay` does not print it
-    #: The processes that it is about, each with its epoch: so the same is known again, whenever it is found.
-    #: Not printed either.
+    job: str = ""  #: set if it concerns one job rather than the node; not printed by `gridctl replay`
+    #: The processes concerned, each with its generation, so that a repeat is recognised whenever it is
+    #: detected. Not printed either.
     whose: str = ""
 
 
 class Finding(_Said, frozen=True, kw_only=True, tag="finding"):
-    """Something was seen. The same node, device and kind again is an update of the finding before."""
+    """An observation. A later one with the same node, device and kind updates it."""
 
-    layer: str  #: kernel, device or heartbeat: who saw it
+    layer: str  #: what observed it: kernel, device or heartbeat
     fault: str  #: node, app, fabric, driver, config, environment, monitor, unknown
     xid: int | None = None
     pci: str = ""
 
 
 class Verdict(_Said, frozen=True, kw_only=True, tag="verdict"):
-    """A node's state has changed. `kind` is healthy, suspect, faulty or blind (nothing is heard of it)."""
+    """A change of a node's state. `kind` is healthy, suspect, faulty or `blind` (unmonitored)."""
 
 
 class Decision(_Said, frozen=True, kw_only=True, tag="decision"):
-    """What ought to be done. `kind` is the first cause."""
+    """The action to take. `kind` is the first cause."""
 
     decision: str  #: swap_now, or quarantine for a node on which no rank runs
-    rules: list[str] = []  #: every rule it rests on
+    rules: list[str] = []  #: every rule that supports it
 
 
 class Suppressed(_Said, frozen=True, kw_only=True, tag="suppressed"):
-    """Something was seen and is not acted on; `rule` and `why` say for what reason."""
+    """An observation that is not acted on; `rule` and `why` give the reason."""
 
 
 Output = Finding | Verdict | Decision | Suppressed
 
 
 def raw_lines(lines: Sequence[str]) -> list[str]:
-    """The last lines as they came; an ellipsis ends one that was longer than `RAW_CHARS_MAX`."""
+    """Return the last lines verbatim, truncating any longer than `RAW_CHARS_MAX` with an ellipsis."""
     return [
         line if len(line) <= RAW_CHARS_MAX else f"{line[: RAW_CHARS_MAX - 1]}…"
         for line in lines[-RAW_LINES_MAX:]
@@ -81,5 +81,5 @@ def raw_lines(lines: Sequence[str]) -> list[str]:
 
 
 def worse(one: str, other: str) -> str:
-    """The higher of two severities."""
+    """Return the higher of two severities."""
     return max(one, other, key=SEVERITIES.index)

@@ -1,4 +1,4 @@
-"""What is out there: nodes, and the jobs, ranks and spares that their agents report."""
+"""The fleet: nodes, and the jobs, ranks and spares that their agents report."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -27,25 +27,25 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""  #: why it does not answer; such a node is unknown, not failed
     seen_unix_s: float = 0.0  #: when `status` was fetched, by the controller's clock
     skew_s: float = 0.0  #: the node's clock minus the controller's, less half of the round trip
-    status: NodeStatus | None = None  #: the last answer, kept when the node falls silent
-    #: Ranks that it once told of and does not know any more (its agent, or all of it, began anew), as long as
-    #: others of their job are in the same epoch: where such a rank was is known from nobody else.
+    status: NodeStatus | None = None  #: the last answer, kept when the node stops answering
+    #: Ranks that the node once reported and no longer knows (its agent or the machine restarted). Kept while
+    #: other ranks of their job are in the same generation: nothing else records where they ran.
     missed: list[RankStatus] = []
-    verdict: str = ""  #: of detection; like `risk`, only in the view `judged-nodes`
+    verdict: str = ""  #: from detection; like `risk`, set only in the view `judged-nodes`
     risk: int | None = None  #: index, 0 to 100
 
     @property
     def asked(self) -> bool:
-        """Whether it was asked at all since the controller knows of it."""
+        """Return whether the node has been polled since the controller learned of it."""
         return self.reachable or bool(self.error)
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
-    """What a device of a node has told of itself last."""
+    """The latest report of one device."""
 
     t_unix_s: float  #: by the node's clock
     values: dict[str, Any]
-    about: dict[str, str] = {}  #: which device it is: uuid, pci and so on, as far as that was told
+    about: dict[str, str] = {}  #: the device's identity, as far as reported: uuid, pci and so on
     traffic_gbps: float | None = None  #: of a link, in its busier direction, over about the last minute
 
 
@@ -59,9 +59,9 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     pid: int
     epoch: int
     step: int
-    state: str  #: training, standing, frozen, finished, lost, unknown (the node does not answer, or not yet)
-    ward: int = -1  #: while it stands: the rank that it can speak for
-    mark: str = ""  #: of a dead process: what it wrote down last of its small state
+    state: str  #: training, `standing` (blocked), frozen, finished, lost, unknown (no answer from its node)
+    ward: int = -1  #: while blocked: the peer whose buddy state it holds
+    mark: str = ""  #: for a dead process: its last record of its small state
     gpus: list[int] = []
     step_s_median: float = 0.0
     t_step_unix_s: float = 0.0
@@ -71,34 +71,34 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 AT_WORK = ("training", "standing")
-#: A rank's process in such a state does not train in its job's epoch any more.
+#: A process in one of these states no longer trains in its job's generation.
 GIVEN_UP = ("lost", "frozen")
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """A training job. `ranks` has the present holder of every rank that somebody reports."""
+    """A training job. `ranks` has the current process of every reported rank."""
 
     name: str
     world_size: int
     epoch: int
     step: int
     ranks: list[Rank]
-    #: training, finished, standing (a rank's process died, or its node with it; the others hold the step and
-    #: wait for a new one), incomplete (a rank is missing, lost or unknown), resuming (all wait for a
-    #: checkpoint)
+    #: training, finished, `standing` (stalled: a rank's process or its node died, and the others hold the
+    #: step and wait for a replacement), incomplete (a rank is missing, lost or unknown), resuming (all ranks
+    #: wait for a checkpoint)
     state: str
-    absent: list[int] = []  #: ranks without which it goes on, since it has shrunk
+    absent: list[int] = []  #: ranks that the job dropped when it shrank
 
     @property
     def replication(self) -> Replication | None:
-        """Series and cadence of its snapshots."""
+        """Return the series and cadence of the job's snapshots."""
         return next(filter(None, (r.protection.replication for r in self.ranks if r.state in AT_WORK)), None)
 
     @property
     def checkpointing(self) -> Checkpointing | None:
-        """Series and schedule of its checkpoints."""
+        """Return the series and schedule of the job's checkpoints."""
         return next(
-            (its.order for r in self.ranks if r.state in AT_WORK and (its := r.protection.saving)), None
+            (saving.order for r in self.ranks if r.state in AT_WORK and (saving := r.protection.saving)), None
         )
 
     @property
@@ -107,11 +107,14 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def attempts(self) -> bool:
-        """Does it stand when a rank dies? All ranks do or none; a new one says so after its first batch."""
+        """Return whether the job stalls and waits when a rank dies.
+
+        All ranks do or none does; a new rank reports it only after its first batch.
+        """
         return any(rank.protection.attempts for rank in self.ranks)
 
 
-#: States of a spare that waits: with the last two it takes no rank until its node is open again.
+#: States of a waiting spare. In the last two it takes no rank until its node is back in service.
 WAITING = ("parked", "cordoned", "quarantined")
 
 
@@ -134,14 +137,14 @@ NAMED_MAX = 6
 
 
 def several(names: Iterable[str]) -> str:
-    """Names for a sentence: all of a few, the first of many and how many more."""
+    """Join names for a message: the first `NAMED_MAX`, then a count of the rest."""
     found = sorted(names)
     named = ", ".join(found[:NAMED_MAX])
     return f"{named} and {len(found) - NAMED_MAX} more" if len(found) > NAMED_MAX else named
 
 
 def state_of(node: Node) -> str:
-    """ready, cordoned, quarantined, unreachable, or unknown: not asked yet."""
+    """Return ready, cordoned, quarantined, unreachable, or unknown (not polled yet)."""
     if not node.asked:
         return "unknown"
     if not node.reachable or node.status is None:
@@ -152,24 +155,24 @@ def state_of(node: Node) -> str:
 
 
 def ranks_of(node: Node) -> list[Rank]:
-    """The rank processes of a node, frozen, finished and missed ones included."""
+    """Return the rank processes of a node, including frozen, finished and missed ones."""
     if node.status is None:
         return []
-    # A new agent that waits for no session any more is sure that there is no such process.
+    # Once a restarted agent expects no more sessions to reconnect, a missed process is certainly gone.
     gone = "lost" if node.reachable and node.status.complete else "unknown"
-    told = [_rank(node, rank) for rank in node.status.ranks]
-    return told + [msgspec.structs.replace(_rank(node, rank), state=gone) for rank in node.missed]
+    reported = [_rank(node, rank) for rank in node.status.ranks]
+    return reported + [msgspec.structs.replace(_rank(node, rank), state=gone) for rank in node.missed]
 
 
 def at_work(node: Node) -> list[RankStatus]:
-    """Those of a node that answers which train, or stand."""
+    """Return the ranks that are training or blocked on a node; none if it is unreachable."""
     if node.status is None or not node.reachable:
         return []
     return [rank for rank in node.status.ranks if rank.connected and rank.state in AT_WORK]
 
 
 def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
-    """What `Node.missed` is once a node has given another answer. `nodes`: all, as they were last."""
+    """Return `Node.missed` after a new answer from a node. `nodes` is the last known state of all."""
     if before.status is None or now.status is None:
         return before.missed
     known = {rank.session for rank in now.status.ranks}
@@ -185,7 +188,7 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
         for rank in node.status.ranks
         if rank.state in AT_WORK
     }
-    marks = now.status.marks  # what a process wrote down outlives the agent that knew it
+    marks = now.status.marks  # a process's mark survives a restart of its agent
     return [
         msgspec.structs.replace(rank, mark=marks.get(rank.session, rank.mark))
         for rank in gone
@@ -194,23 +197,26 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
 
 
 def jobs(nodes: Iterable[Node]) -> list[Job]:
-    """All jobs. Where two processes claim a rank the one that trains in the newest epoch holds it."""
-    told: dict[str, list[Rank]] = {}
+    """Return all jobs. Of two processes that claim a rank, the one training in the newest generation wins."""
+    ranks_by_job: dict[str, list[Rank]] = {}
     sizes: dict[str, tuple[bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
     for node in nodes:
         for reported in node.status.ranks if node.status else []:
-            lives = node.reachable and reported.state in AT_WORK
-            size = (reported.world_size > 0, lives, reported.epoch, reported.world_size)
+            alive = node.reachable and reported.state in AT_WORK
+            size = (reported.world_size > 0, alive, reported.epoch, reported.world_size)
             sizes[reported.job] = max(sizes.get(reported.job, size), size)
         for rank in ranks_of(node):
-            told.setdefault(rank.job, []).append(rank)
-    return [_job(name, sizes[name][-1], ranks) for name, ranks in sorted(told.items()) if name in sizes]
+            ranks_by_job.setdefault(rank.job, []).append(rank)
+    return [
+        _job(name, sizes[name][-1], ranks) for name, ranks in sorted(ranks_by_job.items()) if name in sizes
+    ]
 
 
 def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
-    """Processes on a node whose rank another one holds by now, each with that holder.
+    """Return a node's processes whose rank another process now holds, each paired with that holder.
 
-    A source that waits to be released, or one that was taken for dead and is back: it trains no further.
+    Such a process trains no further: it is a handover's source awaiting release, or was presumed dead and
+    came back.
     """
     holders = {(rank.job, rank.rank): rank for job in jobs for rank in job.ranks}
     found = [(rank, holders.get((rank.job, rank.rank), rank)) for rank in ranks_of(node)]
@@ -219,10 +225,10 @@ def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
 
 
 def spares(nodes: Iterable[Node]) -> list[Spare]:
-    """All spare processes, by node."""
+    """Return all spare processes, by node."""
     nodes = list(nodes)
     found = [_spare(node, spare) for node in nodes if node.status for spare in node.status.spares]
-    hot = {its.session for its in found if its.following and its.following.state == "hot"}
+    hot = {spare.session for spare in found if spare.following and spare.following.state == "hot"}
     if not hot:
         return found
     ranks = (rank for node in nodes if node.status for rank in node.status.ranks)
@@ -232,8 +238,11 @@ def spares(nodes: Iterable[Node]) -> list[Spare]:
 
 
 def _claim(rank: Rank, lead: Rank) -> tuple[int, ...]:
-    """Agents also tell of earlier runs of the same name, in any epoch: of the processes that do not work,
-    that one has the rank which is where the job is. `lead`: one that works, if any does."""
+    """Return the sort key of a process's claim to its rank. `lead` is an active process, if there is one.
+
+    Agents also report earlier runs with the same job name, in any generation. So among inactive processes,
+    the one closest to the job's current position wins.
+    """
     if rank.state in AT_WORK:
         return 2, rank.protection.resuming, rank.epoch, rank.step
     if lead.state in AT_WORK:

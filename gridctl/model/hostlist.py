@@ -1,4 +1,4 @@
-"""Slurm's way to write many names, both ways: gpu[001-032,040],r[1-2]n[1-4]. See slurm.conf(5), NodeName."""
+"""Expand and compress Slurm hostlists such as gpu[001-032,040],r[1-2]n[1-4]. See slurm.conf(5), NodeName."""
 
 import itertools
 import math
@@ -13,36 +13,39 @@ _NUMBERED = re.compile("(.*?)([0-9]{1,9})")
 
 
 def expand(text: str) -> list[str]:
-    """In their order, each once. Raises `ValueError`."""
+    """Return the names in a hostlist, in order and without duplicates. Raises `ValueError`."""
     patterns = _PATTERN.findall(text)
     if ",".join(patterns) != text:
         raise ValueError(f"{text[:80]!a} is no list of nodes, as gpu[001-032],login1 is")
     names: list[str] = []
     for pattern in patterns:
-        parts = [_numbers(its) if at % 2 else [its] for at, its in enumerate(re.split(r"[\[\]]", pattern))]
+        parts = [_numbers(part) if at % 2 else [part] for at, part in enumerate(re.split(r"[\[\]]", pattern))]
         _check_count(len(names) + math.prod(map(len, parts)))
         names += map("".join, itertools.product(*parts))
     return list(dict.fromkeys(names))
 
 
 def compress(names: Iterable[str]) -> str:
-    """Sorted, each once; the numbers that names end in are folded."""
+    """Return a sorted hostlist without duplicates, with trailing numbers folded into ranges."""
     numbered, plain = defaultdict(list), []
     for name in set(names):
         if found := _NUMBERED.fullmatch(name):
             numbered[found[1]].append(found[2])
         else:
             plain.append(name)
-    folded = [f"{stem}[{_ranges(its)}]" if its[1:] else stem + its[0] for stem, its in numbered.items()]
+    folded = [
+        f"{stem}[{_ranges(numbers)}]" if numbers[1:] else stem + numbers[0]
+        for stem, numbers in numbered.items()
+    ]
     return ",".join(sorted([*plain, *folded]))
 
 
 def _numbers(ranges: str) -> list[str]:
     found: list[str] = []
-    for its in ranges.split(","):
-        first, _, last = its.partition("-")
+    for span in ranges.split(","):
+        first, _, last = span.partition("-")
         if not (numbers := range(int(first), int(last or first) + 1)):
-            raise ValueError(f"the range {its} runs backwards")
+            raise ValueError(f"the range {span} runs backwards")
         _check_count(len(found) + len(numbers))
         found += (str(number).zfill(len(first)) for number in numbers)
     return found
@@ -55,7 +58,7 @@ def _check_count(count: int) -> None:
 
 def _ranges(numbers: list[str]) -> str:
     runs: list[list[str]] = []
-    for number in sorted(numbers, key=lambda its: (len(its), its)):
+    for number in sorted(numbers, key=lambda digits: (len(digits), digits)):
         if runs and str(int(runs[-1][1]) + 1).zfill(len(runs[-1][0])) == number:
             runs[-1][1] = number
         else:

@@ -1,8 +1,8 @@
-"""What a console shows of a fleet: a row for each node and job, and what changed since the line before.
+"""The console's view of a fleet: a row for each node and job, and incremental updates.
 
-GET /v1/live tells it, a line a second: the first is whole, every other one has only what changed. What
-changes with every second and is known without being told (how old an answer is) is in no row: a fleet at rest
-costs an empty line.
+GET /v1/live streams one line a second: the first is complete, later ones have only the changes. Rows omit
+values that change every second and that the client can compute (the age of an answer), so an idle fleet costs
+an empty line.
 """
 
 from operator import attrgetter
@@ -12,39 +12,39 @@ import msgspec
 from gridctl.model.fleet import Spare
 from gridctl.model.runs import Run
 
-#: A GPU's letter by the worst that is found on it, and what it is while nobody hears of it.
+#: A GPU's letter by its worst finding, or `blind` while it is unmonitored.
 LETTERS = {"": ".", "info": "i", "warning": "w", "critical": "c", "fatal": "f", "blind": "?"}
 
 
 class NodeRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """One node. Lists have an entry for each GPU, in order; None where it was not told."""
+    """One node. Lists have an entry for each GPU, in order; None where there is no reading."""
 
     name: str
     rack: str = ""
-    state: str = "unknown"  #: ready, cordoned, quarantined, unreachable, or unknown: not asked yet
-    verdict: str = "unknown"  #: healthy, suspect, faulty, blind, or unknown: nothing is watched there
-    why: str = ""  #: the weightiest reason for state or verdict
-    incident: str = ""  #: the open one about it
+    state: str = "unknown"  #: ready, cordoned, quarantined, unreachable, or unknown (not polled yet)
+    verdict: str = "unknown"  #: healthy, suspect, faulty, `blind` (unmonitored), or unknown (not watched)
+    why: str = ""  #: the main reason for the state or verdict
+    incident: str = ""  #: the node's open incident
     gpus: int = 0
-    devices: str = ""  #: `LETTERS`, one a GPU
+    devices: str = ""  #: one of `LETTERS` per GPU
     temp_c: list[int | None] = []
     power_w: list[int | None] = []
     util_pct: list[int | None] = []
-    ranks: list[str] = []  #: "job/rank", of those at work here
+    ranks: list[str] = []  #: "job/rank" of each active rank
     spare: str = ""  #: the state of the spare that waits here
     risk: int | None = None  #: index, 0 to 100; None: not assessed
-    p_24h: float | None = None  #: of a fault within 24 h
-    basis: str = ""  #: what `p_24h` rests on: "base rate" or more
+    p_24h: float | None = None  #: probability of a fault within 24 h
+    basis: str = ""  #: the basis of `p_24h`: "base rate" or more
     step_s: float = 0.0  #: the slowest rank's median
     frozen: list[str] = []  #: scopes
     driver: str = ""
-    skew_s: float = 0.0  #: of its clock, rounded to 0.1
-    silent_since_unix_s: float = 0.0  #: since when it does not answer; 0: it does
-    stale_since_unix_s: float = 0.0  #: since when its GPUs tell nothing; 0: they do
+    skew_s: float = 0.0  #: clock skew, rounded to 0.1
+    silent_since_unix_s: float = 0.0  #: since when it has been unreachable; 0: it is reachable
+    stale_since_unix_s: float = 0.0  #: since when its GPUs have sent no samples; 0: they are current
 
 
 class Figures(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What changes of a node at work with every second, as in `NodeRow`: a quarter of its bytes."""
+    """The fields of a busy node's `NodeRow` that change every second, in a quarter of the bytes."""
 
     name: str
     temp_c: list[int | None]
@@ -53,7 +53,7 @@ class Figures(msgspec.Struct, frozen=True, array_like=True, gc=False):
     step_s: float
 
 
-#: All of a row but its figures.
+#: Gets a row's name and all its fields that are not in `Figures`.
 steady = attrgetter(
     "name", *(name for name in NodeRow.__struct_fields__ if name not in Figures.__struct_fields__)
 )
@@ -67,22 +67,22 @@ class Saved(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     path: str
     t_unix_s: float
     bytes: int | None = None
-    state: str = "told"  #: by the script that wrote it; else as in `gridctl checkpoint ls`
+    state: str = "told"  #: `told`: reported by the script that wrote it; else as in `gridctl checkpoint ls`
 
 
 class JobRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One job. Its ranks one by one are asked for when somebody looks at it."""
+    """One job. Its individual ranks are queried only when the job is opened."""
 
     name: str
-    state: str  #: training, standing, finished, incomplete
+    state: str  #: training, `standing` (stalled), finished, incomplete, resuming
     world_size: int
-    ranks: int  #: as many are at work
+    ranks: int  #: number of active ranks
     epoch: int
     step: int
     step_s: float = 0.0  #: the slowest rank's median
-    loss: float | None = None  #: the newest that a rank told
+    loss: float | None = None  #: the newest that a rank reported
     nodes: list[str] = []
-    missing: list[str] = []  #: ranks that are not at work, "3:lost"
+    missing: list[str] = []  #: inactive ranks, such as "3:lost"
     saved: Saved | None = None  #: its newest checkpoint
 
 
@@ -100,7 +100,7 @@ class IncidentRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     closed_unix_s: float = 0.0
     acked_by: str = ""
     assigned_to: str = ""
-    decision: str = ""  #: what ought to be done
+    decision: str = ""  #: the action to take
     plan: str = ""  #: the newest
     run: str = ""  #: the newest
 
@@ -119,15 +119,15 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Live(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One line. None: as it was before."""
+    """One line of the stream. None means unchanged."""
 
     t_unix_s: float
-    whole: bool = False  #: all that was told before is void
+    whole: bool = False  #: replaces everything sent before
     health: Health | None = None
     nodes: list[NodeRow] = []  #: new or changed
-    figures: list[Figures] = []  #: of nodes of which nothing else has changed
-    gone: list[str] = []  #: nodes that the fleet has no more
+    figures: list[Figures] = []  #: for nodes where nothing else changed
+    gone: list[str] = []  #: nodes removed from the fleet
     jobs: list[JobRow] | None = None
     spares: list[Spare] | None = None
     incidents: list[IncidentRow] | None = None
-    runs: list[Run] | None = None  #: those that have not ended, and the newest that have, with their steps
+    runs: list[Run] | None = None  #: unfinished runs and the newest finished ones, with their steps

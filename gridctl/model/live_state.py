@@ -1,4 +1,4 @@
-"""The whole that lines of `gridctl.model.live` make, and the line that leads from one whole to the next."""
+"""The fleet state built from `gridctl.model.live` updates, and the update between two such states."""
 
 import msgspec
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from gridctl.model.runs import Run
 class Picture(msgspec.Struct, frozen=True, kw_only=True):
     """A fleet at one moment."""
 
-    t_unix_s: float = 0.0  #: by the controller's clock; 0: nothing was told yet
+    t_unix_s: float = 0.0  #: by the controller's clock; 0: nothing received yet
     health: Health | None = None
     nodes: dict[str, NodeRow] = {}
     jobs: list[JobRow] = []
@@ -20,17 +20,21 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     runs: list[Run] = []
 
     def told(self, line: Live) -> "Picture":
-        """The picture after a line."""
+        """Return the state after applying an update."""
         before = Picture() if line.whole else self
         gone = set(line.gone)
         changed = {row.name: row for row in line.nodes}
         nodes = before.nodes
         changed |= {
-            it.name: replace(
-                row, temp_c=it.temp_c, power_w=it.power_w, util_pct=it.util_pct, step_s=it.step_s
+            figures.name: replace(
+                row,
+                temp_c=figures.temp_c,
+                power_w=figures.power_w,
+                util_pct=figures.util_pct,
+                step_s=figures.step_s,
             )
-            for it in line.figures
-            if (row := nodes.get(it.name)) is not None
+            for figures in line.figures
+            if (row := nodes.get(figures.name)) is not None
         }
         if gone or changed:
             nodes = nodes | changed
@@ -48,7 +52,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def line_between(before: Picture | None, now: Picture) -> Live:
-    """What has to be told to somebody who knows `before`; None: who knows nothing."""
+    """Return the update from `before` to `now`; a complete one if `before` is None."""
     known = before or Picture()
     rows, figures = [], []
     for name, row in now.nodes.items():

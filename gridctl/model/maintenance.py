@@ -1,4 +1,4 @@
-"""Maintenance and quarantine: nodes that are taken out on purpose, and their way back."""
+"""Maintenance and quarantine: nodes taken out of service on purpose, and their return."""
 
 from typing import Annotated, Literal
 
@@ -6,35 +6,35 @@ import msgspec
 
 from gridctl.model.plans import Gate
 
-#: What is done to a node: `renew` of its agent.toml; a reboot; a person's work, who says when it is done, and
-#: of a replacement the serials must show it; nothing but the test; into quarantine.
+#: The work on a node. command: `renew` from its agent.toml; repair, replace: done by a person, who reports
+#: completion (a replacement must show in the serials); none: only the test; evict: quarantine.
 Work = Literal["command", "reboot", "repair", "replace", "none", "evict"]
-#: A visit in one of these counts against the limits. Before them it is "waiting".
+#: Phases in which a node counts against the limits. Before them it is "waiting".
 OUT = ("leaving", "draining", "working", "testing", "returning", "reopening")
-#: A maintenance in one of these has been confirmed and has not ended.
+#: States of a maintenance that is confirmed and has not ended.
 ACTIVE = ("scheduled", "running", "paused", "ending")
-#: Kinds of the incidents that ask for a person, and that no finding or plan joins.
+#: Kinds of incident that need a person. No finding or plan is attached to them.
 TICKETS = ("quarantine", "quarantine_overdue", "maintenance")
 
 SECONDS_MAX = 366 * 86400
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=SECONDS_MAX)]
 Limit = Annotated[int, msgspec.Meta(ge=1)]
-#: "chassis" or a device -> what tells it from all others.
+#: "chassis" or a device -> its unique identifier.
 Hardware = dict[str, str]
 
 
 class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What somebody wants of a maintenance."""
+    """The requested settings of a maintenance."""
 
     nodes: str = ""
     window: str = ""
     work: Work = "command"
     max_parallel: Limit = 1
     per_rack: Limit = 1
-    work_s: Seconds = 900.0  #: expected for a node, without its soak
+    work_s: Seconds = 900.0  #: expected time per node, excluding the soak
     soak_s: Seconds = 600.0
-    checkpoint_age_s: Seconds = 3600.0  #: a job with no newer one is not touched; 0: none is needed
-    deferred: bool = True  #: what the watchdog has put off is taken along
+    checkpoint_age_s: Seconds = 3600.0  #: a job without a newer one is not touched; 0: none is needed
+    deferred: bool = True  #: include the actions that the watchdog deferred
 
     @property
     def visit_s(self) -> float:
@@ -42,30 +42,29 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Visit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One node's part in it."""
+    """One node's part of a maintenance."""
 
     node: str
     rack: str = ""
     work: Work = "command"
-    renews: bool = False  #: before a deferred reboot the site's command runs, which was asked for too
+    renews: bool = False  #: the site's command was requested too, and runs before a deferred reboot
     jobs: list[str] = []
-    incident: str = ""  #: whose deferred decision has brought it here
-    at_unix_s: float = (
-        0.0  #: expected begin; 0: not expected in this window. Later: since when it is in `phase`
-    )
-    #: waiting, those of `OUT`, and the ends: renewed, left (as it was, but for ranks that moved), quarantined
+    incident: str = ""  #: the incident whose deferred decision added this node
+    at_unix_s: float = 0.0  #: expected start; 0: not in this window. Once started: when it entered `phase`
+    #: waiting, one of `OUT`, or final: `renewed` (serviced), left (unchanged but for moved ranks),
+    #: quarantined
     phase: str = "waiting"
     why: str = ""
-    # As it was found:
+    # The node's state before the maintenance:
     cordoned: bool = False
     hardware: Hardware = {}
-    parks: list[list[int]] = []  #: the GPUs of each process that its agent is to park anew
-    allocations: list[str] = []  #: Slurm's jobs that had ranks or spares on it
-    pooled: bool = False  #: a job of its own held its spares
+    parks: list[list[int]] = []  #: the GPUs of each spare that its agent must park again
+    allocations: list[str] = []  #: Slurm jobs that had ranks or spares on the node
+    pooled: bool = False  #: its spares ran in a dedicated Slurm job
 
 
 class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
-    """`digest` covers the terms, the window and the visits as they were planned."""
+    """A maintenance. `digest` covers the terms, the window and `visits` as they were planned."""
 
     id: str
     terms: Terms
@@ -75,7 +74,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str] = []
     replaces: str = ""
     digest: str = ""
-    state: str = "planned"  #: those of `ACTIVE`; done: all are renewed; ended: not all
+    state: str = "planned"  #: one of `ACTIVE`; done: all nodes were serviced; ended: not all were
     why: str = ""
     gate: Gate | None = None
 
@@ -88,9 +87,9 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     since_unix_s: float
     due_unix_s: float
     hardware: Hardware
-    incidents: list[str]  #: its ticket, and that of its being overdue
-    attempts: int = 0  #: to return with this hardware
-    test: str = ""  #: the maintenance that is its last attempt
+    incidents: list[str]  #: its ticket, and the ticket for being overdue
+    attempts: int = 0  #: attempts to return to service with this hardware
+    test: str = ""  #: the maintenance of its last attempt
 
 
 class UpkeepWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

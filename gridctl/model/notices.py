@@ -1,10 +1,10 @@
-"""Telling people of incidents, as the controller and the faces speak of it."""
+"""Incident notifications: the types that the controller and its clients share."""
 
 import msgspec
 
 
 class Silence(msgspec.Struct, frozen=True, kw_only=True):
-    """Nobody is told of what fits, until then. What still holds at its end is told."""
+    """Mutes matching notifications until `until_unix_s`. Those that still apply then are sent."""
 
     id: str
     match: dict[str, str]  #: label -> patterns
@@ -23,7 +23,7 @@ class SilenceWanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class ReceiverStatus(msgspec.Struct, frozen=True):
-    """A receiver, and the threads that it knows of and that are not over."""
+    """A receiver, and the unfinished threads that it has been notified of."""
 
     name: str
     kind: str
@@ -31,7 +31,7 @@ class ReceiverStatus(msgspec.Struct, frozen=True):
 
 
 class Late(msgspec.Struct, frozen=True):
-    """A notice that its receiver has not taken yet."""
+    """A notification that has not been delivered yet."""
 
     receiver: str
     event: str
@@ -45,13 +45,13 @@ class NotifyStatus(msgspec.Struct, frozen=True, kw_only=True):
     """GET /v1/notify"""
 
     file: str
-    error: str  #: why the file cannot be read; what was read before stays in force
-    read_only: str  #: why this controller tells nobody
+    error: str  #: why the file cannot be read; the previous settings stay in force
+    read_only: str  #: why this controller sends no notifications
     receivers: list[ReceiverStatus]
     late: list[Late]
     silences: list[Silence]
 
 
 def in_words(match: dict[str, str]) -> str:
-    """What a silence is about."""
+    """Format a silence's matchers as text."""
     return " ".join(f"{name}={patterns}" for name, patterns in sorted(match.items()))

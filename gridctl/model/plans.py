@@ -1,4 +1,4 @@
-"""What is intended: plans, their steps and calls, and the gate in front of them."""
+"""Plans, their steps and calls, and the confirmation that they require."""
 
 from typing import Annotated, Any
 
@@ -7,12 +7,12 @@ import msgspec
 from gridagent.wire import Blocker, Cadence, Member, Schedule
 from gridctl.model.topology import Ranked
 
-#: An agent's refusal to end a spare that is parked, or another run's: this run never had it.
+#: An agent's refusal to end a spare that is parked or belongs to another run: this run never held it.
 NOT_TAKEN = "not-taken"
-#: Who wants the plans that nobody asked for.
+#: The requester of plans that the controller proposes by itself.
 PROPOSER = "gridctl"
 ROLLBACK = "rollback-to-checkpoint"
-#: Runbooks that make a new epoch of a job.
+#: Runbooks that start a new generation of a job.
 CUTS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
 #: Runbook -> the command that plans it, and what it does.
 RUNBOOKS = {
@@ -32,70 +32,70 @@ RUNBOOKS = {
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """POST /v1/plan: what somebody wants."""
+    """POST /v1/plan: a request for a plan."""
 
-    node: str = ""  #: the node that should be left; "" where the runbook is about a job
+    node: str = ""  #: the node to evacuate; "" if the runbook acts on a job
     to: str = ""  #: the node of the spare; "" lets gridctl choose
     job: str = ""  #: needed only where ranks of several jobs run on the node
     devices: list[str] = []  #: ["gpu:1"]: only the ranks on these devices; [] moves all ranks of the node
-    assume_dead: bool = False  #: the node does not answer, and a person says that what ran there is dead
+    assume_dead: bool = False  #: the node is unreachable, and an operator declares its processes dead
     incident: str = ""  #: "" opens one of kind "manual"
     who: str = ""
-    runbook: str = "hot-swap"  #: of `RUNBOOKS`; or "reset": of the one device in `devices`, else a reboot
-    waiver: str = ""  #: of a reset: why it goes on without evidence, in a person's words
-    rank: int = -1  #: of a standby, or the one that is fenced
-    shadow: bool | None = None  #: the spare follows before the cut; None: where the state is large
-    source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": what loses least
-    step: int = -1  #: of the snapshot to go back to; -1: the newest
+    runbook: str = "hot-swap"  #: one of `RUNBOOKS`; or "reset": of the device in `devices`, else a reboot
+    waiver: str = ""  #: for a reset: the operator's reason to proceed without evidence
+    rank: int = -1  #: the rank of a standby, or the rank to fence
+    shadow: bool | None = None  #: use a hot standby before the cutover; None: if the state is large
+    source: str = ""  #: of a dead rank's state: standby, replica, memory, disk, remote; "": least loss
+    step: int = -1  #: step of the snapshot to roll back to; -1: the newest
     shrink: bool = False  #: dead ranks get no new process
     cadence: Cadence = Cadence()
     schedule: Schedule = Schedule()
     speed: Annotated[float, msgspec.Meta(ge=0, le=1)] = (
-        0.0  #: of a slow rank beside the others; 0: as measured
+        0.0  #: a slow rank's speed relative to the others; 0: as measured
     )
-    limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: of a power cap; 0 ends it
+    limit_w: Annotated[float, msgspec.Meta(ge=0, le=1e5)] = 0.0  #: the power cap; 0 removes it
 
 
 class Source(msgspec.Struct, frozen=True):
-    """Where state could come from, as a plan shows it."""
+    """A candidate source of state, as a plan shows it."""
 
     name: str
     chosen: bool
-    steps_lost: int | None  #: None: it is not to be had, or was not looked at
+    steps_lost: int | None  #: None: unavailable, or not checked
     text: str
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True):
-    """One rank changes its process."""
+    """The move of one rank to another process."""
 
     rank: int
-    source: Member  #: who gives the state: the rank's own process, or a deputy where that has died
+    source: Member  #: sends the state: the rank's own process, or a donor replica if that has died
     target: Member
-    origin: str = ""  #: the node that the rank leaves: how it was started is registered there
+    origin: str = ""  #: the node that the rank leaves, where its launch command is registered
     origin_url: str = ""
-    holder: str = ""  #: session that is left there, frozen, once the new process trains; "": none
-    dead: bool = False  #: its process has died: `source` is the deputy, a survivor
+    holder: str = ""  #: the session left there, frozen, once the new process trains; "": none
+    dead: bool = False  #: the rank's process has died; `source` is a surviving donor replica
     gpus: list[int] = []  #: at the origin
-    allocation: str = ""  #: Slurm's job that it leaves there
+    allocation: str = ""  #: the Slurm job that the rank leaves there
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
-    """What a plan costs, before anybody confirms it. Durations are estimates, not promises."""
+    """The cost of a plan, shown before confirmation. Durations are estimates."""
 
     steps_lost: int
     pause_s: float
     preparation_s: float  #: training goes on meanwhile
     state_bytes: int
-    usd: float | None = None  #: of the pause, all ranks waiting; None without a price
-    basis: str = ""  #: what the estimate rests on
-    now_gpu_h: float = 0.0  #: acting now, against waiting `defer_h`: see `gridctl.assess.costs`
+    usd: float | None = None  #: cost of the pause, with all ranks waiting; None without a price
+    basis: str = ""  #: the basis of the estimate
+    now_gpu_h: float = 0.0  #: cost of acting now, versus waiting `defer_h`: see `gridctl.assess.costs`
     deferred_gpu_h: float = 0.0
     defer_h: float = 24.0
-    p_fault: float = 0.0  #: of the node that is left, within `defer_h`
+    p_fault: float = 0.0  #: probability that the node being left fails within `defer_h`
     p_fault_basis: str = ""
-    shadow_bytes_per_step: int = 0  #: sent while a spare follows
-    shadow_memory_bytes: int = 0  #: that spares hold meanwhile
-    comparison: list[str] = []  #: every part of both, one line each, with what it rests on
+    shadow_bytes_per_step: int = 0  #: sent to hot standbys
+    shadow_memory_bytes: int = 0  #: held by hot standbys meanwhile
+    comparison: list[str] = []  #: one line per component of both costs, with its basis
 
 
 class Call(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,8 +104,7 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     A value in `args` may be a reference that is resolved when the call is made:
     `{"$result": [STEP, INDEX]}` is the value of an earlier call of the same run, and
     `{"$launch": {"node", "job", "rank", "sha256"}}` is fetched from that node's agent and must have
-    this digest; with "as" it becomes that of another rank. So a command line never stands in a plan or a
-    journal.
+    this digest; "as" adapts it to another rank. So a command line is never stored in a plan or the journal.
     """
 
     node: str
@@ -114,13 +113,14 @@ class Call(msgspec.Struct, frozen=True, kw_only=True):
     job: str = ""
     args: dict[str, Any] = {}
     deadline_s: float = 60.0
-    tolerate: list[str] = []  #: refusal codes that mean "already so"
-    #: Of an inverse, [STEP, INDEX]: not made where it is known that this call of that step had no effect.
+    tolerate: list[str] = []  #: refusal codes that mean "already done"
+    #: For an inverse call, [STEP, INDEX] of the call it undoes. Skipped if that is known to have had no
+    #: effect.
     undoes: list[Any] = []
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True):
-    """One step: its calls are made at the same time, and all must succeed."""
+    """One step. Its calls run concurrently, and all must succeed."""
 
     name: str
     text: str
@@ -128,15 +128,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     precheck: str = ""  #: name of a check in `gridctl.runbook.engine.checks`, "" for none
     verify: str = ""  #: likewise, after the calls
     inverse: list[Call] = []
-    stays_after: str = ""  #: name of a later step: once its calls may have had an effect, this is not undone
+    stays_after: str = ""  #: name of a later step; once that may have had an effect, this is not undone
     deadline_s: float = 60.0
-    hasty: bool = False  #: long calls that turning back ends: turned back at the first failure, not the last
-    commits: bool = False  #: the point of no return: how it ended is asked for until it is known
-    watch_steps: int = 0  #: instead of calls: so many steps of the job are waited for
+    hasty: bool = False  #: long calls that a rollback ends: roll back at the first failure, without waiting
+    commits: bool = False  #: the point of no return: its outcome is polled until it is known
+    watch_steps: int = 0  #: instead of making calls, wait for this many training steps
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What is confirmed is what is run: `digest` covers everything else in here."""
+    """A plan. `digest` covers all other fields, so exactly what was confirmed is run."""
 
     id: str
     runbook: str
@@ -150,9 +150,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[Step]
     relied_on: dict[str, str]  #: facts that must not have changed when the plan is applied
     request: Request | None = None
-    # of a hand-over
+    # for a handover
     sources: list[Source] = []
-    ranking: list[Ranked] = []  #: the best few of the spares' nodes
+    ranking: list[Ranked] = []  #: the few best-ranked spare nodes
     handover: str = ""
     epoch_from: int = 0
     epoch_to: int = 0
@@ -162,23 +162,23 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     cost: Cost = Cost(steps_lost=0, pause_s=0.0, preparation_s=0.0, state_bytes=0)
     bit_identical: bool = False  #: nothing is known to differ, and nothing is unverified
     unverified: list[str] = []  #: what could not be checked
-    standing: bool = False  #: the job stands in a spoilt step, and this brings it on
-    assume_dead: bool = False  #: `node` does not answer, and a person says that what ran there is dead
-    # of a reset
-    action: str = ""  #: what it is in the words of `gridctl.model.actions`
-    waiver: str = ""  #: why it goes on without evidence; "": it does not
+    standing: bool = False  #: the job is stalled in an aborted step, and this plan recovers it
+    assume_dead: bool = False  #: `node` is unreachable, and an operator declares its processes dead
+    # for a reset
+    action: str = ""  #: its name in `gridctl.model.actions`
+    waiver: str = ""  #: why it proceeds without evidence; "": no waiver
     blockers: list[Blocker] = []  #: none is fatal: a plan with a fatal one is never made
     notes: list[str] = []
     digest: str = ""
 
     @property
     def nodes(self) -> set[str]:
-        """Those that take part. A node that is taken for dead does not."""
+        """Return the nodes that take part. A node presumed dead does not."""
         return {member.node for member in self.members} or {self.node}
 
     @property
     def command(self) -> str:
-        """What makes another plan like this."""
+        """Return the command that creates another plan like this one."""
         if self.runbook == "reset":
             what = f"--gpu {self.devices[0].removeprefix('gpu:')}" if self.devices else "--reboot"
             return f"gridctl reset plan {self.node} {what}"
@@ -186,23 +186,23 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def apply_command(self) -> str:
-        """What carries it out."""
+        """Return the command that applies the plan."""
         word = {"reset": "reset", "hot-swap": "swap"}.get(self.asked, "recover")
         return f"gridctl {word} apply {self.id}"
 
     @property
     def asked(self) -> str:
-        """The runbook that was asked for: a swap of a node whose ranks are dead becomes a recovery."""
+        """Return the requested runbook. It may differ: a swap of dead ranks becomes a recovery."""
         return self.request.runbook if self.request else self.runbook
 
     @property
     def name(self) -> str:
-        """What a person types to confirm it: what its command names."""
+        """Return the name to type as confirmation: the job or node that the plan's command names."""
         return self.job if "{job}" in RUNBOOKS.get(self.asked, ("",))[0] else self.node
 
     @property
     def cuts(self) -> bool:
-        """Does it make a new epoch?"""
+        """Return whether the plan starts a new generation."""
         return self.runbook in CUTS
 
     @property
@@ -214,7 +214,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def purpose(self) -> str:
-        """What becomes of the node, in a few words."""
+        """Return a short description of what the plan does."""
         if self.runbook == "reset":
             return (
                 f"{self.devices[0]} of {self.node} is reset" if self.devices else f"{self.node} is rebooted"
@@ -241,10 +241,10 @@ class DryCall(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How somebody agreed: by typing the name that is asked for, or with --yes. Both need a reason."""
+    """A confirmation: the requested name was typed, or --yes was given. Both need a reason."""
 
     who: str
-    digest: str = ""  #: of the plan that was looked at; nothing but a plan has one
+    digest: str = ""  #: digest of the plan that was reviewed; empty for other actions
     reason: str = ""
     typed: str = ""
     yes: bool = False

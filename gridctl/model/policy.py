@@ -1,12 +1,12 @@
-"""What a site allows, from `policy.toml`. Every default is the careful one that still lets a person act."""
+"""A site's policy, from `policy.toml`. Defaults are conservative, but still let an operator act."""
 
 import msgspec
 
 
 class XidOverride(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A site's own word on one Xid, `[xid.N]`. What it leaves out stays as delivered."""
+    """A site's override of one Xid, `[xid.N]`. Omitted fields keep their built-in values."""
 
-    reason: str  #: whose experience that is: it stands in the place of the row's source
+    reason: str  #: the experience behind the override; replaces the row's source
     severity: str | None = None
     action: str | None = None
     preempt: bool | None = None  #: must a running job be moved off now?
@@ -14,10 +14,10 @@ class XidOverride(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 class Caps(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many hand-overs, by whomever, before gridctl starts no further one by itself.
+    """The numbers of handovers, manual or automatic, after which gridctl starts no more by itself.
 
-    The fleet's limit is a share of it, but never below `fleet_hour_min` (a share alone forbids everything in
-    a small fleet) and never above `fleet_hour_max` (nor bounds anything in a large one).
+    The fleet's limit is a share of its size, but at least `fleet_hour_min` (a share alone would forbid
+    everything in a small fleet) and at most `fleet_hour_max` (it would bound nothing in a large one).
     """
 
     node_day: int = 1
@@ -37,9 +37,9 @@ class Caps(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class Kept(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long telemetry is kept how fine, `[history]`: every second, then every minute, then every hour."""
+    """Telemetry retention, `[history]`: per second at first, then per minute, then per hour."""
 
-    store: str = ""  #: where: a folder or the URL of object storage; empty: beside the journal
+    store: str = ""  #: a folder or an object storage URL; empty: beside the journal
     seconds_h: float = 48.0
     minutes_d: float = 90.0
 
@@ -49,15 +49,15 @@ class Kept(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class Slo(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the fleet's operators promise, `[slo]`: each target is the share that must be good."""
+    """Service level objectives, `[slo]`. Each target is the share of cases that must be good."""
 
-    recover_s: float = 600.0  #: from what an incident began with until its ranks have moved
+    recover_s: float = 600.0  #: from an incident's first event until its ranks have moved
     recover_target: float = 0.95
-    pause_ms: float = 1000.0  #: for how long a job stands still for a hand-over
+    pause_ms: float = 1000.0  #: how long a job pauses for a handover
     pause_target: float = 0.99
-    swap_target: float = 0.99  #: of all swaps that were begun: done
-    preemption_target: float = 0.9  #: of all preemptions that people have judged: a true fault
-    rack_latency_us: float = 50.0  #: of a round trip within a rack
+    swap_target: float = 0.99  #: share of started swaps that complete
+    preemption_target: float = 0.9  #: share of judged preemptions that were true faults
+    rack_latency_us: float = 50.0  #: round trip within a rack
     cross_latency_us: float = 200.0
 
     def __post_init__(self) -> None:
@@ -68,10 +68,10 @@ class Slo(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
 
 class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Who is kept out, and for how long before that is told again, `[quarantine]`."""
+    """Which nodes are quarantined, and after how long that is reported as overdue, `[quarantine]`."""
 
-    faults_30d: int = 3  #: so many make a repeat offender
-    attempts_max: int = 2  #: to return with the same hardware
+    faults_30d: int = 3  #: this many faults make a repeat offender
+    attempts_max: int = 2  #: attempts to return to service with the same hardware
     repair_h: float = 72.0
 
     def __post_init__(self) -> None:
@@ -80,21 +80,21 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Rules for hand-overs. A misspelt name in the file is an error, not a silent default."""
+    """Rules for handovers. A misspelt name in the file is an error, not a silent default."""
 
     require_same_rack: bool = False
     require_same_driver: bool = True
     require_attestation: bool = False
     auto: bool = False  #: act without a person; off until a site arms it
-    auto_steps_lost_max: int = 0  #: `auto` goes back to a snapshot by itself where that loses no more
-    shadow_above_bytes: int = 128_000_000  #: of a rank's state: a swap of more lets the spare follow first
-    watch_steps: int = 5  #: steps after the swap that are held against the band
-    band_steps: int = 20  #: steps before the swap that make the band
+    auto_steps_lost_max: int = 0  #: `auto` rolls back to a snapshot if that loses at most this many steps
+    shadow_above_bytes: int = 128_000_000  #: a swap of a rank with more state than this uses a hot standby
+    watch_steps: int = 5  #: steps after the swap that are checked against the band
+    band_steps: int = 20  #: steps before the swap that define the band
     price_usd_per_gpu_h: float = 0.0  #: 0: no costs in money are shown
     plan_expiry_s: float = 300.0
     clock_skew_max_s: float = 5.0
     xid: dict[int, XidOverride] = {}
-    window_h: float = 24.0  #: hours until what may wait is done: the alternative to acting now
+    window_h: float = 24.0  #: hours until deferred work is done, the alternative to acting now
     recovery_h: float = 0.0  #: hours that a job needs after a crash; 0: the published median
     caps: Caps = Caps()
     history: Kept = Kept()

@@ -1,4 +1,4 @@
-"""Why something is not done: stable words, for scripts, tests and documents."""
+"""Refusal codes and their meanings. The codes are stable, for scripts, tests and documents."""
 
 MEANINGS: dict[str, str] = {
     "no-spare": "no parked spare is free for the ranks that should move",

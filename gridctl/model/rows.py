@@ -1,4 +1,4 @@
-"""Rows of what a console shows (`gridctl.model.live`), from what is known of a node, a job, an incident."""
+"""Build the console's rows (`gridctl.model.live`) from nodes, jobs and incidents."""
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -9,10 +9,10 @@ from gridctl.model.fleet import AT_WORK, Job, Node, Sample, at_work, state_of
 from gridctl.model.live import LETTERS, IncidentRow, JobRow, NodeRow, Saved
 from gridctl.model.runs import Incident
 
-#: Samples come every second to every minute; what is older than this says nothing of the present.
+#: Samples arrive between once a second and once a minute; an older one than this is stale.
 STALE_S = 90.0
 _WHY_CHARS_MAX = 200
-_NUMBERS = (float, int)  #: and not what is true or false
+_NUMBERS = (float, int)  #: excludes bool
 
 
 def node_row(
@@ -26,14 +26,17 @@ def node_row(
     risk: tuple[int, float | None, str] | None,
     now_unix_s: float,
 ) -> NodeRow:
-    """`risk`: index, P(fault within 24 h), what that rests on. `now_unix_s`: by the controller's clock."""
+    """Return a node's row.
+
+    `risk` is (index, P(fault within 24 h), basis). `now_unix_s` is by the controller's clock.
+    """
     status, state = node.status, state_of(node)
     if status is None:
         return NodeRow(
             name=node.name, rack=node.rack, state=state, verdict=verdict, why=node.error[:_WHY_CHARS_MAX]
         )
-    heard = _heard(status.gpus, samples, now_unix_s + node.skew_s)
-    unheard = all(values is None for values in heard)
+    readings = _heard(status.gpus, samples, now_unix_s + node.skew_s)
+    no_readings = all(values is None for values in readings)
     index, p_24h, basis = risk or (None, None, "")
     ranks = at_work(node)
     return NodeRow(
@@ -44,10 +47,10 @@ def node_row(
         why=_why(node, state, findings)[:_WHY_CHARS_MAX],
         incident=incident,
         gpus=status.gpus,
-        devices=_letters(heard, findings, blind=verdict == "blind" or not node.reachable),
-        temp_c=_values(heard, "temp_c"),
-        power_w=_values(heard, "power_w"),
-        util_pct=_values(heard, "util_pct"),
+        devices=_letters(readings, findings, blind=verdict == "blind" or not node.reachable),
+        temp_c=_values(readings, "temp_c"),
+        power_w=_values(readings, "power_w"),
+        util_pct=_values(readings, "util_pct"),
         ranks=[f"{rank.job}/{rank.rank}" for rank in ranks],
         spare=spare,
         risk=index,
@@ -58,16 +61,16 @@ def node_row(
         driver=status.driver,
         skew_s=round(node.skew_s, 1),
         silent_since_unix_s=0.0 if node.reachable else node.seen_unix_s,
-        stale_since_unix_s=_stale_since_unix_s(samples, node.skew_s, now_unix_s) if unheard else 0.0,
+        stale_since_unix_s=_stale_since_unix_s(samples, node.skew_s, now_unix_s) if no_readings else 0.0,
     )
 
 
 def _why(node: Node, state: str, findings: Sequence[Finding]) -> str:
     if state == "unreachable":
         return node.error
-    weighs = [finding for finding in findings if finding.severity != "info"]
-    if weighs:
-        first = max(weighs, key=lambda finding: SEVERITIES.index(finding.severity))
+    serious = [finding for finding in findings if finding.severity != "info"]
+    if serious:
+        first = max(serious, key=lambda finding: SEVERITIES.index(finding.severity))
         return f"{first.device}: {first.kind}: {'; '.join(first.why)}"
     return node.status.cordon_reason if node.status else ""
 
@@ -78,7 +81,7 @@ def _gpus(count: int) -> tuple[str, ...]:
 
 
 def _heard(gpus: int, samples: Mapping[str, Sample], now_node_s: float) -> list[dict[str, Any] | None]:
-    """What each GPU tells of itself now, by the node's clock; None: nothing."""
+    """Return each GPU's current values, or None if it has no fresh sample by the node's clock."""
     found = map(samples.get, _gpus(gpus))
     return [
         sample.values if sample is not None and now_node_s - sample.t_unix_s <= STALE_S else None
@@ -87,15 +90,15 @@ def _heard(gpus: int, samples: Mapping[str, Sample], now_node_s: float) -> list[
 
 
 def _stale_since_unix_s(samples: Mapping[str, Sample], skew_s: float, now_unix_s: float) -> float:
-    told = [sample.t_unix_s - skew_s for device, sample in samples.items() if device[:4] == "gpu:"]
-    newest_unix_s = max(told, default=now_unix_s)
+    times_unix_s = [sample.t_unix_s - skew_s for device, sample in samples.items() if device[:4] == "gpu:"]
+    newest_unix_s = max(times_unix_s, default=now_unix_s)
     return newest_unix_s if now_unix_s - newest_unix_s > STALE_S else 0.0
 
 
 def _letters(heard: Sequence[object], findings: Sequence[Finding], *, blind: bool) -> str:
-    """A fault that is known stays one where nothing is heard any more."""
-    fine, unheard = LETTERS[""], LETTERS["blind"]
-    letters = [unheard if blind or values is None else fine for values in heard]
+    """Return a letter for each GPU. A known fault stays visible when the GPU stops reporting."""
+    fine, unmonitored = LETTERS[""], LETTERS["blind"]
+    letters = [unmonitored if blind or values is None else fine for values in heard]
     worst: dict[str, str] = {}
     for finding in findings:
         worst[finding.device] = worse(finding.severity, worst.get(finding.device, "info"))
@@ -106,7 +109,7 @@ def _letters(heard: Sequence[object], findings: Sequence[Finding], *, blind: boo
 
 
 def _values(heard: Sequence[dict[str, Any] | None], name: str) -> list[int | None]:
-    """Whole numbers: what is less than one of them is noise, and would be told every second."""
+    """Return each GPU's value, rounded: fractions are noise and would cause an update every second."""
     found: list[int | None] = []
     for values in heard:
         value: Any = None if values is None else values.get(name)
@@ -115,7 +118,7 @@ def _values(heard: Sequence[dict[str, Any] | None], name: str) -> list[int | Non
 
 
 def job_row(job: Job, saved: Saved | None = None) -> JobRow:
-    """A job in a line."""
+    """Return a job's row."""
     working = [rank for rank in job.ranks if rank.state in AT_WORK]
     newest = max(working, key=lambda rank: rank.step, default=None)
     return JobRow(
@@ -135,7 +138,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
 
 
 def incident_row(incident: Incident) -> IncidentRow:
-    """An incident in a line."""
+    """Return an incident's row."""
     severities = [f["severity"] for f in incident.findings if f.get("severity") in SEVERITIES]
     return IncidentRow(
         id=incident.id,

@@ -1,4 +1,4 @@
-"""What Slurm has, whichever release tells it and however; and what is asked of it."""
+"""Slurm's nodes, jobs and reservations, independent of release and interface, and requests to it."""
 
 from typing import Annotated
 
@@ -13,31 +13,31 @@ _OVER = (
 
 
 class SlurmAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """`[slurm]` of fleet.toml. Nodes have the same names there as here."""
+    """`[slurm]` of fleet.toml. Nodes have the same names in Slurm as in gridctl."""
 
-    conf: str = ""  #: SLURM_CONF for the commands; "": theirs
-    rest: str = ""  #: URL of slurmrestd; "": commands alone
-    token_file: str = ""  #: has the JWT, and is read for each call; "": `scontrol token` makes one
-    spare_job: str = ""  #: the file for sbatch that parks spares on one node
+    conf: str = ""  #: SLURM_CONF for the commands; "": their default
+    rest: str = ""  #: URL of slurmrestd; "": use only the commands
+    token_file: str = ""  #: holds the JWT and is read for each call; "": `scontrol token` makes one
+    spare_job: str = ""  #: the sbatch script that parks spares on one node
     timeout_s: Annotated[float, msgspec.Meta(gt=0, le=30)] = 10.0
 
 
 class SlurmNode(msgspec.Struct, frozen=True, kw_only=True):
-    """A node as the scheduler has it."""
+    """A node as Slurm reports it."""
 
     name: str
     state: State
     reason: str = ""
-    reason_by: str = ""  #: the account that has set it
+    reason_by: str = ""  #: the account that set the reason
     comment: str = ""
     features: list[str] = []
     gres: str = ""
     partitions: list[str] = []
-    switches: list[str] = []  #: from its own upwards
+    switches: list[str] = []  #: from its leaf switch upwards
 
 
 class SlurmJob(msgspec.Struct, frozen=True, kw_only=True):
-    """An allocation, or the wish for one."""
+    """A Slurm job, allocated or pending."""
 
     id: int
     name: str
@@ -52,7 +52,7 @@ class SlurmJob(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def live(self) -> bool:
-        """It has its nodes, or waits for them. So has one whose state is not understood."""
+        """Return whether the job holds or awaits its nodes. An unrecognised state counts as live."""
         return self.state.partition("+")[0] not in _OVER
 
 
@@ -67,19 +67,19 @@ class Reservation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SlurmWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """POST /v1/slurm/VERB. Without a gate it is only checked."""
+    """POST /v1/slurm/VERB. Without a confirmation (`gate`) the request is only checked."""
 
     target: str = ""  #: a list of nodes, a job's id or a reservation's name
     incident: str = ""
     signal: str = ""
     start_unix_s: int = 0
     minutes: int = 0
-    count: int = 0  #: of nodes that hold spares
+    count: int = 0  #: number of nodes that hold spares
     per_rack: bool = False
     ends: list[int] = []  #: jobs that may be ended
     gate: Gate | None = None
 
     @property
     def name(self) -> str:
-        """What a person types to confirm it."""
+        """Return the name to type as confirmation."""
         return self.target or "spares"

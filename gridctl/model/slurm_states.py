@@ -1,8 +1,8 @@
-"""A Slurm node's state: one base state and a set of flags, in all the ways in which Slurm writes them.
+"""Parse a Slurm node's state, one base state and a set of flags, in all of Slurm's notations.
 
-scontrol writes words ("MIXED+DRAIN"), sinfo short words with one character behind ("mix*"), the REST
-service lists. Tokens are compared whole: POWER_DOWN (asked for, jobs still run), POWERING_DOWN and
-POWERED_DOWN are three things. Source: slurm.schedmd.com (sinfo, "NODE STATE CODES"; scontrol; REST).
+scontrol prints words ("MIXED+DRAIN"), sinfo abbreviations with a one-character suffix ("mix*"), and the REST
+API lists. Tokens are compared whole: POWER_DOWN (requested, jobs still run), POWERING_DOWN and POWERED_DOWN
+all differ. Source: slurm.schedmd.com (sinfo, "NODE STATE CODES"; scontrol; REST).
 """
 
 import re
@@ -16,7 +16,7 @@ FLAGS = (
     "NOT_RESPONDING PLANNED POWERED_DOWN POWERING_DOWN POWERING_UP POWER_DOWN POWER_UP REBOOT_ISSUED "
     "REBOOT_REQUESTED RESERVED RESUME PERFCTRS UNDRAIN"
 ).split()
-#: What sinfo appends to a state. "+" says that some of the node's jobs are ending.
+#: sinfo's state suffixes. "+" means that some of the node's jobs are ending.
 SUFFIXES = {
     "*": "NOT_RESPONDING",
     "~": "POWERED_DOWN",
@@ -59,34 +59,34 @@ _TOKEN = re.compile(r"([A-Z_]{2,30})([*~#%!$@^-]?)")
 
 
 class State(msgspec.Struct, frozen=True):
-    """A node's state. `base` is UNKNOWN where only flags are told."""
+    """A node's state. `base` is UNKNOWN if only flags are reported."""
 
     base: str
     flags: tuple[str, ...] = ()
-    busy: bool = False  #: the word itself says that jobs run: "drng" but not "drain"
+    busy: bool = False  #: the token itself implies running jobs: "drng" but not "drain"
 
     @property
     def running(self) -> bool:
-        """Do jobs run on it?"""
+        """Return whether jobs run on the node."""
         return self.base in ("ALLOCATED", "MIXED") or self.busy
 
     @property
     def available(self) -> bool:
-        """May new work start on it now?"""
+        """Return whether new work may start on the node now."""
         return self.base in ("IDLE", "MIXED") and set(self.flags) <= _HARMLESS
 
     @property
     def drained(self) -> bool:
-        """Drained, and nothing runs any more."""
+        """Return whether the DRAIN flag is set and no job runs any more."""
         return "DRAIN" in self.flags and not self.running
 
     @property
     def draining(self) -> bool:
-        """Drained while jobs still run."""
+        """Return whether the DRAIN flag is set while jobs still run."""
         return "DRAIN" in self.flags and self.running
 
     def facts(self) -> dict[str, object]:
-        """As an entry of a table."""
+        """Return the state as a table entry."""
         return {
             "base": self.base,
             "flags": list(self.flags),
@@ -98,7 +98,7 @@ class State(msgspec.Struct, frozen=True):
 
 
 def parse_state(value: object, more: object = None) -> State | None:
-    """The state of text or a list of words, with further flags; None if no word of it is Slurm's."""
+    """Parse a text or list of tokens, with further flags in `more`. Return None if under half are Slurm's."""
     if isinstance(value, list) and not value and not more:
         return State("UNKNOWN")
     words = [word for part in (value, more) for word in _words(part)]
@@ -119,7 +119,7 @@ def parse_state(value: object, more: object = None) -> State | None:
 
 
 def _words(value: object) -> Iterable[tuple[str, str]]:
-    """Tokens with the character behind them; a token that cannot be one makes all of it none."""
+    """Return (token, suffix) pairs. A text with a malformed token yields none."""
     if isinstance(value, list):
         return [word for item in value[:64] if isinstance(item, str) for word in _words(item)]
     if not isinstance(value, str) or len(value) > 400:

@@ -1,4 +1,4 @@
-"""Where nodes stand: switches and cooling zones, what is measured of them, and how spares rank by it."""
+"""Node placement: switches, cooling zones, their measurements, and the ranking of spares by them."""
 
 from typing import Annotated
 
@@ -10,11 +10,11 @@ Positive = Annotated[float, msgspec.Meta(gt=0, lt=1e12)]
 
 
 class Switch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A `[[switch]]` of fleet.toml: one that nodes are plugged into."""
+    """A `[[switch]]` of fleet.toml: a leaf switch."""
 
     name: str
-    nodes: str = ""  #: a list as Slurm writes it; "": as its topology.conf says
-    uplink_gbps: Positive | None = None  #: None: as much as all its nodes' links
+    nodes: str = ""  #: a Slurm hostlist; "": from Slurm's topology.conf
+    uplink_gbps: Positive | None = None  #: None: the sum of its nodes' links
 
     def __post_init__(self) -> None:
         expand(self.nodes)
@@ -24,11 +24,11 @@ class Zone(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     """A `[[zone]]` of fleet.toml; nodes name theirs in agent.toml."""
 
     name: str
-    capacity_w: Positive  #: the heat that its cooling takes away
+    capacity_w: Positive  #: the heat that its cooling can remove
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """A node in its surroundings. "" and None mean unknown."""
+    """A node's location, power and network load. "" and None mean unknown."""
 
     node: str
     rack: str = ""
@@ -37,10 +37,10 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     cooling_zone: str = ""
     power_w: float | None = None
     headroom_w: float | None = None  #: of its zone
-    link_share: float | None = None  #: what its links carry, of what they can
-    uplink_share: float | None = None  #: likewise of its switch, at most: as if all traffic left the switch
+    link_share: float | None = None  #: utilisation of its links
+    uplink_share: float | None = None  #: its switch's uplink, at most: as if all traffic left the switch
     mig_gpus: list[int] = []
-    barred: str = ""  #: why it should take no rank although its agent would
+    barred: str = ""  #: why it should take no rank even though its agent would accept one
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -54,8 +54,8 @@ class Latency(msgspec.Struct, frozen=True):
 
 
 class Ranked(msgspec.Struct, frozen=True, kw_only=True):
-    """A spare's node in its place. `reasons`: for and against it, the weightiest first."""
+    """A spare's node in the ranking. `reasons` are for and against it, most important first."""
 
     node: str
     reasons: list[str]
-    behind: str = ""  #: the reason that has put it behind the one before
+    behind: str = ""  #: the reason why it ranks below the previous node

@@ -1,10 +1,10 @@
-"""What really happened in a recording: the truth file beside it, `NAME.truth.json`."""
+"""The ground truth of a recording, stored beside it as `NAME.truth.json`."""
 
 import msgspec
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One fault. `t` is its begin, `decisive_t` when a perfect watchdog could have known of it."""
+    """One fault. It starts at `t`; a perfect watchdog could have detected it at `decisive_t`."""
 
     t: float
     node: str = ""  #: "": see `nodes`
@@ -13,24 +13,24 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     fault: str
     preempt_job: bool
     decisive_t: float
-    also: list[str] = []  #: other kinds that are right, too
-    nodes: list[str] = []  #: one fault of many nodes
+    also: list[str] = []  #: other kinds that also count as correct
+    nodes: list[str] = []  #: for a fault that affects many nodes
     pci: str = ""
     preempt_from: float | None = None  #: the earliest defensible preemption
     any_kind: bool = False  #: any preemption counts as having found it
     group_cap: bool | int = False  #: a cap holds some of its nodes back
-    until_t: float | None = None  #: when it was repaired; nothing: it lasts
-    signal: str = ""  #: "streamed" (a line tells of it) or "polled" (values, silence)
-    cause: str = ""  #: the class of the simulator that made it
+    until_t: float | None = None  #: when it was repaired; None: never
+    signal: str = ""  #: "streamed" (a log line reports it) or "polled" (values, silence)
+    cause: str = ""  #: the simulator's fault class that generated it
     note: str = ""
 
     def members(self) -> list[str]:
-        """The nodes that it concerns."""
+        """Return the affected nodes."""
         return self.nodes or [self.node]
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is to be expected of a recording as a whole; nothing: not said."""
+    """The expected totals for a recording; None means unspecified."""
 
     incidents: int | None = None
     evictions: int | None = None
@@ -39,7 +39,7 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Noise(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that must move nobody: which class, where and when."""
+    """An event that must not cause a preemption: its class, node and time."""
 
     t: float
     node: str
@@ -47,7 +47,7 @@ class Noise(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Truth(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of a truth file. Members that are not known here are ignored."""
+    """The content of a truth file. Unknown fields are ignored."""
 
     faults: list[Fault] = []
     must_not_preempt: list[str] = []

@@ -67,7 +67,7 @@ BOOLEANS = {"true": "yes", "false": "no"}
 
 
 class WhereError(UsageError):
-    """A filter that is none. `at` is the offset in its text, from 0; the message counts from 1."""
+    """An invalid filter. `at` is the 0-based offset in its text; the message counts from 1."""
 
     def __init__(self, at: int, what: str) -> None:
         super().__init__(f"filter, character {at + 1}: {what}")
@@ -76,23 +76,23 @@ class WhereError(UsageError):
 
 @dataclass(frozen=True)
 class Where:
-    """A filter. `tree` is None for the empty one, which everything matches; `str` writes it anew."""
+    """A parsed filter. `tree` is None for the empty filter, which matches all; `str` formats it again."""
 
     tree: Tree | None
     _test: Test = field(compare=False, repr=False)
 
     def matches(self, row: Row, text: str, now_unix_s: float) -> bool:
-        """Does the row match? `text` is what a person sees of it; ages are those of `now_unix_s`."""
+        """Return whether the row matches. `text` is the row as displayed; ages are as of `now_unix_s`."""
         return self._test(row, text, now_unix_s)
 
     @property
     def columns(self) -> frozenset[str]:
-        """Those that are compared: a row needs no others."""
+        """Return the columns that the filter compares; a row needs no others."""
         return frozenset() if self.tree is None else _compared(self.tree)
 
     @property
     def reads_text(self) -> bool:
-        """Whether `matches` looks at its `text` at all."""
+        """Return whether `matches` uses its `text` argument."""
         tree = self.tree.part if isinstance(self.tree, Not) else self.tree
         return isinstance(tree, Text | Fuzzy)
 
@@ -101,12 +101,12 @@ class Where:
 
 
 def parse(text: str, columns: Iterable[str]) -> Where:
-    """The filter that the text is, over columns of these titles. Raises `WhereError`."""
+    """Parse a filter over the columns with these titles. Raises `WhereError`."""
     known = tuple(columns)
     if len(text) > TEXT_MAX:
         raise WhereError(TEXT_MAX, f"it is longer than {TEXT_MAX} characters")
     if not text.strip():
-        return Where(None, lambda row, seen, now: True)
+        return Where(None, lambda row, row_text, now: True)
     tree = _Parser(text, known).whole() if _is_expression(text, known) else _text_filter(text)
     return Where(tree, compiled(tree))
 
@@ -124,7 +124,7 @@ def _compared(tree: Tree) -> frozenset[str]:
 
 
 def compiled(tree: Tree) -> Test:
-    """The tree as a test of rows. Raises `ValueError` for a comparison that means nothing."""
+    """Compile the tree into a row predicate. Raises `ValueError` for an invalid comparison."""
     match tree:
         case Compare():
             return _comparison(tree)
@@ -146,13 +146,13 @@ def compiled(tree: Tree) -> Test:
 
 def _found(regex: str) -> Test:
     search, word = pattern(regex), regex.lower()
-    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # as most are; as a regex it takes ten times as long
+    if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # the common case; a regex search is ten times slower
         return lambda row, text, now: word in text.lower() if text.isascii() else search(text)
     return lambda row, text, now: search(text)
 
 
 def complete(text: str, columns: Iterable[str]) -> list[str]:
-    """The text with what may follow: a column's name, its operators, or what joins comparisons."""
+    """Return completions of `text`: with a column name, an operator, or `&` or `|`."""
     known = tuple(columns)
     if match := re.search(r"(?:^|[&|(!]|\b(?:and|or|not)\s)\s*([\w-]*)$", text, re.IGNORECASE):
         begun = match[1].casefold()
@@ -174,20 +174,20 @@ def _unquoted(token: str) -> str:
 
 def _comparison(compare: Compare) -> Test:
     column, wanted = compare.column, compare.operand()
-    one = _element(wanted, compare, is_moment(column))
-    turned = compare.operator in OPPOSITE
+    matches = _element(wanted, compare, is_moment(column))
+    negated = compare.operator in OPPOSITE
 
     def test(row: Row, text: str, now_unix_s: float) -> bool:
         value = row.get(column)
         if not isinstance(value, (list, tuple)):
-            return one(value, now_unix_s) is not turned
-        return any(one(each, now_unix_s) for each in value or (None,)) is not turned
+            return matches(value, now_unix_s) is not negated
+        return any(matches(each, now_unix_s) for each in value or (None,)) is not negated
 
     return test
 
 
 def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[object, float], bool]:
-    """The comparison of one value that is no list."""
+    """Return the comparison for a single value that is not a list."""
 
     def unknown(value: object) -> bool:
         return value is None or value == "" or value == {} or (moment and value == 0)
@@ -200,11 +200,11 @@ def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[objec
         return lambda value, now: not unknown(value) and search(as_text(value))
     if wanted.kind == "text":
         word = wanted.text
-        said = word if compare.value.quoted else BOOLEANS.get(word.lower(), word)
+        boolean_text = word if compare.value.quoted else BOOLEANS.get(word.lower(), word)
 
         def equal(value: object, now: float) -> bool:
             if unknown(value) or isinstance(value, bool):
-                return isinstance(value, bool) and as_text(value) == said
+                return isinstance(value, bool) and as_text(value) == boolean_text
             return as_text(value) == word or (isinstance(value, int | float) and value == number)
 
         return equal
@@ -220,7 +220,7 @@ def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[objec
 
 
 def as_text(value: object) -> str:
-    """A value as a comparison of texts takes it."""
+    """Return a value in the form that text comparisons use."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     return str(value)
@@ -237,15 +237,15 @@ def _in_order(letters: str, word: str) -> bool:
 
 def _is_expression(text: str, columns: Sequence[str]) -> bool:
     for match in _COMPARISON.finditer(text):
-        said = match["name"]
-        title = _unquoted(said) if said[0] in "\"'" else said
+        token = match["name"]
+        title = _unquoted(token) if token[0] in "\"'" else token
         if match["first"] is not None or _candidates(title, columns):
             return True
     return False
 
 
 def _candidates(said: str, columns: Sequence[str]) -> list[str]:
-    """The columns that a name means: that of the title, else those with a unit more."""
+    """Return the columns that a name may mean: by title, else by title without its unit suffix."""
     if said in columns:
         return [said]
     plain = said.casefold().replace("-", "_")

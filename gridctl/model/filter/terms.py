@@ -1,4 +1,4 @@
-"""What a filter is made of: comparisons, what joins them, what their values mean."""
+"""The syntax tree of a filter: comparisons, boolean operators, and the meaning of values."""
 
 import operator
 import re
@@ -12,7 +12,7 @@ import msgspec
 
 REGEX_MAX = 200
 
-#: Comparisons, and those that say the opposite of another.
+#: Ordering operators, and operators that negate another.
 ORDERS: Mapping[str, Callable[[float, float], bool]] = {
     ">=": operator.ge,
     "<=": operator.le,
@@ -45,11 +45,11 @@ _BARE_NAME = re.compile(r"(?![0-9])\w[\w-]*")
 
 
 class Operand(msgspec.Struct, frozen=True):
-    """What a column is compared with. `number` is in the column's unit, of an age in seconds."""
+    """The operand of a comparison. `number` is in the column's unit, or in seconds for an age."""
 
     kind: Literal["none", "text", "regex", "number", "age"]
     text: str = ""
-    number: int | float | None = None  #: of a text: the number that it also is
+    number: int | float | None = None  #: for a text: its numeric value, if it has one
 
 
 class Value(msgspec.Struct, frozen=True):
@@ -63,7 +63,7 @@ class Value(msgspec.Struct, frozen=True):
 
 
 class Compare(msgspec.Struct, frozen=True):
-    """A column against a value."""
+    """A comparison of a column with a value."""
 
     column: str
     operator: str
@@ -73,7 +73,7 @@ class Compare(msgspec.Struct, frozen=True):
         return f"{name(self.column)}{self.operator}{self.value}"
 
     def operand(self) -> Operand:
-        """What the value means for this column. Raises `ValueError` that says why it means nothing."""
+        """Interpret the value for this column. Raises `ValueError`, with the reason, if it is invalid."""
         text = self.value.text
         if self.operator in ("~=", "!~"):
             pattern(text)
@@ -91,7 +91,7 @@ class Compare(msgspec.Struct, frozen=True):
 
 
 class Not(msgspec.Struct, frozen=True):
-    """What its part does not match."""
+    """Matches if its part does not."""
 
     part: "Tree"
 
@@ -100,7 +100,7 @@ class Not(msgspec.Struct, frozen=True):
 
 
 class And(msgspec.Struct, frozen=True):
-    """What all parts match."""
+    """Matches if all parts do."""
 
     parts: "tuple[Tree, ...]"
 
@@ -109,7 +109,7 @@ class And(msgspec.Struct, frozen=True):
 
 
 class Or(msgspec.Struct, frozen=True):
-    """What one of the parts matches."""
+    """Matches if any part does."""
 
     parts: "tuple[Tree, ...]"
 
@@ -118,7 +118,7 @@ class Or(msgspec.Struct, frozen=True):
 
 
 class Text(msgspec.Struct, frozen=True):
-    """A regex that is found in the text of a row."""
+    """A regex to search for in the text of a row."""
 
     regex: str
 
@@ -127,7 +127,7 @@ class Text(msgspec.Struct, frozen=True):
 
 
 class Fuzzy(msgspec.Struct, frozen=True):
-    """Letters that a word in the text of a row has in that order; of several words each."""
+    """Matches if, for each word of `letters`, some word of the row's text has its letters in order."""
 
     letters: str
 
@@ -139,15 +139,16 @@ Tree = Compare | Not | And | Or | Text | Fuzzy
 
 
 def name(column: str) -> str:
-    """The column as it stands in an expression."""
+    """Return the column's name as written in an expression, quoted if necessary."""
     plain = _BARE_NAME.fullmatch(column) and column.lower() not in WORDS
     return column if plain else _in_quotes(column)
 
 
 def pattern(regex: str) -> Callable[[str], bool]:
-    """Whether the regex is found in a text. Raises `ValueError` that says what is wrong with it.
+    """Return a predicate that searches a text for the regex. Raises `ValueError` if the regex is invalid.
 
-    RE2 searches: `re` can take years over one row. But `re` says better where a regex is wrong.
+    RE2 does the search, because `re` can backtrack for years on one row. `re` is used for its better error
+    messages.
     """
     import re2
 
@@ -157,7 +158,7 @@ def pattern(regex: str) -> Callable[[str], bool]:
         raise ValueError(f"the regex is longer than {REGEX_MAX} characters")
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # what a later Python may take for a set is one character here
+            warnings.simplefilter("ignore")  # FutureWarning about nested sets; here `[` is one character
             re.compile(regex)
         search = re2.compile(regex.encode(errors="replace"), options).search
     except re2.error:
@@ -171,7 +172,7 @@ def pattern(regex: str) -> Callable[[str], bool]:
 
 
 def is_moment(column: str) -> bool:
-    """Are the column's values seconds since 1970?"""
+    """Return whether the column holds Unix timestamps."""
     return column.endswith("_unix_s")
 
 
@@ -184,7 +185,7 @@ def _part(tree: Tree) -> str:
 
 
 def _number(column: str, text: str) -> Operand | None:
-    """The number that the text is for this column, if any."""
+    """Parse the text as a number for this column; return None if it is not one."""
     if is_moment(column) and _DATE.fullmatch(text):
         try:
             moment = datetime.fromisoformat(text)
