@@ -1,7 +1,7 @@
-"""`gridctl demo`: a node of a live job fails, the job does not notice, and the demo proves it.
+"""`gridctl demo`: fail a node of a live job, and prove that training is unaffected.
 
-Everything is real but the hardware: agents, certificates, controller, torch job, hand-over, journal. The
-second node's hardware plays a recording of a failing memory.
+Everything but the hardware is real: agents, certificates, controller, torch job, handover, journal. The
+second node replays a recording of failing memory.
 """
 
 import contextlib
@@ -39,17 +39,17 @@ class Options:
 
     fsdp: bool = False
     ranks_per_node: int = 1
-    evacuate: str = ""  #: "gpu:1": only this device of the faulty node is left
-    sabotage: str = ""  #: bit, moment, rng, buffer, nan: spoils the transfer
+    evacuate: str = ""  #: "gpu:1": evacuate only this device of the faulty node
+    sabotage: str = ""  #: bit, moment, rng, buffer, nan: corrupts the transfer
     framework: str = ""  #: trainer, lightning or accelerate; "": a plain loop
 
 
-#: Gets a plan carried out, by a person or without one: the id of its run.
+#: Applies a plan, interactively or not, and returns the id of its run.
 CarryOut = Callable[["Client", Plan], str]
 
 
 def run(options: Options, carry_out: CarryOut) -> dict[str, Any]:
-    """Runs the demo; returns its report. Raises `DemoError`. Whatever was started is ended."""
+    """Run the demo and return its report. Always ends the processes it started. Raises `DemoError`."""
     from gridctl.demo.fleet import DemoFleet
 
     root = Path(tempfile.mkdtemp(prefix="gridctl-"))
@@ -89,7 +89,7 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     with progress.paused():
         name = carry_out(client, plan)
     ended = _follow(client, name, progress)
-    plan = client.one("plan", ended.plan, Plan)  # a person may have made one of their own
+    plan = client.one("plan", ended.plan, Plan)  # the user may have applied a plan of their own
     cut = _cut_report(ended)
     ended_s = time.time()
     progress.at(62, f"the hand-over ended: {ended.state}")
@@ -106,7 +106,7 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
 
 
 def _proposed(client: Any, options: Options, fleet: Any) -> Plan:
-    """The plan that the controller proposed; for one device, one made for the same incident."""
+    """Return the controller's proposed plan or, to evacuate one device, a new plan for the same incident."""
     incidents: list[Incident] = []
 
     def seen() -> bool:
@@ -144,7 +144,7 @@ def _cut_report(run: Run) -> dict[str, Any]:
 
 
 def _expect(run: Run, options: Options, cut: dict[str, Any]) -> None:
-    """A sound swap must commit; a spoilt one must be found and aborted. Anything else is an error."""
+    """Raise `DemoError` unless a clean swap committed, or a sabotaged one was detected and aborted."""
     outcome = cut.get("outcome", "")
     if options.sabotage and outcome == "commit":
         raise DemoError(f"the sabotage {options.sabotage} was not found: the hand-over committed")
@@ -175,7 +175,7 @@ def _report(
 
 
 def recording() -> Path:
-    """The recording of the failing memory: from the source tree, or as installed with the package."""
+    """Return the path of the failing-memory recording, in the source tree or the installed package."""
     for folder in (Path(__file__).parents[2] / "recordings", Path(__file__).parent):
         if (file := folder / "ecc-storm.jsonl.gz").is_file():
             return file
@@ -184,7 +184,7 @@ def recording() -> Path:
 
 @contextlib.contextmanager
 def _undisturbed() -> Iterator[None]:
-    """Whoever presses Ctrl-C twice does not break off the cleaning up."""
+    """Ignore termination signals, so that a second Ctrl-C does not interrupt the cleanup."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     before = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}
     try:
@@ -196,7 +196,7 @@ def _undisturbed() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _interruptible() -> Iterator[None]:
-    """SIGTERM and SIGHUP end the demo as Ctrl-C does: with everything cleaned up."""
+    """Treat SIGTERM and SIGHUP like Ctrl-C, so that the cleanup runs."""
 
     def interrupt(_number: int, _frame: object) -> None:
         raise KeyboardInterrupt

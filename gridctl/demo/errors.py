@@ -4,7 +4,7 @@ from gridctl.errors import GridctlError
 
 
 class DemoError(GridctlError):
-    """The demo could not be carried through; `tail` is the end of the log that tells why."""
+    """The demo could not be completed. `tail` is the end of the relevant log."""
 
     def __init__(self, what: str, tail: str = "") -> None:
         super().__init__(what)

@@ -27,7 +27,7 @@ TAIL_LINES = 40
 
 
 def address(node: str) -> str:
-    """Every node has its own address on the loopback network."""
+    """Return the node's own loopback address."""
     return f"127.0.0.{10 + NODES.index(node)}"
 
 
@@ -73,14 +73,14 @@ class DemoFleet:
             self.environ.pop(name, None)
 
     def has_room(self) -> bool:
-        """Is every path short enough for a Unix socket? The controller's is the longest."""
+        """Return whether all paths are short enough for a Unix socket. The controller's is the longest."""
         try:
             return bool(self.home.socket)
         except ConfigError:
             return False
 
     def found(self, recording: Path) -> None:
-        """Writes certificates and configuration. The second node's hardware plays `recording`."""
+        """Write certificates and configuration. The second node replays `recording` as its hardware."""
         from gridctl.trust import Authority
 
         self.home.config.mkdir(parents=True)
@@ -98,11 +98,11 @@ class DemoFleet:
             )
 
     def start_agents(self, *, drill: bool) -> None:
-        """Starts the four agents and writes fleet.toml. `drill`: they allow damage. Raises `DemoError`."""
+        """Start the four agents and write fleet.toml. `drill` allows damage. Raises `DemoError`."""
         options = ["--allow-damage"] if drill else []
         for node in NODES:
-            words = [*_gridagent("serve"), "--home", str(self.root / node), *options]
-            self._spawn(f"agent {node}", words, node)
+            argv = [*_gridagent("serve"), "--home", str(self.root / node), *options]
+            self._spawn(f"agent {node}", argv, node)
         lines = ["[fleet]", f'name = "{FLEET}"']
         for node in NODES:
             url_file = self.root / node / "url"
@@ -117,8 +117,8 @@ class DemoFleet:
 
     def start_spares(self, count: int) -> None:
         for index in range(count):
-            words = [*_gridagent("park"), "--home", str(self.root / SPARE)]
-            self._spawn(f"spare {index}", words, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
+            argv = [*_gridagent("park"), "--home", str(self.root / SPARE)]
+            self._spawn(f"spare {index}", argv, SPARE, {"CUDA_VISIBLE_DEVICES": str(index)})
 
     def start_job(
         self, job: str, *, fsdp: bool, damaged: str = "", damage: str = "", framework: str = ""
@@ -135,11 +135,11 @@ class DemoFleet:
         job.ports.append(free_port())
         for rank in range(self.world_size):
             node, local_rank = NODES[rank // self.ranks_per_node], rank % self.ranks_per_node
-            words = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name]
-            # The undisturbed run of an unchanged script has nothing of gridctl in its process.
-            words += ["--auto"] * (job.framework in ("trainer", "lightning") and bool(job.damaged))
+            argv = [*_gridagent("exec"), "--home", str(self.root / node), "--job", job.name]
+            # The control run of an unchanged script loads no gridctl code.
+            argv += ["--auto"] * (job.framework in ("trainer", "lightning") and bool(job.damaged))
             module = f"gridctl.demo.train_{job.framework}" if job.framework else "gridctl.demo.train"
-            words += ["--", sys.executable, "-m", module, str(folder), str(folder / "stop")]
+            argv += ["--", sys.executable, "-m", module, str(folder), str(folder / "stop")]
             environ = {
                 "RANK": str(rank),
                 "WORLD_SIZE": str(self.world_size),
@@ -152,7 +152,7 @@ class DemoFleet:
                 "GRIDAGENT_DAMAGE": job.damage if node == job.damaged else "",
             }
             name = f"{job.name} rank {rank}"
-            self._spawn(name, words + (["--fsdp"] if job.fsdp else []), node, environ)
+            self._spawn(name, argv + (["--fsdp"] if job.fsdp else []), node, environ)
             self._job_by_child[name] = job
 
     def _port_was_taken(self, job: _Job) -> bool:
@@ -180,7 +180,7 @@ class DemoFleet:
         self._start_ranks(job)
 
     def step(self, job: str) -> int:
-        """The newest step that every rank of the job has written down; -1 before the first."""
+        """Return the newest step that every rank of the job has logged; -1 before the first."""
         return min(self._last_step(job, rank) for rank in range(self.world_size))
 
     def _last_step(self, job: str, rank: int) -> int:
@@ -188,7 +188,7 @@ class DemoFleet:
         return int(str(rows[-1][0])) if rows else -1
 
     def stop_job(self, job: str, step: int) -> None:
-        """The job ends before `step`, on every rank."""
+        """Make every rank of the job stop before `step`, and wait for that."""
         file = self.root / job / "stop"
         file.with_suffix(".new").write_text(str(step))
         file.with_suffix(".new").rename(file)
@@ -199,7 +199,7 @@ class DemoFleet:
         (self.root / "n2" / "replay.go").touch()
 
     def wait(self, ready: Callable[[], bool], what: str, timeout_s: float = READY_S, job: str = "") -> None:
-        """Waits until `ready()`; raises `DemoError` at the deadline, or if a process failed meanwhile."""
+        """Wait until `ready()`. Raises `DemoError` at the deadline, or if a process fails meanwhile."""
         until_s = time.monotonic() + timeout_s
         while not ready():
             failed = [name for name, child in self._children.items() if child.poll() not in (None, 0)]
@@ -237,7 +237,7 @@ class DemoFleet:
         self._children[name] = child
 
     def close(self) -> None:
-        """Ends every process that was started here, also those that our children started."""
+        """End every process that the demo started, including its children's children."""
         for number in (signal.SIGTERM, signal.SIGKILL):
             alive = list(self._living())
             for pid in alive:
@@ -247,12 +247,12 @@ class DemoFleet:
             while time.monotonic() < until_s and any(True for _ in self._living()):
                 time.sleep(0.05)
         for child in self._children.values():
-            child.kill()  # one that has only just been started may not have shown the mark yet
+            child.kill()  # a child that has only just started may not show GRIDCTL_DEMO yet
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(5.0)
 
     def _living(self) -> Iterator[int]:
-        """Processes whose environment carries this demo's mark: a spare's agent may start further ones."""
+        """Yield the pids that have this demo's GRIDCTL_DEMO set; a spare's agent may start more processes."""
         mark = f"GRIDCTL_DEMO={self.root}".encode()
         for entry in Path("/proc").iterdir():
             if not entry.name.isdecimal() or int(entry.name) == os.getpid():
@@ -263,7 +263,7 @@ class DemoFleet:
 
 
 def read_log(folder: Path, rank: int) -> list[list[object]]:
-    """What a rank wrote: [step, loss as float.hex, unix time, pid] for each step."""
+    """Return a rank's log: [step, loss as float.hex, unix time, pid] for each step."""
     try:
         lines = (folder / f"rank-{rank}.jsonl").read_text().splitlines()
     except FileNotFoundError:

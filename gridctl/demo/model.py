@@ -1,4 +1,4 @@
-"""What the demo trains: a byte-level transformer that learns the standard library's sources."""
+"""The demo's model: a byte-level transformer trained on the standard library's sources."""
 
 import hashlib
 import math
@@ -58,7 +58,7 @@ class ByteModel(nn.Module):
 
 
 class Text:
-    """Random windows of the text. Its state is its generator's, and how many batches it gave."""
+    """Random windows of the text. Its state is the generator's state and the number of batches yielded."""
 
     def __init__(self, seed: int) -> None:
         self.generator = torch.Generator().manual_seed(seed)
@@ -88,12 +88,12 @@ class Text:
 
 
 def rate(step: int) -> float:
-    """Warm-up, then a cosine: the factor on the learning rate."""
+    """Return the learning rate factor: warm-up, then cosine decay."""
     return min((step + 1) / 20, 0.5 + 0.5 * math.cos(math.pi * min(step, 2000) / 2000))
 
 
 def stop_step(file: Path) -> float:
-    """The step before which training stops; for ever, while nobody wrote one."""
+    """Return the step before which training stops; infinity until the file names one."""
     try:
         return int(file.read_text())
     except (FileNotFoundError, ValueError):

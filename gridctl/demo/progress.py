@@ -1,4 +1,4 @@
-"""A bar on a terminal, lines elsewhere; both on stderr."""
+"""Progress on stderr: a bar on a terminal, plain lines otherwise."""
 
 import contextlib
 import os
@@ -11,7 +11,7 @@ WIDTH = 24
 
 
 class Progress:
-    """How far the demo is, in percent."""
+    """The demo's progress, in percent."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -29,7 +29,7 @@ class Progress:
         self._clear()
 
     def at(self, percent: int, what: str) -> None:
-        """Shows `what` happens now. Never goes back."""
+        """Show the current activity. The percentage never decreases."""
         self._percent = max(self._percent, percent)
         elapsed_s = time.monotonic() - self._started_s
         if self._terminal:
@@ -44,7 +44,7 @@ class Progress:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """The terminal belongs to a question meanwhile."""
+        """Clear the bar so that a prompt can use the terminal."""
         self._clear()
         yield
 

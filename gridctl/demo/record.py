@@ -1,6 +1,6 @@
-"""What the demo's framework scripts share: their data, and the record of losses and final state.
+"""Shared code of the demo's framework scripts: their data, and the log of losses and final state.
 
-It uses nothing of gridagent, so that the proof does not rest on what it is about.
+It does not use gridagent, so the proof does not depend on the code under test.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from gridctl.demo.model import CONTEXT, VOCABULARY, Text, stop_step
 
-#: An epoch is a few steps, so that the rank moves in a later one than the spare begins with.
+#: An epoch is only a few steps, so that the rank moves in a later epoch than the spare starts in.
 SAMPLES = 48
 
 
@@ -38,14 +38,14 @@ def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
 
 
 def step_done(step: int, loss: float) -> bool:
-    """Write a step's loss down. Returns whether it was the last. Arguments of the script: FOLDER STOP."""
+    """Log a step's loss and return whether it was the last. The script's arguments are FOLDER STOP."""
     with Path(sys.argv[1], f"rank-{dist.get_rank()}.jsonl").open("a") as log:
         print(json.dumps([step, loss.hex(), time.time(), os.getpid()]), file=log)
     return step + 1 >= stop_step(Path(sys.argv[2]))
 
 
 def finished(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Write digests of the final state down."""
+    """Write digests of the final state."""
     moments = (value for state in optimizer.state.values() for _, value in sorted(state.items()))
     digests = {
         "parameters": _digest(model.parameters()),
@@ -57,7 +57,7 @@ def finished(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 
 
 def _digest(tensors: Iterable[Tensor]) -> str:
-    whole = hashlib.sha256()
+    digest = hashlib.sha256()
     for tensor in tensors:
-        whole.update(tensor.detach().numpy().tobytes())
-    return whole.hexdigest()
+        digest.update(tensor.detach().numpy().tobytes())
+    return digest.hexdigest()

@@ -1,4 +1,4 @@
-"""What the demo shows: the swapped run held against the undisturbed one, step by step."""
+"""The demo's report: a step-by-step comparison of the swapped run with the undisturbed one."""
 
 import hashlib
 import itertools
@@ -13,12 +13,14 @@ CATEGORIES = ("parameters", "optimizer", "buffers", "rng")
 
 
 def ranks(swap: Path, control: Path, world_size: int) -> list[dict[str, Any]]:
-    """For every rank both runs' losses and the first step at which they differ (None: nowhere)."""
+    """Return, for each rank, both runs' losses and the first step at which they differ (or None)."""
     found = []
     for rank in range(world_size):
         ours, theirs = _losses(swap, rank), _losses(control, rank)
         pairs = zip(ours, theirs, strict=False)
-        difference = next((step for step, (one, other) in enumerate(pairs) if one != other), None)
+        difference = next(
+            (step for step, (loss, control_loss) in enumerate(pairs) if loss != control_loss), None
+        )
         if difference is None and len(ours) != len(theirs):
             difference = min(len(ours), len(theirs))
         found.append(
@@ -38,7 +40,7 @@ def _losses(folder: Path, rank: int) -> list[str]:
 
 
 def steps(swap: Path, world_size: int) -> dict[str, int]:
-    """Steps that some rank never wrote down, and steps that it wrote down twice."""
+    """Count the steps that a rank never logged, and those that it logged twice."""
     lost = repeated = 0
     for rank in range(world_size):
         seen = [int(str(row[0])) for row in read_log(swap, rank)]
@@ -48,7 +50,7 @@ def steps(swap: Path, world_size: int) -> dict[str, int]:
 
 
 def digests(swap: Path, control: Path, world_size: int) -> dict[str, dict[str, Any]]:
-    """The final state of both runs by category, over all ranks."""
+    """Return digests of both runs' final state by category, over all ranks."""
     ours, theirs = _digests(swap, world_size), _digests(control, world_size)
     return {
         name: {"swap": ours[name], "control": theirs[name], "identical": ours[name] == theirs[name]}
@@ -67,9 +69,9 @@ def _digests(folder: Path, world_size: int) -> dict[str, str]:
 def pause(
     swap: Path, world_size: int, window: tuple[float, float], boundary_unix_s: float, cut: dict[str, Any]
 ) -> dict[str, Any]:
-    """The worst excess of one step-to-step time over the median, on any rank, within `window` (unix s).
+    """Return the worst excess of a step time over the median, on any rank, within `window` (unix s).
 
-    The median is that of all steps of the run. `prepare_excess_ms` is the worst excess before the boundary.
+    The median is over all steps of the run. `prepare_excess_ms` is the worst excess before the boundary.
     """
     worst = before = 0.0
     for rank in range(world_size):

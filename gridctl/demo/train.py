@@ -16,12 +16,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from gridagent.train import Session  # gridctl: also makes the backend "grid" known
+from gridagent.train import Session  # gridctl: also registers the backend "grid"
 from gridctl.demo.model import VOCABULARY, ByteModel, Text, rate, stop_step
 
 
 def wrap(model: ByteModel, fsdp: bool) -> nn.Module:
-    """DDP, or FSDP2 with one shard group a block."""
+    """Wrap the model in DDP, or in FSDP2 with one shard group per block."""
     if not fsdp:
         return nn.parallel.DistributedDataParallel(model)
     from torch.distributed.fsdp import fully_shard
@@ -33,14 +33,14 @@ def wrap(model: ByteModel, fsdp: bool) -> nn.Module:
 
 
 def main() -> None:
-    """Trains until the step that the stop file names."""
+    """Train until the step that the stop file names."""
     parser = argparse.ArgumentParser()
     parser.add_argument("out", type=Path)
     parser.add_argument("stop", type=Path)
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--fsdp", action="store_true")
     options = parser.parse_args()
-    dist.init_process_group("grid")  # gridctl: in the place of "gloo"
+    dist.init_process_group("grid")  # gridctl: instead of "gloo"
     rank = dist.get_rank()
     torch.manual_seed(options.seed)
     model = wrap(ByteModel(), options.fsdp)
@@ -52,8 +52,8 @@ def main() -> None:
     random.seed(options.seed * 1000 + rank)
     numpy.random.seed(options.seed * 1000 + rank)
     log = (options.out / f"rank-{rank}.jsonl").open("a")
-    for batch in session.batches(text):  # gridctl: in the place of `for batch in text`
-        with session.attempt():  # gridctl: a step that a dead peer spoils is repeated
+    for batch in session.batches(text):  # gridctl: instead of `for batch in text`
+        with session.attempt():  # gridctl: a step aborted by a dead peer is repeated
             logits = model(batch[:, :-1])
             loss = nn.functional.cross_entropy(logits.reshape(-1, VOCABULARY), batch[:, 1:].reshape(-1))
             loss.backward()

@@ -19,7 +19,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
     model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(dataset, BATCH, shuffle=True))
     session = AccelerateSession(accelerator)  # gridctl
-    for _ in session.epochs(100_000):  # gridctl: in the place of range()
+    for _ in session.epochs(100_000):  # gridctl: instead of range()
         for batch in loader:
             with session.attempt():  # gridctl
                 loss = record.loss_of(model, batch)

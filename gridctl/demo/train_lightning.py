@@ -1,4 +1,4 @@
-"""The demo's job as a Lightning script. Nothing in it is for gridctl."""
+"""The demo's job as a Lightning script, with no changes for gridctl."""
 
 import os
 from typing import Any
@@ -29,7 +29,7 @@ class Module(lightning.LightningModule):  # type: ignore[misc]
 
 
 class Record(lightning.Callback):  # type: ignore[misc]
-    """Writes each step's loss down, and ends the training when the demo says so."""
+    """Log each step's loss, and stop training at the step that the stop file names."""
 
     def on_train_batch_end(self, trainer: Any, _module: Any, outputs: dict[str, Tensor], *_: Any) -> None:
         trainer.should_stop = record.step_done(trainer.global_step - 1, outputs["loss"].item())

@@ -1,4 +1,4 @@
-"""The demo's job as a transformers.Trainer script. Nothing in it is for gridctl."""
+"""The demo's job as a transformers.Trainer script, with no changes for gridctl."""
 
 import sys
 from typing import Any
@@ -11,7 +11,7 @@ from gridctl.demo.model import BATCH, ByteModel
 
 
 class WithLoss(nn.Module):
-    """Trainer wants a model that returns its loss."""
+    """A wrapper that returns the loss, as Trainer requires."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -22,7 +22,7 @@ class WithLoss(nn.Module):
 
 
 class Record(transformers.TrainerCallback):  # type: ignore[misc]
-    """Writes each step's loss down, and ends the training when the demo says so."""
+    """Log each step's loss, and stop training at the step that the stop file names."""
 
     def on_log(self, _args: Any, state: Any, control: Any, logs: dict[str, float], **_: Any) -> None:
         if "loss" in logs:
