@@ -1,1 +1,1 @@
-"""The console: a Textual app that shows what the controller tells, and asks it to act. It decides nothing."""
+"""The console: a Textual app that shows the controller's state and sends it requests. It decides nothing."""

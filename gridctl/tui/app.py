@@ -1,4 +1,4 @@
-"""The console: views of what the controller tells, how old all of it is, a line to type in."""
+"""The console app: views of the controller's state, the age of that state, and a prompt."""
 
 import asyncio
 import os
@@ -54,15 +54,22 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: A line a second is told; what is older than this is marked as old.
+#: Updates arrive once a second; data older than this is marked stale.
 OLD_S = 3.0
-#: In the first and last line no name leaves the others without room.
+#: Width limits for the header and footer, so that one long name does not crowd out the rest.
 _NAME_CELLS, _WHY_CELLS = 24, 60
 
 
 class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
-    """`listen`: see `Feed`; `client`: a way to the controller, for one thread. `themes` by name, of
-    which `seat` names one. `player`: what is shown first in the place of the fleet. `clock` gives seconds."""
+    """The console.
+
+    Args:
+        listen: Yields the controller's updates; see `Feed`.
+        client: Creates a controller client for use in one thread.
+        themes: Themes by name; `seat` selects one.
+        player: A replay to show at start instead of the live fleet.
+        clock: Returns seconds.
+    """
 
     COMMANDS: ClassVar[set[type[Provider] | Callable[[], type[Provider]]]] = {PaletteProvider}
     CSS = """
@@ -87,7 +94,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     ) -> None:
         super().__init__()
         self.picture = Picture()
-        self.lost = ""  #: why nothing is told any more
+        self.lost = ""  #: why updates have stopped
         self.player = player
         self.seat = seat or Seat()
         self.clock = clock
@@ -97,33 +104,33 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self._told_s, self._counted = 0.0, ""
         self._listen, self._lull = listen, Lull()
         self._feed = self._new_feed()
-        # Held, and not looked up: they are written to until the very end.
+        # Kept as attributes, not queried: they are still updated during shutdown.
         self._top = Static("", id="top", markup=False)
         self._foot = Static("", id="foot", markup=False)
         self._nothing = Static("", id="nothing", markup=False)
         self._line = Line(self.commands.complete, lambda: self.seen.read_ahead(), self._submitted)
         self._trail = Trail((BY_NUMBER[0].name, ""))
         self._said = self.seat.kept.problem
-        self._hints: dict[str, str] = {}  #: keys that help in a view, by its name
+        self._hints: dict[str, str] = {}  #: key hints by view name
         self.themes = themes  #: Textual's own have no colours for states
-        for each in themes.values():
-            self.register_theme(each)
+        for theme in themes.values():
+            self.register_theme(theme)
         self.theme = self.seat.theme or (MONO if os.environ.get("NO_COLOR") else DEFAULT)
         self.views: dict[str, View] = {kind.name: kind() for kind in (*BY_NUMBER, *ABOUT, *OTHERS)}
         self._switcher = CoveredSwitcher(*self.views.values())
 
     def get_theme_variable_defaults(self) -> dict[str, str]:
-        """What our widgets need before a theme of ours is chosen."""
+        """Return the CSS variables that our widgets need before one of our themes is active."""
         states = dict.fromkeys(("good", "warn", "bad", "blind", "dim"), "#808080")
         return states | {f"heat-{level}": "#404040" for level in range(8)}
 
     def get_line_filters(self) -> Sequence[LineFilter]:
-        """What is sent goes through these."""
-        fewer: list[LineFilter] = [Colourless()] if os.environ.get("NO_COLOR") else []
-        return [*super().get_line_filters(), *fewer, *([Letters()] if View.ascii else [])]
+        """Return the filters applied to all terminal output."""
+        colour_filters: list[LineFilter] = [Colourless()] if os.environ.get("NO_COLOR") else []
+        return [*super().get_line_filters(), *colour_filters, *([Letters()] if View.ascii else [])]
 
     def get_default_screen(self) -> CoveredScreen:
-        """All but questions are on it."""
+        """Return the screen that holds everything but the dialogs."""
         return CoveredScreen(id="_default")
 
     def compose(self) -> ComposeResult:
@@ -135,7 +142,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def on_mount(self) -> None:
         loop = asyncio.get_running_loop()
-        # Else the terminal is left as it is now; in a browser there is none, and its driver would not end.
+        # Exit cleanly to restore the terminal. Not in a browser: it has none, and its driver would not end.
         for number in () if self.is_web else (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, partial(self.exit, return_code=128 + number))
         self.set_keymap(dict(self.seat.keys))
@@ -150,7 +157,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.show_age()
 
     async def on_event(self, event: events.Event) -> None:
-        """A key that was typed ahead may lead to any view."""
+        """Handle an event. Input first mounts all views, since a key typed ahead may open any of them."""
         if isinstance(event, events.InputEvent):
             self._lull.pressed()
             await self._switcher.complete()
@@ -165,33 +172,33 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if self.player:
             self.player.end()
 
-    # What is told
+    # Updates
 
     @property
     def replaying(self) -> str:
-        """The recording that is shown in the place of the fleet, "": none."""
+        """Return the name of the recording being replayed, or "" if the view is live."""
         return self.player.name if self.player else ""
 
     def replay(self, what: str) -> None:
-        """Shows a recording: a file, or what is kept of an incident."""
+        """Replay a recording: a file, or the stored data of an incident."""
         if not what:
             raise UsageError("replay: of what? A file, or an incident")
         self.say(f"opening {what} ...")
         in_thread(self, lambda: self.seat.play(what), self._follow, self._say_error)
 
     def live(self) -> None:
-        """Shows the fleet again."""
+        """Return to the live fleet."""
         if self.player:
             self._follow(None)
 
     def seek(self, to: str) -> None:
-        """To another moment of what is replayed. Raises `UsageError`."""
+        """Jump to another time in the replay. Raises `UsageError`."""
         if not self.player:
             raise UsageError("nothing is replayed: :replay FILE or :replay INCIDENT")
         self.player.seek(to)
 
     def _follow(self, player: Player | None) -> None:
-        """From here on nothing is told but by this player, or (None) by the controller."""
+        """Take all further updates from this player, or (None) from the controller."""
         self._feed.end()
         if self.player:
             self.player.end()
@@ -202,7 +209,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.go(BY_NUMBER[0].name)
 
     def _new_feed(self) -> Feed:
-        """What a player tells is itself the answer to a key."""
+        """Create the feed. A player's updates are responses to keys, so typing does not delay them."""
         return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._lull)
 
     def on_told(self, told: Told) -> None:
@@ -230,7 +237,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         then: Callable[[T], None],
         no: Callable[[GridctlError], None] | None = None,
     ) -> None:
-        """Asks the controller in a thread. `then` gets the answer, `no` a refusal; None: it is said."""
+        """Call the controller in a thread. `then` gets the result, `no` an error (default: show it)."""
         no = no or self._say_error
         if self.replaying:
             error = Refused("read-only", "this is a replay: the controller is not asked about what is over")
@@ -245,11 +252,11 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     @property
     def age_s(self) -> float:
-        """So long ago the controller was heard last."""
+        """Return the seconds since the last update."""
         return self.clock() - self._told_s
 
     def show_age(self) -> None:
-        """Writes the first line: whose fleet, how old all of this is, how it is."""
+        """Update the header: the fleet's name, the age of the data and a summary."""
         top, health = self._top, self.picture.health
         old = bool(self.lost) or self.age_s > OLD_S
         if old and health and not (self.lost or self.player):
@@ -262,8 +269,8 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             text = f"{self.player.told}  {self._counted}  {short(self.replaying, _WHY_CELLS)}"
         else:
             age = f"{self.age_s:.0f} s"
-            told = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
-            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {told}  {self._counted}"
+            freshness = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
+            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {freshness}  {self._counted}"
         top.update(visible(f" {text}"), layout=False)
         self.show_foot()
 
@@ -273,40 +280,40 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         return f"ARMED {left_s // 60:.0f}:{left_s % 60:02.0f}" if left_s else "read-only"
 
     def show_foot(self) -> None:
-        """Writes the last line: what was said, where one is, what helps there, its command."""
+        """Update the footer: message, breadcrumbs, key hints and the equivalent command."""
         view = self.seen
         if nothing := view.nothing():
-            asked = self.picture.health is not None
-            self._nothing.update(nothing if asked else "Nothing is known yet: no controller has answered.")
+            answered = self.picture.health is not None
+            self._nothing.update(nothing if answered else "Nothing is known yet: no controller has answered.")
         self._nothing.display = bool(nothing)
         crumbs = " > ".join(
             name if name == "help" else short(about, _NAME_CELLS) or name
             for name, about in self._trail.crumbs
         )
-        helps = "" if self._said else self._hints.get("replay" if self.player else view.name, "")
+        key_hints = "" if self._said else self._hints.get("replay" if self.player else view.name, "")
         text = last_lines(
-            self._said, [crumbs, *view.notes(), view.twin(), helps], max(1, self.size.width - 1)
+            self._said, [crumbs, *view.notes(), view.twin(), key_hints], max(1, self.size.width - 1)
         )
         if text != self._foot.content:
             self._foot.update(text, layout=text.count("\n") != str(self._foot.content).count("\n"))
 
     def say(self, text: str) -> None:
-        """In the foot, until one goes elsewhere."""
+        """Show a message in the footer until another view is opened."""
         self._said = text
         self.show_foot()
 
     def _say_error(self, error: GridctlError) -> None:
         self.say(str(error))
 
-    # Where one is
+    # Navigation
 
     @property
     def seen(self) -> View:
-        """The view in sight."""
+        """Return the visible view."""
         return self.views[self._trail.at[0]]
 
     def go(self, name: str, about: str = "") -> None:
-        """Opens a view, and remembers where one came from."""
+        """Open a view and add it to the history."""
         self._trail.go((name, about))
         self._open()
 
@@ -319,56 +326,56 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.show_foot()
 
     def action_view(self, name: str) -> None:
-        """Goes to a view; the help is about the one that one comes from."""
+        """Open a view. The help describes the view that it is opened from."""
         if name != HelpView.name:
             self.go(name)
         elif self.seen.name != name:
-            helps = self.views[name]
-            assert isinstance(helps, HelpView)
-            helps.take(self.seen)
+            help_view = self.views[name]
+            assert isinstance(help_view, HelpView)
+            help_view.take(self.seen)
             self.go(name, self.seen.name)
 
     def action_return(self) -> None:
-        """Closes the line, or goes to where one came from."""
+        """Close the prompt, or go back in the history."""
         if self._line.display:
             self._close_line()
         elif self._trail.back():
             self._open()
 
     def action_forward(self) -> None:
-        """To where one went back from."""
+        """Go forward in the history."""
         if self._trail.forward():
             self._open()
 
     def action_last(self) -> None:
-        """To the place before; once more leads here."""
+        """Toggle between the current and the previous view."""
         if self._trail.toggle():
             self._open()
 
     @property
     def places(self) -> list[str]:
-        """Views that need no name of a thing."""
+        """Return the names of the views that take no subject."""
         about = {view.name for view in ABOUT}
         return [name for name in self.views if name not in about]
 
-    # What is typed
+    # Input
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool | None:
-        """While a question stands there, or a line is typed in, or a choice is offered, keys are theirs."""
+        """Disable the app's keys while a dialog, the prompt or a chooser is active."""
         if isinstance(self.focused, Input) and action == "return":
             return not isinstance(self.screen, ModalScreen)
-        theirs = isinstance(self.screen, ModalScreen) or isinstance(self.focused, Input | Chooser)
-        return not (theirs and action in ACTIONS)
+        captured = isinstance(self.screen, ModalScreen) or isinstance(self.focused, Input | Chooser)
+        return not (captured and action in ACTIONS)
 
     def action_type(self, begin: str) -> None:
-        """Opens the line: `:` for a command, `/` for a filter."""
+        """Open the prompt: `:` for a command, `/` for a filter."""
         line = self._line
         if begin == "/" and self._says_why_not("type('/')"):
             return
         line.value = begin
         line.cursor_position = 1
         line.display = True
-        self.screen.set_focus(line)  # at once: the next key may have been typed already
+        self.screen.set_focus(line)  # immediately: the next key may already be queued
 
     def _submitted(self, text: str) -> None:
         self._close_line()
@@ -382,14 +389,14 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.seen.point()
 
     def command(self, text: str) -> None:
-        """Does what was typed behind `:`."""
+        """Run a command typed after `:`."""
         try:
             self.commands.run(text)
         except UsageError as error:
             self.say(str(error))
 
     def filter(self, text: str) -> None:
-        """Filters the list in sight; a filter that is none leaves the one before."""
+        """Filter the visible list. An invalid filter leaves the previous one in place."""
         if isinstance(self.seen, ListView):
             self._said = ""
             try:
@@ -397,18 +404,18 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             except UsageError as error:
                 self.say(str(error))
 
-    # Acts
+    # Actions
 
     def offers(self, view: View) -> list[tuple[str, str, str]]:
         """Return keys, text and obstacle of each action that fits what the view points at."""
         return [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.acting.offers(view)]
 
     def action_acts(self) -> None:
-        """What can be done to what is under the cursor, or marked."""
+        """Show the action menu for the marked rows or the row under the cursor."""
         self.acting.menu()
 
     def action_arm(self) -> None:
-        """Armed for a while, or read-only again."""
+        """Toggle between armed and read-only."""
         if self.acting.arming.left_s:
             self.acting.disarm()
         else:
@@ -417,34 +424,34 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     # Copying
 
     def action_copy(self) -> None:
-        """What the cursor is at; in a view in words all of it."""
+        """Copy the item under the cursor, or the whole text of a page view."""
         self.say(copy(self, self.seen.copied()))
 
     def action_copy_command(self) -> None:
-        """The command that prints what is shown."""
+        """Copy the command that prints what is shown."""
         self.say(copy(self, self.seen.twin()))
 
-    # A replay
+    # Replay
 
     def action_pause(self) -> None:
-        """Stands still, or goes on."""
+        """Pause or resume the replay."""
         if not self._says_why_not("pause") and self.player:
             self.player.pause()
             self.show_age()
 
     def action_pace(self, by: int) -> None:
-        """Faster, or slower."""
+        """Change the replay's speed."""
         if not self._says_why_not("pace") and self.player:
             self.player.faster(by)
             self.show_age()
 
     def action_event(self, by: int) -> None:
-        """To what is found or decided next, or was before."""
+        """Jump to the next or previous finding or decision."""
         if not self._says_why_not("event") and self.player:
             self.player.event(by)
 
     def why_not(self, action: str) -> str:
-        """Why a key of ours does nothing in the view in sight, "": it does something."""
+        """Return why a key's action does nothing in the visible view, or "" if it applies."""
         if action in ("pause", "pace", "event") and not self.player:
             return "nothing is replayed: :replay FILE or :replay INCIDENT"
         where, what = ONLY_IN.get(action, (View, ""))
@@ -456,38 +463,38 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         return bool(why)
 
     def action_sort(self, by: int) -> None:
-        """By the next column, or the one before."""
+        """Sort by the next or previous column."""
         if not self._says_why_not("sort") and isinstance(self.seen, ListView):
             self.seen.sort_on(by)
 
     def action_faults(self) -> None:
-        """Only nodes that are not well, or all again."""
+        """Toggle showing only unhealthy nodes."""
         if not self._says_why_not("faults") and isinstance(self.seen, NodesView):
             self.seen.toggle_faults()
 
     def action_wide(self) -> None:
-        """All columns, or the usual ones again."""
+        """Toggle between all columns and the usual ones."""
         if not self._says_why_not("wide") and isinstance(self.seen, ListView):
             self.seen.table.wide = not self.seen.table.wide
 
     def action_freeze(self) -> None:
-        """Keeps every row where it is, or lets them go."""
+        """Freeze or unfreeze the order of the rows."""
         if not self._says_why_not("freeze") and isinstance(self.seen, ListView):
             self.seen.table.frozen = not self.seen.table.frozen
             self.show_foot()
 
     def action_mode(self) -> None:
-        """What the fleet's colours mean: the next."""
+        """Switch to the fleet view's next colour mode."""
         if not self._says_why_not("mode"):
             self.colour_by()
 
     def draw_ascii(self, only: bool) -> None:
-        """Letters alone from now on, or blocks and dots as well."""
+        """Switch between ASCII only and drawing with blocks and dots."""
         View.ascii = only
         for view in self.views.values():
             view.draw_ascii(only)
         for widget in self.query("*"):
-            widget.refresh()  # nothing that was painted holds
+            widget.refresh()  # everything painted so far is outdated
         self.seen.open(self._trail.at[1])
 
     def use_theme(self, name: str) -> None:

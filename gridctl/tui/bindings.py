@@ -1,4 +1,4 @@
-"""The console's own keys, which are in force in every view, and where some of them mean nothing."""
+"""The console's global key bindings, and the views to which some of them are limited."""
 
 from dataclasses import replace
 
@@ -38,11 +38,11 @@ _KEYS = (
     Binding("ctrl+l", "repaint", "paint the screen anew", id="console.repaint"),
     Binding("q,ctrl+c", "quit", "quit", id="console.quit"),
 )
-#: First of all: what is typed behind one in the same burst, as over a slow line, belongs to where it leads.
+#: Priority bindings, so that later keys of the same burst (as over a slow link) go to the new target.
 BINDINGS: tuple[Binding, ...] = tuple(replace(binding, priority=True) for binding in _KEYS)
-#: What these keys do; nothing of it under a question.
+#: The actions of these keys, which are disabled while a dialog is open.
 ACTIONS = frozenset(binding.action.partition("(")[0] for binding in BINDINGS) - {"repaint"}
-#: What helps while a recording is played, as `View.hints`.
+#: Key hints during a replay, like `View.hints`.
 REPLAY_HINTS = {
     "view.help": "help",
     "replay.pause": "pause",
@@ -50,7 +50,7 @@ REPLAY_HINTS = {
     "replay.next": "next event",
     "replay.before": "event before",
 }
-#: Actions that do nothing elsewhere: of which views they are, and what is said there.
+#: Actions limited to one type of view: that type, and the message shown elsewhere.
 ONLY_IN: dict[str, tuple[type[View], str]] = {
     "type('/')": (ListView, "there is nothing to filter here: 2 to 8 are lists"),
     "sort": (ListView, "only lists have an order"),

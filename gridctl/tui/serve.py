@@ -1,9 +1,9 @@
-"""`gridctl tui --serve`: the same console in a browser, on this machine, for who has the token.
+"""`gridctl tui --serve`: serve the console to a browser on this machine, protected by a token.
 
-textual-serve runs a console of its own for each page that is open. In front of all it serves stands a guard:
-the token, which is printed once as an address, becomes a cookie; without it there is nothing, not even a
-script. A page of another site can neither read it nor open the stream (Host and Origin are looked at), and
-from another machine one comes through `ssh -L`.
+textual-serve runs a separate console for each open page. A middleware guards everything it serves: the token,
+printed once in a URL, becomes a cookie, and without it not even a script is served. Host and Origin are
+checked, so another site's page can neither read the console nor open its stream. From another machine,
+connect through `ssh -L`.
 """
 
 import hmac
@@ -22,7 +22,7 @@ from gridctl.errors import UsageError
 
 HOST = "127.0.0.1"
 _PAGES = Path(__file__).parent / "browser"
-_LEAVE_S = 2.0  # for open pages to be told; what then still runs is killed with us
+_LEAVE_S = 2.0  # time to notify open pages; whatever still runs then is killed on exit
 
 _POLICY = "default-src 'self' 'unsafe-inline' data: blob:; connect-src 'self' ws:; frame-ancestors 'none'"
 
@@ -30,20 +30,20 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Served(Server):
-    """textual-serve's pages, behind a guard; it says nothing itself."""
+    """textual-serve's server behind the token check. It prints nothing itself."""
 
     def __init__(self, command: str, port: int) -> None:
         super().__init__(command, host=HOST, port=port, title="gridctl", templates_path=_PAGES)
         self._token = secrets.token_urlsafe(32)
-        self._cookie = f"gridctl-{port}"  # cookies know no ports
+        self._cookie = f"gridctl-{port}"  # cookies are not scoped by port
 
     @property
     def address(self) -> str:
-        """What opens the console, and is to be kept secret."""
+        """Return the URL that opens the console. It contains the secret token."""
         return f"http://{HOST}:{self.port}/?token={self._token}"
 
     def run(self, listening: socket.socket, told: Callable[[str], None]) -> None:
-        """Serves until a signal comes; `told` gets the address once it can be opened."""
+        """Serve until a signal arrives. `told` is called with the URL once it can be opened."""
         web.run_app(
             self._make_app(),
             sock=listening,
@@ -53,7 +53,7 @@ class Served(Server):
         )
 
     async def on_startup(self, app: web.Application) -> None:
-        """Instead of a logo."""
+        """Suppress textual-serve's logo."""
 
     async def _make_app(self) -> web.Application:
         app = await super()._make_app()
@@ -62,9 +62,9 @@ class Served(Server):
 
     @web.middleware
     async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        here = {f"{HOST}:{self.port}", f"localhost:{self.port}"}
+        hosts = {f"{HOST}:{self.port}", f"localhost:{self.port}"}
         origin = request.headers.get("Origin")
-        if request.host not in here or (origin is not None and origin.removeprefix("http://") not in here):
+        if request.host not in hosts or (origin is not None and origin.removeprefix("http://") not in hosts):
             raise web.HTTPForbidden(text="This console is for pages of its own address only.\n")
         if self._is_token(request.query.get("token", "")):
             moved = web.Response(status=303, headers={"Location": "/"})
@@ -82,7 +82,7 @@ class Served(Server):
 
 
 def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> None:
-    """Serves `gridctl tui ARGUMENTS` until a signal comes. Raises `UsageError` for a port that is taken."""
+    """Serve `gridctl tui ARGUMENTS` until a signal arrives. Raises `UsageError` if the port is taken."""
     with socket.socket() as listening:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -90,7 +90,7 @@ def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> N
         except OSError as error:
             why = f"port {port} cannot be served on: {error.strerror}; --port names another"
             raise UsageError(why) from None
-        # exec: the console itself is our child, and no shell between.
+        # exec makes the console our direct child, with no shell in between.
         command = f"exec {shlex.join([sys.executable, '-m', 'gridctl', 'tui', *arguments])}"
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
         Served(command, int(listening.getsockname()[1])).run(listening, told)

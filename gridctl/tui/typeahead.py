@@ -1,7 +1,7 @@
-"""Keys are acted on in the order in which they were typed, also those of one burst over a slow line.
+"""Handle keys in the order in which they were typed, even in a burst over a slow link.
 
-Textual lets a key travel to the widget with the focus and back through queues, while the next ones overtake
-it: Enter would submit what was typed behind it, and an act would be of the row that the cursor is leaving.
+Textual queues a key to the focused widget and back, so later keys can overtake it: Enter would submit text
+typed after it, and an action would apply to the row that the cursor is leaving.
 """
 
 from textual import events
@@ -13,11 +13,11 @@ from gridctl.tui.widgets.prompt import Line
 
 
 async def at_once(app: App[None], event: events.Key) -> bool:
-    """Does what the key means. False: it means nothing, or is for a question, which has its own ways."""
+    """Handle a key immediately. Return False if it is unbound or for a dialog, which handles its own."""
     if event.is_forwarded or isinstance(app.screen, ModalScreen) or isinstance(app.focused, Chooser):
         return False
     if isinstance(line := app.focused, Line) and event.is_printable and event.character:
         line.replace(event.character, *line.selection)
         return True
-    key = "enter" if event.key == "ctrl+j" else event.key  # as a terminal passes it on that is not raw yet
+    key = "enter" if event.key == "ctrl+j" else event.key  # Enter, from a terminal not yet in raw mode
     return await app._check_bindings(key, priority=True) or await app._check_bindings(key)

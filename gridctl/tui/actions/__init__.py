@@ -1,1 +1,1 @@
-"""What an operator can do from the console, with its menus and confirmations."""
+"""Operator actions in the console, with their menus and confirmations."""

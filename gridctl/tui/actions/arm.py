@@ -1,4 +1,4 @@
-"""A console begins read-only: somebody arms it, for so many minutes."""
+"""Arming: a console is read-only until the operator arms it for some minutes."""
 
 from collections.abc import Callable
 
@@ -9,14 +9,14 @@ MINUTES_MAX = 60
 
 
 class Arming:
-    """`clock` gives seconds. `why_not`: why this console may never act, "": it may."""
+    """The arming timer. `clock` returns seconds; `why_not`, why this console may never act, or ""."""
 
     def __init__(self, clock: Callable[[], float], why_not: Callable[[], str]) -> None:
         self._clock, self._why_not = clock, why_not
         self._until_s = float("-inf")
 
     def arm(self, minutes: int = MINUTES) -> None:
-        """Raises `Refused` where nothing may be done, `UsageError` for a time that is none."""
+        """Arm the console. Raises `Refused` if it may not act, `UsageError` for an invalid duration."""
         if not 1 <= minutes <= MINUTES_MAX:
             raise UsageError(f"armed for {minutes} minutes: 1 to {MINUTES_MAX} can be")
         if why := self._why_not():
@@ -24,10 +24,10 @@ class Arming:
         self._until_s = self._clock() + 60.0 * minutes
 
     def disarm(self) -> None:
-        """Read-only again."""
+        """Make the console read-only again."""
         self._until_s = float("-inf")
 
     @property
     def left_s(self) -> float:
-        """0: read-only."""
+        """Return the seconds until the arming expires; 0 if read-only."""
         return max(0.0, self._until_s - self._clock())

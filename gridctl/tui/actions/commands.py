@@ -1,4 +1,4 @@
-"""The words that the `:` line takes, and what each does."""
+"""The commands of the `:` prompt."""
 
 from collections.abc import Callable, Iterable
 from itertools import chain
@@ -13,12 +13,12 @@ from gridctl.tui.views.lists import ListView
 from gridctl.tui.views.registry import ABOUT
 
 _ABOUT = tuple(view.name for view in ABOUT)
-#: Acts, and the kinds of things that they are done to.
+#: Action name -> the kinds of subject that it applies to.
 _ACTS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
 
 
 class Commands:
-    """Those of acts are `ActionFlow`'s."""
+    """Completes and runs commands. Actions are delegated to `ActionFlow`."""
 
     def __init__(self, app: ActionHost, acting: ActionFlow) -> None:
         self._acting = acting
@@ -39,16 +39,16 @@ class Commands:
         }
 
     def complete(self, text: str) -> str:
-        """The first command, or name behind one, that begins with `text`; "": none does."""
-        verb, space, begun = text.partition(" ")
+        """Return the first command, or command and argument, that begins with `text`; "" if none does."""
+        verb, space, prefix = text.partition(" ")
         if space:
-            return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(begun)), "")
+            return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(prefix)), "")
         known = (*self._app.places, *_ABOUT, *self._with, *self._alone, "arm", "disarm", *_ACTS)
         return next((word for word in known if verb and word.startswith(verb)), "")
 
     def _names(self, verb: str) -> Iterable[str]:
-        """What may stand behind a verb."""
-        picture, seen = self._app.picture, self._app.seen
+        """Return the possible arguments of a command."""
+        picture, view = self._app.picture, self._app.seen
         known: dict[str, Iterable[str]] = {
             "node": picture.nodes,
             "job": (job.name for job in picture.jobs),
@@ -57,7 +57,7 @@ class Commands:
             "fleet": ("fleet",),
             "mode": MODES,
             "theme": self._app.themes,
-            "list": (column.key for column in seen.shown) if isinstance(seen, ListView) else (),
+            "list": (column.key for column in view.shown) if isinstance(view, ListView) else (),
         }
         kinds = {"runbook": ["run"], "sort": ["list"], "columns": ["list"]}.get(verb) or _ACTS.get(
             verb, [verb]
@@ -65,7 +65,7 @@ class Commands:
         return chain.from_iterable(known.get(kind, ()) for kind in kinds)
 
     def run(self, text: str) -> None:
-        """Raises `UsageError` for what is no command."""
+        """Run a command. Raises `UsageError` if it is invalid."""
         verb, _, value = text.partition(" ")
         value = value.strip()
         if not verb or self._acting.command(text):

@@ -1,4 +1,4 @@
-"""The question before an act. Nothing is agreed to by one key, or by Enter where it happens to be pressed."""
+"""The confirmation dialog. No single key and no stray Enter can confirm an action."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -13,22 +13,22 @@ from textual.widgets import Button, Input, Label, Static
 
 from gridctl.visible import visible
 
-#: What was typed before the question stood there is no answer to it.
+#: Input is ignored for this long, so that keys typed before the dialog appeared do not answer it.
 GUARD_S = 0.3
 
 
 @dataclass(frozen=True)
 class Field:
-    """`wanted`: the only right answers, (): any that is not empty. `begins`: what stands there."""
+    """An input field. `wanted` lists the valid answers (empty: any text); `begins` is the initial text."""
 
     name: str
     label: str
     wanted: tuple[str, ...] = ()
     begins: str = ""
-    unwanted: str = ""  #: a name that will not do, on whichever host
+    unwanted: str = ""  #: a user name that is rejected, on any host
 
     def wrong(self, text: str) -> str:
-        """What is wrong with an answer, "" if nothing is."""
+        """Return what is wrong with an answer, or "" if it is valid."""
         text = text.strip()
         if not text:
             choices = f" ({' or '.join(self.wanted)})" if len(self.wanted) > 1 else ""
@@ -42,20 +42,24 @@ class Field:
 
 @dataclass(frozen=True)
 class Question:
-    """`lines`: what would be done to what, as it is now. `twin`: the command for the answers so far.
-    `age`: of all this. `why_not`: what keeps it from being done meanwhile, "": nothing."""
+    """The content of a confirmation dialog.
+
+    `lines` describes the action and the current state of its subjects, and `age` how old that is. `twin`
+    returns the equivalent command for the answers so far. `why_not` returns what blocks the action now, or
+    "".
+    """
 
     title: str
     lines: Callable[[], Sequence[str]]
     fields: tuple[Field, ...]
-    does: str  #: what the button says
+    does: str  #: the button's label
     twin: Callable[[dict[str, str]], str]
     age: Callable[[], str]
     why_not: Callable[[], str] = str
 
 
 class Confirm(ModalScreen[dict[str, str] | None]):
-    """Ends with the answers by name, or None: then nothing is done."""
+    """A dialog that returns the answers by field name, or None if it is cancelled."""
 
     CSS = """
     Confirm { align: center middle; }
@@ -70,7 +74,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     Confirm Button { height: 1; min-width: 12; border: none; margin-right: 2; }
     Confirm Button:focus { text-style: bold reverse; }
     """
-    #: Before all others: what is typed behind them in one burst belongs to where they lead.
+    #: Priority bindings, so that later keys of the same burst go to the newly focused widget.
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab,down", "go(1)", "Next", priority=True, id="confirm.next"),
         Binding("shift+tab,up", "go(-1)", "Before", priority=True, id="confirm.before"),
@@ -83,15 +87,15 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     def __init__(self, question: Question) -> None:
         super().__init__()
         self.question = question
-        self.listens = False  #: the guard is over
+        self.listens = False  #: `GUARD_S` has passed
 
     def compose(self) -> ComposeResult:
-        asked = self.question
+        question = self.question
         with VerticalScroll(can_focus=False):
-            yield Label(visible(asked.title), markup=False)
+            yield Label(visible(question.title), markup=False)
             with VerticalScroll(id="told", can_focus=False):
                 yield Static("", id="lines", markup=False)
-            for field in asked.fields:
+            for field in question.fields:
                 with Horizontal():
                     yield Label(f"{visible(field.label)}:", markup=False)
                     line = Input(field.begins, id=f"field-{field.name}", compact=True, disabled=True)
@@ -100,7 +104,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
             yield Static("", id="twin", markup=False)
             yield Static("", id="wrong", markup=False)
             with Horizontal(id="buttons"):
-                yield Button(asked.does, id="do", disabled=True, compact=True)
+                yield Button(question.does, id="do", disabled=True, compact=True)
                 yield Button("Cancel", id="cancel", disabled=True, compact=True)
 
     def on_mount(self) -> None:
@@ -117,7 +121,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
 
     @property
     def answers(self) -> dict[str, str]:
-        """What is said so far."""
+        """Return the answers so far."""
         names = [field.name for field in self.question.fields]
         return {name: self.query_one(f"#field-{name}", Input).value.strip() for name in names}
 
@@ -131,21 +135,21 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         self.query_one("#lines", Static).update("\n".join(map(visible, self.question.lines())))
         self.query_one("#do").disabled = bool(wrong) or not self.listens
         self.query_one("#twin", Static).update(visible(f"$ {self.question.twin(self.answers)}"))
-        lacks = wrong[0] if wrong else "Tab to the button and Enter does it; Esc does nothing."
-        lacks = lacks if self.listens else "one moment ..."
-        self.query_one("#wrong", Static).update(visible(f"{lacks}   [{self.question.age()}]"))
+        hint = wrong[0] if wrong else "Tab to the button and Enter does it; Esc does nothing."
+        hint = hint if self.listens else "one moment ..."
+        self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
 
     def on_input_changed(self, _: Input.Changed) -> None:
         self._look()
 
     def action_go(self, by: int) -> None:
-        """To the next line or button, or (-1) the one before; what stands in it is selected."""
+        """Focus the next field or button, or (-1) the previous one, and select its text."""
         for line in self.query(Input):
             line.select_on_focus = True
         (self.focus_next if by > 0 else self.focus_previous)()
 
     def action_enter(self) -> None:
-        """Presses a button; leads from a line to the next one, and never from a line to a button."""
+        """Press the focused button, or move to the next field. Never move from a field to a button."""
         if isinstance(self.focused, Button):
             self.focused.press()
         elif self.focused is not None and self.focused is not [*self.query(Input)][-1]:
@@ -154,25 +158,25 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     def on_button_pressed(self, pressed: Button.Pressed) -> None:
         pressed.stop()
         if self.focused is not pressed.button:
-            return  # letters came before this Enter, and led to a line
-        does = pressed.button.id == "do" and self.listens and not self._wrong()
-        self._end(self.answers if does else None)
+            return  # letters typed before this Enter moved the focus to a field
+        confirmed = pressed.button.id == "do" and self.listens and not self._wrong()
+        self._end(self.answers if confirmed else None)
 
     def _end(self, answers: dict[str, str] | None) -> None:
-        """Once, however often a key was pressed."""
+        """Dismiss the dialog once, however often a key was pressed."""
         if self.is_active:
             self.dismiss(answers)
 
     def on_key(self, event: events.Key) -> None:
-        """Who types with the focus on a button means the first line that is not right yet."""
+        """Send text typed while a button has the focus to the first invalid field."""
         wrong = [field.name for field in self.question.fields if field.wrong(self.answers[field.name])]
         line = self.query_one(f"#field-{wrong[0]}") if wrong else self.focused
         if self.listens and event.is_printable and event.character and isinstance(line, Input):
             event.stop()
-            line.select_on_focus = False  # else the next letter takes the place of this one
-            self.set_focus(line)  # at once: the next key may have been typed already
+            line.select_on_focus = False  # otherwise the next letter replaces this one
+            self.set_focus(line)  # immediately: the next key may already be queued
             line.insert_text_at_cursor(event.character)
 
     def action_cancel(self) -> None:
-        """Nothing is done."""
+        """Close the dialog without acting."""
         self._end(None)

@@ -1,4 +1,4 @@
-"""From a key to an act: the menu, arming, the question, and what came of it."""
+"""The flow from a key press to an action: menu, arming, confirmation and result."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
@@ -29,7 +29,7 @@ _SHOWN_MAX = 6
 
 
 class ActionFlow:
-    """`who` is the person at this terminal. `why_not`: why this console may never act, "": it may."""
+    """Runs actions for the operator `who`. `why_not` returns why this console may never act, or ""."""
 
     def __init__(self, app: ActionHost, who: str, why_not: Callable[[], str]) -> None:
         self._app, self._who = app, who
@@ -38,7 +38,7 @@ class ActionFlow:
     # Arming
 
     def arm(self, minutes: int = MINUTES) -> None:
-        """Says so, or why not."""
+        """Arm the console, and show the result or the refusal."""
         try:
             self._check_live()
             self.arming.arm(minutes)
@@ -49,7 +49,7 @@ class ActionFlow:
         self._app.show_age()
 
     def disarm(self) -> None:
-        """Read-only again."""
+        """Make the console read-only again."""
         self.arming.disarm()
         self._app.say("read-only again")
         self._app.show_age()
@@ -58,10 +58,10 @@ class ActionFlow:
         if self._app.replaying:
             raise Refused("read-only", "this is a replay: what is over cannot be acted on")
 
-    # What to do
+    # Choosing an action
 
     def menu(self) -> None:
-        """Shows what can be done to what the cursor is at, or to all that is marked."""
+        """Show the actions for the marked rows, or else for the row under the cursor."""
         subjects = self._app.seen.subjects()
         offers = self.offers(self._app.seen)
         if not offers:
@@ -76,7 +76,7 @@ class ActionFlow:
         self._app.push_screen(Menu(title, offers), chosen)
 
     def offers(self, view: View) -> list[tuple[Verb, str]]:
-        """What can be done to what a view's cursor is at, or to all that is marked there; and why not now."""
+        """Return the actions for a view's selection, each with why it is unavailable now, or ""."""
         subjects = view.subjects()
         kinds = {subject.kind for subject in subjects[:1]}
         kinds |= {FLEET} if "node" in kinds else set()
@@ -84,7 +84,7 @@ class ActionFlow:
         return [(verb, self._why_not(verb, _targets(verb, subjects))) for verb in found]
 
     def command(self, text: str) -> bool:
-        """Whether `text` was for us: `arm [MINUTES]`, `disarm`, `VERB NAME [VALUE]`."""
+        """Run `arm [MINUTES]`, `disarm` or `VERB NAME [VALUE]`. Return whether `text` was one of them."""
         verb, *rest = words(text) or [""]
         if verb == "arm":
             if rest and not rest[0].isdecimal():
@@ -122,14 +122,14 @@ class ActionFlow:
         ):
             if name in rows:
                 return Subject(kind, name)
-        if (seen := self._app.seen.subject()) and seen.name == name:
-            return seen
+        if (selected := self._app.seen.subject()) and selected.name == name:
+            return selected
         if name.startswith("p-"):
             raise UsageError(f"look at it first: :runbook {name}")
         raise UsageError(f"nothing here is named {name[:40]!a}")
 
     def begin(self, verb: Verb, subjects: Sequence[Subject], value: str = "") -> None:
-        """Asks for all that is needed, then does it. What cannot be done now is said."""
+        """Prompt for what the action needs and run it, or show why it is unavailable."""
         if why := self._why_not(verb, subjects):
             self._app.say(f"{verb.name}: {why}")
         elif verb.level == LOOKS:
@@ -158,7 +158,7 @@ class ActionFlow:
             lines=lambda: [verb.text],
             fields=(Field("value", verb.value),),
             does="Plan it",
-            twin=lambda said: verb.twin(subject.name, Said(who=self._who, value=said["value"])),
+            twin=lambda answers: verb.twin(subject.name, Said(who=self._who, value=answers["value"])),
             age=self._age,
         )
 
@@ -201,7 +201,7 @@ class ActionFlow:
         self.arming.disarm()
         return ""
 
-    # Doing it
+    # Running an action
 
     def _confirm(self, verb: Verb, subjects: Sequence[Subject], value: str) -> None:
         names = [subject.name for subject in subjects]
@@ -212,8 +212,8 @@ class ActionFlow:
             lines=lambda: [verb.text, *(line for subject in subjects for line in self._told(subject))],
             fields=self._fields(verb, subjects, level, phrase, value),
             does=verb.name.capitalize(),
-            twin=lambda said: (
-                verb.twin(names[0], self._said(subjects[0], said, phrase))
+            twin=lambda answers: (
+                verb.twin(names[0], self._said(subjects[0], answers, phrase))
                 + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
             ),
             age=self._age,
@@ -244,8 +244,8 @@ class ActionFlow:
             typed = subjects[0].typed or subjects[0].name
             fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
         if level == BLAST:
-            mine = self._who.partition("@")[0]
-            fields.append(Field("second", "second person's name", unwanted=mine))
+            user = self._who.partition("@")[0]
+            fields.append(Field("second", "second person's name", unwanted=user))
         if verb.noted:
             fields.append(Field("reason", verb.noted))
         return tuple(fields)
@@ -266,7 +266,7 @@ class ActionFlow:
         )
 
     def _told(self, subject: Subject) -> list[str]:
-        """Where it is and how it is."""
+        """Describe the subject's location and state."""
         picture = self._app.picture
         name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
         if row := picture.nodes.get(name):
@@ -287,7 +287,7 @@ class ActionFlow:
 
 
 def _do(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Said]]) -> str:
-    """All of them, one after another; a refusal of one keeps no other from being done."""
+    """Run the action on each subject in turn; a refusal for one does not stop the others."""
     if len(wanted) == 1:
         return verb.do(client, *wanted[0])
     refused = []

@@ -1,4 +1,4 @@
-"""What actions, commands and the palette may use of the app."""
+"""The app's interface for actions, commands and the palette."""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
@@ -9,7 +9,7 @@ from gridctl.tui.views.base import Host
 
 
 class ActionHost(Host, Protocol):
-    """The app describes each member."""
+    """See `ConsoleApp` for the members' documentation."""
 
     themes: Mapping[str, Theme]
     clock: Callable[[], float]

@@ -1,4 +1,4 @@
-"""The menu of acts: every one that fits, with its key, and why one cannot be done now."""
+"""The action menu: every applicable action, with its key and any reason why it is unavailable."""
 
 from collections.abc import Sequence
 from typing import ClassVar
@@ -15,7 +15,7 @@ from gridctl.visible import visible
 
 
 class Menu(ModalScreen[Verb | None]):
-    """Of each verb why it cannot be done now, "" where it can. Ends with the verb that was chosen."""
+    """A menu that returns the chosen verb. `verbs` pairs each with why it is unavailable, or ""."""
 
     CSS = """
     Menu { align: center middle; }
@@ -63,12 +63,12 @@ class Menu(ModalScreen[Verb | None]):
             self._end(verb)
 
     def _end(self, verb: Verb | None) -> None:
-        """Once, however often a key was pressed."""
+        """Dismiss the menu once, however often a key was pressed."""
         if self.is_active:
             self.dismiss(verb)
 
     def action_go(self, by: int) -> None:
-        """To the next verb, or (-1) the one before."""
+        """Move to the next verb, or (-1) the previous one."""
         self._at = max(0, min(self._at + by, len(self.verbs) - 1))
         lines = self.query(".verb").results(Static)
         for at, line in enumerate(lines):
@@ -77,9 +77,9 @@ class Menu(ModalScreen[Verb | None]):
                 line.scroll_visible(animate=False)
 
     def action_choose(self) -> None:
-        """The verb that the cursor is at."""
+        """Choose the verb under the cursor."""
         self._chosen(*self.verbs[self._at])
 
     def action_cancel(self) -> None:
-        """Nothing is chosen."""
+        """Close the menu without a choice."""
         self._end(None)

@@ -1,4 +1,4 @@
-"""The palette: every view, node, act and theme by some of its letters."""
+"""The command palette: fuzzy search over views, nodes, actions and themes."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -15,7 +15,7 @@ _HITS_MAX = 50
 
 
 class PaletteProvider(Provider):
-    """Says what the `:` line takes, and does it."""
+    """Offers and runs the commands of the `:` prompt."""
 
     @property
     def _console(self) -> ActionHost:

@@ -1,6 +1,7 @@
-"""What a person can do from the console, as data: to what, how grave it is, its command, and why not now.
+"""The console's actions as data: subject, confirmation level, equivalent command and precondition.
 
-Each has the same effect as its command, over the same call of the controller, which checks everything again.
+Each has the same effect as its CLI command and makes the same call to the controller, which checks everything
+again.
 """
 
 from collections.abc import Callable, Sequence
@@ -17,25 +18,25 @@ from gridctl.model.runs import ENDS, Act, Run
 if TYPE_CHECKING:
     from gridctl.client.api import Client
 
-#: Undone by another act of the same kind; it needs a word why.
+#: Another action of the same kind undoes it. Needs a reason.
 REVERSIBLE = "reversible"
-#: It touches a node or a job: the name is typed, too.
+#: Affects a node or a job. The name must be typed too.
 DISRUPTIVE = "disruptive"
-#: It touches many things at once: a phrase with their number is typed, and a second person is named.
+#: Affects many subjects at once. Needs a typed phrase with their number, and a second person's name.
 BLAST = "blast"
-#: It changes nothing: no confirmation, and no arming.
+#: Changes nothing. Needs no confirmation and no arming.
 LOOKS = "looks"
 
-#: From so many things on an act of any level is a blast.
+#: With this many subjects or more, an action that changes anything is `BLAST`.
 BLAST_FROM = 6
-#: No act takes more at once.
+#: The most subjects that one action takes.
 BULK_MAX = 50
 FLEET = "fleet"
 
 
 @dataclass(frozen=True)
 class Said:
-    """What a person gave with their consent."""
+    """What the operator entered in the confirmation dialog."""
 
     who: str
     reason: str = ""
@@ -45,52 +46,55 @@ class Said:
 
     @property
     def gate(self) -> Gate:
-        """As the controller takes it. Where nothing was typed of one thing, a phrase was of all of them."""
+        """Return the confirmation to send. If no name was typed, `yes` is set: a phrase covered them all."""
         yes = not self.typed
         return Gate(who=self.who, reason=self.reason, typed=self.typed, yes=yes, digest=self.digest)
 
     @property
     def act(self) -> Act:
-        """As the controller takes it for an incident."""
+        """Return the request for an action on an incident."""
         return Act(who=self.who, reason=self.reason, value=self.value)
 
 
 @dataclass(frozen=True)
 class Verb:
-    """`on`: node, job, incident, run, plan (of a swap), reset (likewise), fleet. `do`: what came of it."""
+    """An action. `do` runs it and returns a message with the result.
+
+    `on` is the kind of subject: node, job, incident, run, plan (of a swap), reset (a reset's plan) or fleet.
+    """
 
     name: str
-    key: str  #: in the menu of acts
+    key: str  #: its key in the action menu
     on: str
     text: str
     level: str
     do: "Callable[[Client, str, Said], str]"
     twin: Callable[[str, Said], str]
-    unless: Callable[[Picture, str], str]  #: why it cannot be done now, "": it can
-    value: str = ""  #: what else has to be said
+    unless: Callable[[Picture, str], str]  #: why it is unavailable now, or ""
+    value: str = ""  #: label of an extra value to ask for
     choices: tuple[str, ...] = ()
-    noted: str = "reason"  #: what the words are that everything but looking needs
-    opens: str = ""  #: the view that shows how it goes; {name} and {value} are filled in
+    noted: str = "reason"  #: label of the reason field, which `LOOKS` actions do not show
+    opens: str = ""  #: the view that shows its progress; {name} and {value} are filled in
 
     def level_of(self, names: Sequence[str]) -> str:
-        """Of doing it to all of these at once."""
+        """Return the confirmation level for acting on all of these at once."""
         return self.level if self.level == LOOKS or len(names) < BLAST_FROM else BLAST
 
 
 def find(word: str, on: str) -> Verb | None:
-    """The verb of that name for a kind of thing."""
+    """Return the verb of that name for a kind of subject, or None."""
     return next((verb for verb in VERBS if (verb.name, verb.on) == (word, on)), None)
 
 
 def words(text: str) -> list[str]:
-    """A command's words, as a shell takes them. Raises `UsageError` for an open quote."""
+    """Split a command as a shell does. Raises `UsageError` for an unclosed quote."""
     try:
         return split(text)
     except ValueError as error:
         raise UsageError(f"{text[:60]!a}: {error}") from None
 
 
-# Why not
+# Preconditions
 
 
 def _always(_: Picture, __: str) -> str:
@@ -157,7 +161,7 @@ def _unapplied(picture: Picture, name: str) -> str:
     return f"run {run.id} has carried it out or does" if run else ""
 
 
-# Doing
+# Handlers
 
 
 def _on_incident(verb: str, came: str) -> "Callable[[Client, str, Said], str]":
@@ -209,11 +213,11 @@ def _nothing(_: "Client", __: str, ___: Said) -> str:
     return ""
 
 
-# Commands
+# Equivalent CLI commands
 
 
 def _twin(command: str, option: str = "") -> Callable[[str, Said], str]:
-    """`option` goes in front of the value."""
+    """Return a formatter of the CLI command; `option` precedes the value."""
 
     def twin(name: str, said: Said) -> str:
         value = [*option.split(), quote(said.value)] if said.value else []
@@ -260,7 +264,7 @@ def _plans(name: str, key: str, on: str, text: str, command: str) -> Verb:
 
 VERDICTS = ("true_fault", "false_alarm", "unknown")
 
-#: In the order of the menu. What the console has no verb for is said on the command line.
+#: In menu order. Anything without a verb here is done on the command line.
 VERBS: tuple[Verb, ...] = (
     Verb(
         "swap",

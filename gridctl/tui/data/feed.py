@@ -1,4 +1,4 @@
-"""What the controller tells, from a thread of its own into the app: it may be slow, hang or be gone."""
+"""Receive the controller's updates in a thread, because the controller may be slow, hung or gone."""
 
 import contextlib
 import threading
@@ -15,14 +15,14 @@ from gridctl.model.live import Live
 
 T = TypeVar("T")
 
-#: So long after the controller was lost it is asked again.
+#: Delay before reconnecting to a lost controller.
 AGAIN_S = 2.0
-#: So long after a key another one is likely to come.
+#: Within this time after a key, another one is likely.
 TYPING_S = 0.2
 
 
 class Told(Message):
-    """One line."""
+    """One update from the feed."""
 
     def __init__(self, feed: "Feed", line: Live) -> None:
         super().__init__()
@@ -30,7 +30,7 @@ class Told(Message):
 
 
 class Lost(Message):
-    """No more is told for now; `why` says why. What is shown is stale from here on."""
+    """Updates have stopped, for the reason `why`. What is shown is stale from now on."""
 
     def __init__(self, feed: "Feed", why: str) -> None:
         super().__init__()
@@ -38,44 +38,47 @@ class Lost(Message):
 
 
 class Lull:
-    """Keys go first. While somebody types, a line waits until the next key is answered: then there is most
-    time for it, and a line of 10,000 nodes takes as long as a key may."""
+    """Gives keys priority over updates.
+
+    While the user types, an update waits until the next key has been painted. That leaves it the most time:
+    an update of 10,000 nodes takes a key's whole latency budget.
+    """
 
     def __init__(self) -> None:
         self._pressed_s = float("-inf")
         self._painted = threading.Event()
 
     def pressed(self) -> None:
-        """A key has come."""
+        """Record a key press."""
         self._pressed_s = time.monotonic()
 
     def painted(self) -> None:
-        """The screen is another one."""
+        """Record that the screen was repainted."""
         self._painted.set()
 
     def wait(self) -> None:
-        """For `TYPING_S` at most."""
+        """Wait for the next repaint, until at most `TYPING_S` after the last key."""
         self._painted.clear()
         self._painted.wait(max(0.0, self._pressed_s + TYPING_S - time.monotonic()))
 
 
 class Feed:
-    """`listen` gives lines until there are no more, or raises `GridctlError`; then it is called again."""
+    """Posts the updates that `listen` yields, and calls it again when it ends or raises `GridctlError`."""
 
     def __init__(
         self, app: App[None], listen: Callable[[], Iterator[Live]], lull: Lull | None = None
     ) -> None:
         self._app, self._listen, self._lull = app, listen, lull
         self._over = threading.Event()
-        # A daemon: a controller that hangs does not keep the terminal.
+        # A daemon, so that a hung controller does not block exit.
         self._thread = threading.Thread(target=self._follow, name="feed", daemon=True)
 
     def start(self) -> None:
-        """Begins."""
+        """Start the thread."""
         self._thread.start()
 
     def end(self) -> None:
-        """Tells nothing any more."""
+        """Stop posting updates."""
         self._over.set()
 
     def _follow(self) -> None:
@@ -98,16 +101,16 @@ class Feed:
 def in_thread(
     app: App[None], call: Callable[[], T], then: Callable[[T], None], no: Callable[[GridctlError], None]
 ) -> None:
-    """In the app `then` gets what `call` returns, or `no` what it raises; nobody, once the app has ended."""
+    """Run `call` in a thread. If the app still runs, pass the result to `then` or the error to `no` there."""
 
     def work() -> None:
-        told: Callable[[], None]
+        callback: Callable[[], None]
         try:
-            told = partial(then, call())
+            callback = partial(then, call())
         except GridctlError as error:
-            told = partial(no, error)
+            callback = partial(no, error)
         with contextlib.suppress(RuntimeError):
-            app.call_later(told)
+            app.call_later(callback)
 
-    # A daemon: an act that takes minutes does not keep the terminal; the controller goes on with it.
+    # A daemon, so that an action that takes minutes does not block exit; the controller continues it.
     threading.Thread(target=work, name="ask", daemon=True).start()

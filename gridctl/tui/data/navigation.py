@@ -1,8 +1,8 @@
-"""Where one has been, and how to get back there."""
+"""The navigation history."""
 
 from dataclasses import dataclass, field
 
-#: A view, and what it was about.
+#: A view's name and its subject.
 Place = tuple[str, str]
 _KEPT_MAX = 100
 _SHOWN = 3
@@ -10,28 +10,28 @@ _SHOWN = 3
 
 @dataclass
 class Trail:
-    """Like a browser's: going somewhere new forgets what was ahead."""
+    """A history like a browser's: going somewhere new discards the forward entries."""
 
     at: Place
     _behind: list[Place] = field(default_factory=list)
     _ahead: list[Place] = field(default_factory=list)
 
     def go(self, place: Place) -> None:
-        """On to another place."""
+        """Go to a new place."""
         if place != self.at:
             self._behind = [*self._behind, self.at][-_KEPT_MAX:]
             self._ahead, self.at = [], place
 
     def back(self) -> bool:
-        """To the place before; False: there is none."""
+        """Go back. Return whether there was a place to go to."""
         return self._step(self._behind, self._ahead)
 
     def forward(self) -> bool:
-        """Back from where one went back; False: nowhere."""
+        """Go forward. Return whether there was a place to go to."""
         return self._step(self._ahead, self._behind)
 
     def toggle(self) -> bool:
-        """To the place before, in such a way that doing it again leads here."""
+        """Go to the previous place, such that toggling again returns here."""
         if not self._behind:
             return False
         self.go(self._behind[-1])
@@ -46,5 +46,5 @@ class Trail:
 
     @property
     def crumbs(self) -> list[Place]:
-        """The last few places, this one at the end."""
+        """Return the last few places, ending with the current one."""
         return [*self._behind[1 - _SHOWN :], self.at]

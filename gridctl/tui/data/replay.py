@@ -1,4 +1,4 @@
-"""Plays a recording to the console in the place of the controller: with a speed, pauses and jumps."""
+"""Play a recording to the console in place of the controller, with speed control, pause and seek."""
 
 import queue
 import re
@@ -11,11 +11,11 @@ from gridctl.model.live import Live
 from gridctl.model.live_state import Picture, line_between
 from gridctl.tui.data.times import utc
 
-if TYPE_CHECKING:  # all of detection: a console that replays nothing does without
+if TYPE_CHECKING:  # imports all of detection, which only a replay needs
     from gridctl.replay.player import Story
 
 SPEEDS = (1, 10, 60, 600)
-#: So often is told what has changed; a jump is told at once.
+#: Interval between updates; a seek is sent immediately.
 TICK_S = 0.5
 _FACTORS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 _SPAN = re.compile(r"([+-]?)([0-9]+(?:\.[0-9]+)?)([smhd]?)")
@@ -24,7 +24,7 @@ END_S = float("inf")
 
 
 def moment(text: str, now_s: float) -> float:
-    """Where `text` leads: start, end, +10m, -30s, 90s, 2:14 or 1:02:14. Raises `UsageError`."""
+    """Return the offset for start, end, +10m, -30s, 90s, 2:14 or 1:02:14. Raises `UsageError`."""
     text = text.strip()
     if text in ("start", "end"):
         return 0.0 if text == "start" else END_S
@@ -39,7 +39,7 @@ def moment(text: str, now_s: float) -> float:
 
 
 class Player:
-    """`listen` is for a `Feed`. All else may be called from any thread, and is heeded at once."""
+    """`listen` is for a `Feed`. All other methods may be called from any thread and apply at once."""
 
     def __init__(
         self,
@@ -56,28 +56,28 @@ class Player:
         self._orders: queue.Queue[Callable[[], None] | None] = queue.Queue()
 
     def pause(self) -> None:
-        """Stands still, or goes on."""
+        """Pause or resume."""
         self.paused = not self.paused
 
     def faster(self, by: int) -> None:
-        """The next speed (1), or the one before (-1)."""
+        """Switch to the next speed (1) or the previous one (-1)."""
         self.speed = SPEEDS[max(0, min(len(SPEEDS) - 1, SPEEDS.index(self.speed) + by))]
 
     def seek(self, text: str) -> None:
-        """Raises `UsageError` for no moment."""
+        """Jump to a time. Raises `UsageError` if `text` is not one."""
         to_s = moment(text, self._story.t_s)
         self._orders.put(lambda: self._story.to(to_s))
 
     def event(self, by: int) -> None:
-        """To what is found or decided next, or (-1) was before."""
+        """Jump to the next finding or decision, or (-1) the previous one."""
         self._orders.put(self._story.to_next if by > 0 else lambda: self._story.to(self._story.before()))
 
     def end(self) -> None:
-        """No more is told."""
+        """Stop the replay."""
         self._orders.put(None)
 
     def listen(self) -> Iterator[Live]:
-        """Lines until `end`; a slow computer falls behind its speed, and skips nothing."""
+        """Yield updates until `end`. A slow machine falls behind the set speed rather than skip any."""
         before: Picture | None = None
         at_s = self._clock()
         try:
@@ -105,7 +105,7 @@ class Player:
 
     @property
     def told(self) -> str:
-        """Whose time it is, and how it goes on."""
+        """Return the status text: the recording's time, the offset, and the speed or state."""
         story = self._story
         how = "ENDED" if story.ended else "PAUSED" if self.paused else f"x{self.speed}"
         clock = utc(story.start_unix_s + story.t_s)

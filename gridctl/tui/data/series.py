@@ -1,4 +1,4 @@
-"""What the console itself has heard of late, kept small: figures of every GPU, points of every job. Pure."""
+"""Compact recent history that the console has received: GPU readings and job points. No I/O."""
 
 from array import array
 from collections import deque
@@ -8,73 +8,73 @@ from typing import NamedTuple
 
 from gridctl.model.live import JobRow, NodeRow
 
-#: One entry of a node in so many seconds, and so many of them: ten minutes.
+#: One entry per node every `EVERY_S`, and `KEPT` entries: ten minutes.
 EVERY_S = 10.0
 KEPT = 60
 FIGURES = ("temp_c", "power_w", "util_pct")
 GPUS_MAX = 64
 _UNKNOWN = 0xFFFF
 _NONE: tuple[int, int, "array[int]"] = (-1, 0, array("H"))
-#: Of a job. When there are more, every second one is let go: they reach back as far as before.
+#: Per job. Beyond this every second point is dropped, which keeps the time span.
 POINTS_MAX = 512
 EVENTS_MAX = 32
 
 
 class NodeFigures:
-    """Of all nodes, so that who opens one sees what led there, not only what follows.
+    """Recent readings of all nodes, so that a node's view also shows the time before it was opened.
 
-    Two bytes a figure: 3 kB for a node of 8 GPUs, 4 MB for 1,250 nodes, 30 MB for 10,000. A row that is not
-    told has not changed: what it said last holds on.
+    Two bytes a value: 3 kB for a node of 8 GPUs, 4 MB for 1,250 nodes, 30 MB for 10,000. A row without an
+    update is unchanged, so its last values carry forward.
     """
 
     def __init__(self) -> None:
-        self._rings: dict[str, tuple[int, int, array[int]]] = {}  # tick of the last entry, its length, all
-        self._deaf: deque[int] = deque(maxlen=KEPT)  # ticks without a line of the controller
+        self._rings: dict[str, tuple[int, int, array[int]]] = {}  # last tick, entry length, all entries
+        self._deaf: deque[int] = deque(maxlen=KEPT)  # ticks without an update from the controller
 
     def take(self, row: NodeRow, t_unix_s: float) -> None:
-        """What was told of a node; the first row of each `EVERY_S` is kept."""
+        """Record a node's row; only the first of each `EVERY_S` is kept."""
         tick = int(t_unix_s // EVERY_S)
         last, length, ring = self._rings.get(row.name, _NONE)
         if tick == last:
             return
         packed = _packed(row)
-        room = len(packed)
-        if tick < last or not room or length != room:
-            ring = packed  # the first one, another clock, or another machine
+        width = len(packed)
+        if tick < last or not width or length != width:
+            ring = packed  # the first entry, a clock set back, or other hardware
         else:
             if tick > last + 1:
-                ring.extend(self._since(last, tick, ring[-room:]))
+                ring.extend(self._since(last, tick, ring[-width:]))
             ring.extend(packed)
-            if len(ring) > KEPT * room:
-                del ring[: len(ring) - KEPT * room]
-        self._rings[row.name] = (tick, room, ring)
+            if len(ring) > KEPT * width:
+                del ring[: len(ring) - KEPT * width]
+        self._rings[row.name] = (tick, width, ring)
 
     def deaf(self, from_unix_s: float, to_unix_s: float) -> None:
-        """Nothing was heard between these two."""
+        """Record that no updates arrived between these two times."""
         first, end = int(from_unix_s // EVERY_S) + 1, int(to_unix_s // EVERY_S)
         self._deaf.extend(range(max(first, end - KEPT), end))
 
     def keep(self, names: Collection[str]) -> None:
-        """Lets go of all other nodes."""
-        self._rings = {name: its for name, its in self._rings.items() if name in names}
+        """Drop all nodes except `names`."""
+        self._rings = {name: ring for name, ring in self._rings.items() if name in names}
 
     def of(self, row: NodeRow, t_unix_s: float) -> dict[str, list[list[int | None]]]:
-        """Of each figure and GPU what was told until now, the oldest first; None: nothing."""
+        """Return the history of each figure and GPU until now, oldest first; None marks a gap."""
         gpus = min(row.gpus, GPUS_MAX)
-        room = gpus * len(FIGURES)
+        width = gpus * len(FIGURES)
         last, length, ring = self._rings.get(row.name, _NONE)
-        if not room or length != room:
+        if not width or length != width:
             return {figure: [[] for _ in range(gpus)] for figure in FIGURES}
         held = array("H", ring)
-        held.extend(self._since(last, int(t_unix_s // EVERY_S) + 1, ring[-room:]))
-        del held[: max(0, len(held) - KEPT * room)]
+        held.extend(self._since(last, int(t_unix_s // EVERY_S) + 1, ring[-width:]))
+        del held[: max(0, len(held) - KEPT * width)]
         return {
-            figure: [[None if v == _UNKNOWN else v for v in held[at + gpu :: room]] for gpu in range(gpus)]
-            for at, figure in zip(range(0, room, gpus), FIGURES, strict=True)
+            figure: [[None if v == _UNKNOWN else v for v in held[at + gpu :: width]] for gpu in range(gpus)]
+            for at, figure in zip(range(0, width, gpus), FIGURES, strict=True)
         }
 
     def _since(self, last: int, tick: int, held: "array[int]") -> "array[int]":
-        """Entries for the ticks between, in which nothing new was told."""
+        """Return entries for the ticks between `last` and `tick`, in which the row had no update."""
         unknown, between = array("H", [_UNKNOWN] * len(held)), array("H")
         for missed in range(max(last + 1, tick - KEPT), tick):
             between.extend(unknown if missed in self._deaf else held)
@@ -82,7 +82,7 @@ class NodeFigures:
 
 
 def _packed(row: NodeRow) -> "array[int]":
-    """Its figures one after the other, each of all GPUs. Nearly always they are as they have to be."""
+    """Pack a row's figures in order, each for all GPUs. The fast path covers nearly all rows."""
     gpus = min(row.gpus, GPUS_MAX)
     if len(row.temp_c) == len(row.power_w) == len(row.util_pct) == gpus:
         with suppress(TypeError, OverflowError):
@@ -96,7 +96,7 @@ def _entry(values: Sequence[int | None], gpu: int) -> int:
 
 
 class JobPoint(NamedTuple):
-    """One moment of a job. None: it was not told, or is no number."""
+    """One sample of a job. None means not reported, or not a number."""
 
     t_unix_s: float
     step: int
@@ -105,7 +105,7 @@ class JobPoint(NamedTuple):
 
 
 class JobPoints:
-    """Of one job, since the console heard of it first."""
+    """The history of one job since the console first saw it."""
 
     def __init__(self, since_unix_s: float) -> None:
         self.since_unix_s = since_unix_s
@@ -114,7 +114,7 @@ class JobPoints:
         self._row: JobRow | None = None
 
     def take(self, row: JobRow, t_unix_s: float) -> None:
-        """What was told of it; the same step is kept once."""
+        """Record a job's row; the same step is kept once."""
         before, self._row = self._row, row
         if before is not None:
             self.events.extend((t_unix_s, text) for text in _events(before, row))
@@ -122,13 +122,13 @@ class JobPoints:
             self._add(JobPoint(t_unix_s, row.step, row.loss, row.step_s or None))
 
     def deaf(self, t_unix_s: float) -> None:
-        """Nothing was heard for a while until now: no line leads over that."""
+        """Record a gap in the updates that ends now, so that plots draw no line across it."""
         if self.points:
             self._add(JobPoint(t_unix_s, self.points[-1].step, None, None))
 
     def _add(self, point: JobPoint) -> None:
         if len(self.points) >= POINTS_MAX:
-            self.points = [its for at, its in enumerate(self.points) if at % 2 == 0 or its.loss is None]
+            self.points = [kept for at, kept in enumerate(self.points) if at % 2 == 0 or kept.loss is None]
         if len(self.points) >= POINTS_MAX:
             del self.points[: POINTS_MAX // 2]
             self.since_unix_s = self.points[0].t_unix_s

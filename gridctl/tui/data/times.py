@@ -1,30 +1,30 @@
-"""Moments as the console writes them: always by UTC, beside it by the clock on the wall here."""
+"""Format times for the console: always in UTC, with the local time beside it."""
 
 import time
 
-_FOREVER = 253402300800.0  #: the year 10000: no clock has told that
+_FOREVER = 253402300800.0  #: the year 10000; no real timestamp is this large
 
 
 def moment(t_unix_s: float) -> str:
-    """Date and time by UTC, and the local time with its zone."""
+    """Format the date and time in UTC, and the local time with its zone."""
     if not _told(t_unix_s):
         return "-"
-    utc, here = time.gmtime(t_unix_s), time.localtime(t_unix_s)
-    return f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', utc)} ({time.strftime('%H:%M:%S %z', here)})"
+    utc, local = time.gmtime(t_unix_s), time.localtime(t_unix_s)
+    return f"{time.strftime('%Y-%m-%d %H:%M:%S UTC', utc)} ({time.strftime('%H:%M:%S %z', local)})"
 
 
 def utc(t_unix_s: float) -> str:
-    """Date and time by UTC alone."""
+    """Format the date and time in UTC only."""
     return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(t_unix_s)) if _told(t_unix_s) else "-"
 
 
 def day(t_unix_s: float) -> str:
-    """The day by UTC."""
+    """Format the date in UTC."""
     return time.strftime("%Y-%m-%d UTC", time.gmtime(t_unix_s)) if _told(t_unix_s) else "no time"
 
 
 def clock(t_unix_s: float) -> str:
-    """The time of the day by UTC and, if that is another one, here."""
+    """Format the time of day in UTC and, if it differs, in local time."""
     if not _told(t_unix_s):
         return "-"
     utc, here = time.gmtime(t_unix_s), time.localtime(t_unix_s)
@@ -37,12 +37,12 @@ def _told(t_unix_s: float) -> bool:
 
 
 def length(seconds: float) -> str:
-    """A length of time in the two largest units that matter."""
-    whole = round(min(max(0.0, seconds), 1e12))
-    if whole < 120:
-        return f"{whole} s"
-    if whole < 7200:
-        return f"{whole // 60} m {whole % 60:02d} s"
-    if whole < 172800:
-        return f"{whole // 3600} h {whole % 3600 // 60:02d} m"
-    return f"{whole // 86400} d {whole % 86400 // 3600:02d} h"
+    """Format a duration in its two largest relevant units."""
+    total_s = round(min(max(0.0, seconds), 1e12))
+    if total_s < 120:
+        return f"{total_s} s"
+    if total_s < 7200:
+        return f"{total_s // 60} m {total_s % 60:02d} s"
+    if total_s < 172800:
+        return f"{total_s // 3600} h {total_s % 3600 // 60:02d} m"
+    return f"{total_s // 86400} d {total_s % 86400 // 3600:02d} h"

@@ -1,4 +1,4 @@
-"""How somebody likes a list: sort order and columns, kept over restarts in the user's state folder."""
+"""Each list's sort order and columns, kept across restarts in the user's state folder."""
 
 import contextlib
 import os
@@ -10,7 +10,7 @@ _BYTES_MAX = 100_000
 
 
 class Liking(msgspec.Struct, frozen=True):
-    """Of one list. `sort` "": as the rows come; `columns` (): all of them."""
+    """The layout of one list. An empty `sort` keeps the rows' order; empty `columns` shows all."""
 
     sort: str = ""
     descending: bool = False
@@ -18,8 +18,10 @@ class Liking(msgspec.Struct, frozen=True):
 
 
 class Kept:
-    """`file` None keeps nothing. What cannot be read is as if it were not there, what cannot be written is
-    lost: neither keeps anybody from looking at a fleet."""
+    """The saved layouts; with `file` None nothing is saved.
+
+    An unreadable file is ignored and a failed write is dropped, so neither blocks the console.
+    """
 
     def __init__(self, file: Path | None) -> None:
         self._file = file
@@ -32,7 +34,7 @@ class Kept:
                 self.problem = f"{file} is left aside: {error}"
 
     def keep(self, name: str, liking: Liking) -> None:
-        """Of the list `name`, from now on."""
+        """Save the layout of the list `name`."""
         self.likings[name] = liking
         if self._file is None:
             return

@@ -1,4 +1,4 @@
-"""Who sits at a console, and how they like it."""
+"""The console's user and their preferences."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -15,13 +15,13 @@ def _nothing(what: str) -> Player:
 
 @dataclass(frozen=True)
 class Seat:
-    """`why_not`: why nobody may act from here, "": they may. `theme` "": dark, or mono under NO_COLOR."""
+    """`why_not` returns why this console may not act, or "". `theme` "": dark, or mono under NO_COLOR."""
 
     who: str = ""  #: for the journal
     why_not: Callable[[], str] = str
     theme: str = ""
     kept: Kept = field(default_factory=lambda: Kept(None))
-    keys: Mapping[str, str] = field(default_factory=dict)  #: ids of bindings that have other keys
-    policy: Callable[[], Policy] = Policy  #: as it is in force; raises `ConfigError` for a broken file
+    keys: Mapping[str, str] = field(default_factory=dict)  #: binding id -> custom keys
+    policy: Callable[[], Policy] = Policy  #: loads the current policy; raises `ConfigError` for a broken file
     play: Callable[[str], Player] = _nothing  #: a file, or an incident by its id; raises `GridctlError`
-    ascii: bool = False  #: letters alone, no blocks or dots
+    ascii: bool = False  #: ASCII only, no blocks or dots

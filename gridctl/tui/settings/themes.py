@@ -1,4 +1,4 @@
-"""Themes from TOML: those of gridctl, and a site's or user's own in the folder `themes` of its home."""
+"""Load themes from TOML: the built-in ones, and custom ones from the folder `themes` of the home."""
 
 import tomllib
 from pathlib import Path
@@ -41,7 +41,7 @@ class _File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 def themes(own: Path) -> dict[str, Theme]:
-    """All themes by name; one of `own` takes the place of ours. Raises `ConfigError` that names the file."""
+    """Return all themes by name; those in `own` override ours. Raises `ConfigError` naming the file."""
     found: dict[str, Theme] = {}
     for folder in (_packaged(), own):
         for path in sorted(folder.glob("*.toml")):
@@ -68,6 +68,6 @@ def _theme(path: Path) -> Theme:
 
 
 def _packaged() -> Path:
-    """The folder of our own: from the source tree, or as installed with the package."""
+    """Return the folder of built-in themes, in the source tree or the installed package."""
     tree = Path(__file__).parents[3] / "themes"
     return tree if tree.is_dir() else Path(__file__).parents[1] / "themes"

@@ -1,15 +1,15 @@
-"""Copying through the terminal (OSC 52): it reaches the clipboard of where one sits, also over SSH."""
+"""Copy through the terminal (OSC 52), which reaches the user's own clipboard even over SSH."""
 
 import os
 
 from textual.app import App
 
-#: What terminals take at most, base64 of it: 100,000 bytes less what the sequence itself needs.
+#: The most that terminals accept: 100,000 bytes of base64, less the escape sequence itself.
 BYTES_MAX = 74_994
 
 
 def copy(app: App[None], text: str) -> str:
-    """Sends it, and returns what there is to say about that."""
+    """Copy the text and return a status message."""
     if not text:
         return "there is nothing to copy here"
     fits = cut(text)
@@ -20,12 +20,12 @@ def copy(app: App[None], text: str) -> str:
 
 
 def cut(text: str) -> str:
-    """As much of it as terminals take; whole characters."""
+    """Truncate the text to `BYTES_MAX`, at a character boundary."""
     return text.encode()[:BYTES_MAX].decode(errors="ignore")
 
 
 def _hint() -> str:
-    """What keeps a copy from arriving, as far as one can tell."""
+    """Return a hint if tmux or screen may block the copy."""
     if os.environ.get("TMUX"):
         return "; tmux passes it on after `set -s set-clipboard on`"
     if os.environ.get("STY"):

@@ -1,7 +1,7 @@
-"""Terminals that can, or are to, show less: without colours, or letters alone.
+"""Output filters for terminals without colour or without UTF-8.
 
-NO_COLOR as it is meant (no-color.org) is no colour at all, where Textual by itself sends shades of grey.
-Bold, reverse and underline stay, and every state is a word or a letter anyway.
+NO_COLOR (no-color.org) means no colour at all, but Textual by itself sends shades of grey. Bold, reverse and
+underline remain, and every state is also shown as a word or a letter.
 """
 
 from typing import ClassVar
@@ -12,10 +12,10 @@ from textual.filter import LineFilter
 
 
 class Colourless(LineFilter):
-    """Takes colours out of all that is sent."""
+    """Removes colours from all output."""
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
-        """The same text with the rest of its style."""
+        """Return the segments without colour, keeping the rest of their style."""
         return [
             Segment(text, style.without_color if style else style, control)
             for text, style, control in segments
@@ -23,7 +23,7 @@ class Colourless(LineFilter):
 
 
 class Letters(LineFilter):
-    """Puts letters in the place of signs that a terminal without UTF-8 has not, wherever they come from."""
+    """Replaces non-ASCII symbols with ASCII, whichever widget drew them."""
 
     _SIGNS: ClassVar[dict[int, int | str]] = {
         **str.maketrans("…╭╮╰╯─│▔▁▂▃▄▅▆▇█", ">++++-|-        "),
@@ -31,5 +31,5 @@ class Letters(LineFilter):
     }
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
-        """As many cells as before."""
+        """Return the translated segments, which keep their width."""
         return [Segment(text.translate(self._SIGNS), style, control) for text, style, control in segments]

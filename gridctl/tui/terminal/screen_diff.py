@@ -1,9 +1,9 @@
-"""What stands on the terminal, so that only what differs is sent to it, as curses does.
+"""Track what the terminal shows and send only the differences, as curses does.
 
-Textual sends a line from its widget's left edge on, every segment with its colours spelled out. A heat map in
-which a few GPUs of each line change would cost 100 kB a second that way, over somebody's SSH.
+Textual sends each line from its widget's left edge, with the colours of every segment spelled out. A heat map
+in which a few GPUs change on each line would then cost 100 kB a second over SSH.
 
-This file reaches behind Textual's public names; tests/tui/test_screen_diff.py holds it against a terminal.
+This module uses Textual's private API; tests/tui/test_screen_diff.py checks it against a terminal.
 """
 
 import re
@@ -20,32 +20,32 @@ from textual.app import App
 from textual.screen import Screen
 from textual.strip import Strip
 
-#: Line, column, and what is to stand from there on.
+#: Line, column, and the content that starts there.
 Piece = tuple[int, int, Strip]
 
-#: Letters of whose width a terminal may think otherwise than we do: all but Latin ones and our own signs.
+#: Characters whose width a terminal may compute differently: all but Latin ones and our own symbols.
 _UNSURE = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
 _TEXT = itemgetter(0)
 
 
 class ScreenDiff:
-    """The segments on a terminal as they were sent last. One is sent whole or not at all."""
+    """The segments last sent to a terminal. A segment is sent whole or not at all."""
 
     def __init__(self) -> None:
         self._lines: dict[int, dict[int, Segment]] = {}  # by line and first column
-        self._newest: dict[int, tuple[int, Strip]] = {}  # of each line: after a layout all come again
+        self._newest: dict[int, tuple[int, Strip]] = {}  # last strip by line; a layout resends them all
 
     def forget(self) -> None:
-        """Anything may stand there now."""
+        """Discard the tracked content, so that everything is sent again."""
         self._lines.clear()
         self._newest.clear()
 
     def send(self, pieces: Iterable[Piece], console: Console) -> str:
-        """Escapes that make the terminal show these pieces, which do not overlap. Each style is said once."""
+        """Return the escape sequences that draw these non-overlapping pieces. Each style is sent once."""
         by_style: dict[Style | None, list[str]] = {}
-        by_id: dict[int, list[str]] = {}  # a style's hash is worked out in Python
+        by_id: dict[int, list[str]] = {}  # hashing a style runs Python code, so cache by id
         in_order: list[Segment] = []
-        for y, begin, strip in list(pieces):  # while they live, no id is another style's
+        for y, begin, strip in list(pieces):  # the list keeps the styles alive, so no id is reused
             newest, self._newest[y] = self._newest.get(y), (begin, strip)
             if newest and newest[1] is strip and newest[0] == begin:
                 continue
@@ -63,14 +63,20 @@ class ScreenDiff:
         return Strip(in_order + together, 0).render(console)
 
     def _changed(self, y: int, begin: int, strip: Strip) -> list[tuple[int, Segment]]:
-        """Those that do not stand there, by their columns."""
+        """Return the segments that differ from the terminal's, with their columns."""
         segments = [segment for segment in strip if segment.text]
         columns = list(accumulate(map(len, map(_TEXT, segments)), initial=begin))
-        stood, now = self._lines.get(y, {}), dict(zip(columns, segments, strict=False))
-        beside = {x: its for x, its in stood.items() if x >= columns[-1] or x < begin >= x + len(its.text)}
+        previous, now = self._lines.get(y, {}), dict(zip(columns, segments, strict=False))
+        beside = {
+            x: segment
+            for x, segment in previous.items()
+            if x >= columns[-1] or x < begin >= x + len(segment.text)
+        }
         self._lines[y] = now | beside
         return [
-            (x, its) for x, its in now.items() if (was := stood.get(x)) is not its and not _same(was, its)
+            (x, segment)
+            for x, segment in now.items()
+            if (was := previous.get(x)) is not segment and not _same(was, segment)
         ]
 
 
@@ -79,7 +85,7 @@ def _same(was: Segment | None, now: Segment) -> bool:
 
 
 def _placed(y: int, x: int, strip: Strip) -> Iterator[Segment]:
-    """Every segment at its own place, on blanks: one that is narrower or wider there shifts no other."""
+    """Position each segment separately, over blanks, so that a wrong width does not shift the others."""
     for text, style, _ in strip:
         yield Segment(_to(y, x) + " " * cell_len(text) + _to(y, x) + text, style)
         x += cell_len(text)
@@ -90,7 +96,7 @@ def _to(y: int, x: int) -> str:
 
 
 class _Difference(CompositorUpdate):
-    """The glass learns of an update only when it is rendered: Textual drops some."""
+    """An update that reaches the `ScreenDiff` only when it is rendered, because Textual drops some."""
 
     def __init__(self, glass: ScreenDiff, update: ChopsUpdate | LayoutUpdate) -> None:
         self._glass, self._update = glass, update
@@ -121,25 +127,25 @@ def _parts(update: ChopsUpdate) -> Iterator[Piece]:
 
 
 class ScreenDiffApp(App[None], inherit_bindings=False):
-    """An app that sends its terminal only what does not stand there already."""
+    """An app that sends its terminal only what has changed."""
 
     def __init__(self) -> None:
         super().__init__()
         self._glass = ScreenDiff()
 
     def on_resize(self) -> None:
-        """Also to the size that it had, of which Textual takes no notice: between, it may have been 1x1."""
+        """Repaint even if the size is unchanged, which Textual ignores: it may have been 1x1 in between."""
         self.action_repaint()
 
     def action_repaint(self) -> None:
-        """All of the screen anew: somebody else has written on it."""
+        """Repaint the whole screen, for example after another program wrote to it."""
         self._glass.forget()
         for screen in self.screen_stack:
             screen.refresh()
 
     def _display(self, screen: Screen[object], renderable: RenderableType | None) -> None:
         if screen.outer_size != self.size:
-            # Laid out for a terminal that is no more: where it ends up is not known.
+            # Laid out for an earlier terminal size, so where the output lands is unknown.
             self._glass.forget()
         elif isinstance(renderable, ChopsUpdate | LayoutUpdate):
             renderable = _Difference(self._glass, renderable)  # type: ignore[assignment]

@@ -1,4 +1,4 @@
-"""What every view of the console has in common, and what it can point at."""
+"""The base class of the console's views, and the subjects that they can select."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,47 +17,47 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Views whose name is not that of the kind of thing that they show.
+#: Kinds of subject whose view has a different name.
 _SHOWN_BY = {"run": "runbook", "plan": "runbook"}
 
 
 @dataclass(frozen=True)
 class Subject:
-    """One thing of the fleet. `kind`: node, job, incident, run, plan or fleet."""
+    """An object in the fleet. `kind` is node, job, incident, run, plan, reset or fleet."""
 
     kind: str
     name: str
-    typed: str = field(default="", compare=False)  #: what confirms an act on it; "": its name
-    digest: str = field(default="", compare=False)  #: of a plan: the one that was shown
+    typed: str = field(default="", compare=False)  #: the name to type as confirmation; "": `name`
+    digest: str = field(default="", compare=False)  #: digest of the plan that was shown
 
 
 @dataclass(frozen=True)
 class Change:
-    """A new picture: what it was before, and what differs."""
+    """The fleet state before and after an update, and what differs."""
 
     before: Picture
     now: Picture
     nodes: set[str] | None  #: names of those that changed; None: any may have
-    whole: bool  #: nothing that was shown before holds any more
-    rows: set[str]  #: those of `nodes` of which more than figures changed
+    whole: bool  #: everything shown before is outdated
+    rows: set[str]  #: those of `nodes` in which more than `Figures` changed
 
     @classmethod
     def by(cls, line: Live, before: Picture, *, anew: bool) -> "Change":
-        """What a line makes of a picture. `anew`: what was shown of that was marked as old."""
+        """Apply an update to a state. `anew` means that the state on screen was marked stale."""
         whole, rows = anew or line.whole, {row.name for row in line.nodes} | set(line.gone)
         nodes = None if whole else rows.union(map(attrgetter("name"), line.figures))
         return cls(before, before.told(line), nodes, whole, rows)
 
     def touches(self, *fields: str) -> bool:
-        """Whether a node came or went, or has changed in one of these fields, which are no figures."""
-        of, was, now = attrgetter(*fields), self.before.nodes, self.now.nodes
+        """Return whether a node came, went, or changed in one of `fields`, which are not `Figures`."""
+        values, was, now = attrgetter(*fields), self.before.nodes, self.now.nodes
         return self.whole or any(
-            name not in was or name not in now or of(was[name]) != of(now[name]) for name in self.rows
+            name not in was or name not in now or values(was[name]) != values(now[name]) for name in self.rows
         )
 
 
 class Host(Protocol):
-    """What a view may use of the app, where each member is described."""
+    """The app's interface for views. See `ConsoleApp` for the members' documentation."""
 
     picture: Picture
     lost: str
@@ -86,77 +86,77 @@ class Host(Protocol):
 
 
 class View(Vertical):
-    """A view fills the console between its first and its last line. `name` is the word that opens it.
+    """A view, which fills the console between header and footer. `name` is the command that opens it.
 
-    Its subclasses are listed in `registry.py`; each shows what the picture tells and, where that is not
-    enough, what `ask` gets. Text of the fleet goes on the screen through `visible` or a `Table` only.
+    Subclasses are listed in `registry.py`. Each shows data from `picture` and, if it needs more, from `ask`.
+    Text from the fleet must reach the screen only through `visible` or a `Table`.
     """
 
     name = ""
-    #: The keys that somebody needs here who has never been here, by their ids: a word for each.
+    #: The keys that a new user needs in this view: binding id -> one-word label.
     hints: ClassVar[Mapping[str, str]] = {"view.help": "help"}
-    ascii = False  #: letters alone, no blocks or dots: the app says so
+    ascii = False  #: ASCII only, no blocks or dots; set by the app
 
     @property
     def console(self) -> Host:
-        """The app."""
+        """Return the app."""
         return cast("Host", self.app)
 
     @property
     def picture(self) -> Picture:
-        """The fleet as it was told last."""
+        """Return the latest fleet state."""
         return self.console.picture
 
     @property
     def in_sight(self) -> bool:
-        """What is not need not be painted, nor put in order."""
+        """Return whether the view is visible. A hidden view need not paint or sort."""
         return self.console.seen is self
 
     def twin(self) -> str:
-        """The command that prints what is shown."""
+        """Return the CLI command that prints what is shown."""
         raise NotImplementedError
 
     def subject(self) -> Subject | None:
-        """What the cursor is at."""
+        """Return the subject under the cursor."""
         return None
 
     def subjects(self) -> list[Subject]:
-        """What an act is done to: all that is marked, else what the cursor is at."""
+        """Return the subjects of an action: the marked ones, or else the one under the cursor."""
         return [subject] if (subject := self.subject()) else []
 
     def copied(self) -> str:
-        """What is copied of it."""
+        """Return the text to copy."""
         return subject.name if (subject := self.subject()) else ""
 
     def open(self, about: str) -> None:
-        """It comes into sight, about this thing ("": about none)."""
+        """Handle the view being opened on the subject `about` ("": none)."""
 
     def told(self, change: Change) -> None:
-        """The picture is another one. Also called out of sight."""
+        """Handle an update of the fleet state. Also called while the view is hidden."""
 
     def lost(self) -> None:
-        """Nothing is told any more: all that is shown is old."""
+        """Handle the loss of updates: everything shown is now stale."""
 
     def draw_ascii(self, only: bool) -> None:
-        """`ascii` is this now."""
+        """Handle a change of `ascii`."""
 
     def read_ahead(self) -> None:
-        """A filter is being typed."""
+        """Prepare for a filter that is being typed."""
 
     def nothing(self) -> str:
-        """Why there is nothing to see here, and what can be done about it; "": there is something."""
+        """Return why the view is empty and what to do about it, or "" if it is not empty."""
         return ""
 
     def notes(self) -> list[str]:
-        """What the foot says of it."""
+        """Return the view's notes for the footer."""
         return []
 
     def point(self) -> None:
-        """Takes the focus: at once, since later it would take it from who types ahead."""
+        """Take the focus immediately; doing so later would steal it from a user who types ahead."""
         self.screen.set_focus(self)
 
     def visit(self, subject: Subject) -> None:
-        """Opens the view about this thing, or else the list that has it."""
+        """Open the subject's view, or else the list that contains it."""
         name = _SHOWN_BY.get(subject.kind, subject.kind)
         if name in self.console.views:
             self.console.go(name, subject.name)
@@ -169,5 +169,5 @@ class View(Vertical):
         then: Callable[[T], None],
         no: Callable[[GridctlError], None] | None = None,
     ) -> None:
-        """`then` gets what the controller answers, later, and `no` its refusal: None says it in the foot."""
+        """Call the controller in a thread. `then` gets the result, `no` an error (default: the footer)."""
         self.console.ask(call, then, no)

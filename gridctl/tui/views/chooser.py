@@ -1,4 +1,4 @@
-"""Things to go to, each with a key, at the foot of a view."""
+"""A list of subjects to jump to, each with a key, at the bottom of a view."""
 
 from collections.abc import Sequence
 from typing import ClassVar
@@ -33,7 +33,7 @@ class Chooser(VerticalScroll, can_focus=True, inherit_bindings=False):
     ]
 
     class Closed(Message):
-        """`chosen` was chosen, or nothing (None)."""
+        """The chooser was closed. `chosen` is the choice, or None."""
 
         def __init__(self, chosen: Subject | None) -> None:
             super().__init__()
@@ -48,16 +48,16 @@ class Chooser(VerticalScroll, can_focus=True, inherit_bindings=False):
 
     @property
     def text(self) -> str:
-        """What it shows."""
+        """Return the displayed text."""
         lines = [
-            f" {key}  {its.kind:<9} {short(its.name, _NAME_CELLS)}"
-            for key, its in zip(KEYS, self.offered, strict=False)
+            f" {key}  {subject.kind:<9} {short(subject.name, _NAME_CELLS)}"
+            for key, subject in zip(KEYS, self.offered, strict=False)
         ]
         more = len(self.offered) - len(lines)
         return "\n".join([*lines, *[f"    and {more} more: the lists have them"] * (more > 0)])
 
     def offer(self, subjects: Sequence[Subject]) -> None:
-        """Shows these, and takes the focus."""
+        """Show these subjects and take the focus."""
         self.offered = subjects
         self.query_one(Static).update(self.text)
         self.add_class("open")
@@ -65,7 +65,7 @@ class Chooser(VerticalScroll, can_focus=True, inherit_bindings=False):
         self.focus()
 
     def hide(self) -> None:
-        """Nothing is offered any more."""
+        """Hide the chooser."""
         self.remove_class("open")
 
     def action_close(self) -> None:
@@ -74,7 +74,7 @@ class Chooser(VerticalScroll, can_focus=True, inherit_bindings=False):
         self.post_message(self.Closed(None))
 
     def on_key(self, event: events.Key) -> None:
-        """A key of the offered ones goes there; it means nothing else meanwhile."""
+        """Choose the subject with this key. While the chooser is open, its keys do nothing else."""
         if event.character and event.character in KEYS:
             event.stop()
             at = KEYS.index(event.character)

@@ -1,4 +1,4 @@
-"""What each list of the console shows of its rows; the names are those of `--where` on the command line."""
+"""The columns of the console's lists. Their names are those of `--where` on the command line."""
 
 from collections.abc import Sequence
 from typing import Any, TypeVar
@@ -10,7 +10,7 @@ from gridctl.tui.widgets.table import Column
 
 T = TypeVar("T")
 
-#: Words of state -> tone. The word is always there too.
+#: Tone -> state names. The name is always shown too.
 TONES = {
     "good": {"healthy", "ready", "training", "parked", "warm", "standby", "done", "finished", "closed"},
     "warn": {
@@ -31,28 +31,28 @@ _TONE_OF = {word: name for name, words in TONES.items() for word in words}
 
 
 def tone(word: str) -> str:
-    """The tone of a word of state."""
+    """Return the tone of a state name."""
     return _TONE_OF.get(word, "")
 
 
 def share(value: Any) -> str:
-    """A probability, or that there is none."""
+    """Format a probability; "-" for None."""
     return "-" if value is None else f"{value:.1%}"
 
 
 def seconds(value: Any) -> str:
-    """A length of time of a step."""
+    """Format a step time."""
     return f"{value:.3f} s" if value else "-"
 
 
 def several(value: Sequence[str]) -> str:
-    """A list in a cell."""
+    """Format a list for a cell."""
     return " ".join(value) or "-"
 
 
 def _hottest_c(row: NodeRow) -> int | None:
     try:
-        return max(row.temp_c)  # type: ignore[type-var]  # it is asked of every node in every second
+        return max(row.temp_c)  # type: ignore[type-var]  # fast path: runs for every node every second
     except (TypeError, ValueError):
         return max((temp_c for temp_c in row.temp_c if temp_c is not None), default=None)
 

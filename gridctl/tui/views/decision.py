@@ -1,4 +1,4 @@
-"""What ought to be done about a node, and what was rejected, in words; findings, with what they rest on."""
+"""Format the recommendation for a node, the rejected alternatives, and findings with their evidence."""
 
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
@@ -13,13 +13,13 @@ if TYPE_CHECKING:
     from gridctl.assess.costs import Cost
     from gridctl.assess.decide import Alternative, Choice
 
-#: Cells of a word, of a sentence, of a line of a log.
+#: Maximum widths in cells of a word, a sentence and a log line.
 WORD, SENTENCE, RAW = 60, 400, 1100
 SEEN_MAX = 50
 
 
 class Seen(msgspec.Struct, frozen=True, kw_only=True):
-    """A finding as the journal and the controller tell it: one that counts, or one that was held back."""
+    """A finding, effective or suppressed, as the journal and the controller report it."""
 
     type: str = "finding"
     t_unix_s: float = 0.0
@@ -34,9 +34,9 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def choice_lines(choice: "Choice", p_24h: float | None, basis: str) -> Iterator[str]:
-    """What ought to be done, why, and what each alternative would cost."""
-    asked = "" if choice.wanted == choice.action else f" (wanted: {short(choice.wanted, WORD)})"
-    yield f"  {short(choice.action, WORD)}{', by itself' * choice.automatic}{asked}"
+    """Yield the recommended action, its reasons, and the cost of each alternative."""
+    wanted = "" if choice.wanted == choice.action else f" (wanted: {short(choice.wanted, WORD)})"
+    yield f"  {short(choice.action, WORD)}{', by itself' * choice.automatic}{wanted}"
     for line in choice.why:
         yield f"  because {short(line, SENTENCE)}"
     if p_24h is not None:
@@ -62,10 +62,10 @@ def _cost(cost: "Cost") -> str:
 
 
 def seen_lines(found: Sequence[Seen]) -> Iterator[str]:
-    """The newest of each device, kind and rule, the worst first, with the lines of logs they rest on."""
+    """Yield the newest finding of each device, kind and rule, worst first, with its log lines."""
     newest: dict[tuple[str, str, str, str], list[Seen]] = {}
-    for its in found:
-        newest.setdefault((its.type, its.device, its.kind, its.rule), []).append(its)
+    for finding in found:
+        newest.setdefault((finding.type, finding.device, finding.kind, finding.rule), []).append(finding)
     ordered = sorted(newest.values(), key=lambda same: (same[-1].type != "finding", -_weight(same[-1])))
     for same in ordered[:SEEN_MAX]:
         yield from _seen(same[-1], len(same))
@@ -74,12 +74,12 @@ def seen_lines(found: Sequence[Seen]) -> Iterator[str]:
 
 
 def _seen(its: Seen, times: int) -> Iterator[str]:
-    held_back = "" if its.type == "finding" else f" ({short(its.type, WORD)}: not acted on)"
+    suppressed = "" if its.type == "finding" else f" ({short(its.type, WORD)}: not acted on)"
     decisive = ", decisive" if its.preempt_job else ""
     when = f"{clock(its.t_unix_s)}  " if its.t_unix_s else ""
-    told = f", told {times} times" if times > 1 else ""
+    repeats = f", told {times} times" if times > 1 else ""
     what = f"{short(its.device, WORD)}: {short(its.kind, WORD)}: {short(its.severity, WORD).upper()}"
-    yield f"  {when}{what}{decisive}{held_back}{told}"
+    yield f"  {when}{what}{decisive}{suppressed}{repeats}"
     for line in its.why:
         yield f"      {short(line, SENTENCE)}"
     for line in its.raw:

@@ -1,4 +1,4 @@
-"""A view in words: lines about one thing, or about none."""
+"""The base class of views that show a page of text, about one subject or none."""
 
 from collections.abc import Iterable, Sequence
 from textwrap import wrap
@@ -18,7 +18,7 @@ _FURTHER_IN = 4
 
 
 class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
-    """What scrolls."""
+    """The scrolling area of a page view."""
 
     DEFAULT_CSS = "Page { scrollbar-size-vertical: 1; }"
 
@@ -33,16 +33,16 @@ class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
 
 
 class Heading(str):
-    """A line that begins a section: the keys { and } go from one to the next."""
+    """A line that begins a section; the keys { and } jump between them."""
 
 
 def dimmed(lines: Iterable[str]) -> list[str | Content]:
-    """What does not hold any more. That it does not is said beside it."""
+    """Return the lines dimmed, to mark them as outdated. The caller also says so in text."""
     return [Content.styled(line, "$dim") for line in lines]
 
 
 class PageView(View):
-    """Subclasses give `lines`, already fit for a terminal (`visible`); a line may have styles."""
+    """Subclasses implement `lines`, already escaped for a terminal (`visible`); a line may have styles."""
 
     DEFAULT_CSS = """
     PageView Page > Static { width: 1fr; height: auto; }
@@ -59,7 +59,7 @@ class PageView(View):
         super().__init__(id=self.name)
         self.about = ""
         self._told: list[str | Content] = []
-        self._lines = Static("", markup=False)  # held, and not looked up: it is written to until the very end
+        self._lines = Static("", markup=False)  # kept, not queried: it is still updated during shutdown
 
     def compose(self) -> ComposeResult:
         with Page():
@@ -67,17 +67,17 @@ class PageView(View):
         yield Chooser()
 
     def lines(self) -> Sequence[str | Content]:
-        """What is shown now."""
+        """Return the lines to show."""
         raise NotImplementedError
 
     def old(self) -> str:
-        """Why what is shown does not hold any more; "": it does. It is dimmed, and its lines say so."""
+        """Return why the content is outdated, or "". An outdated page is dimmed, and its lines say why."""
         return ""
 
     @property
     def room(self) -> int:
-        """So many cells has a line, beside what scrolls."""
-        return max(1, self.app.size.width - 2)  # its own width is none until it has been in sight
+        """Return the width of a line in cells, excluding the scrollbar."""
+        return max(1, self.app.size.width - 2)  # the view's own width is 0 until it has been shown
 
     def open(self, about: str) -> None:
         if about != self.about:
@@ -94,7 +94,7 @@ class PageView(View):
             self.show()
 
     def on_resize(self) -> None:
-        """Lines may be as long as there is room."""
+        """Rewrap the lines for the new width."""
         if self.in_sight:
             self._told = []
             self.show()
@@ -104,7 +104,7 @@ class PageView(View):
         self.screen.set_focus(self.query_one(Page))
 
     def show(self) -> None:
-        """Paints the lines if they are other ones."""
+        """Repaint the lines if they have changed."""
         now = list(self.lines())
         self.set_class(bool(self.old()), "old")
         if now != self._told:
@@ -112,7 +112,7 @@ class PageView(View):
             self._lines.update(_joined(now, self.room))
 
     def action_section(self, by: int) -> None:
-        """To where the next section begins, or (-1) the one before."""
+        """Scroll to the next section, or (-1) the previous one."""
         page = self.query_one(Page)
         width = max(1, self._lines.size.width)
         heads = [at for at, line in enumerate(self._told) if at and isinstance(line, Heading)]
@@ -122,7 +122,7 @@ class PageView(View):
             page.scroll_to(y=beyond[0] if by > 0 else beyond[-1], animate=False, immediate=True)
 
     def action_related(self) -> None:
-        """Offers what belongs to it."""
+        """Offer the related subjects."""
         subject = self.subject()
         found = related(self.picture, subject) if subject else []
         if found:
@@ -140,12 +140,12 @@ class PageView(View):
 
     @property
     def text(self) -> str:
-        """What stands there."""
+        """Return the page as plain text."""
         return "\n".join(_content(line).plain for line in self._told)
 
 
 def _joined(lines: Sequence[str | Content], room: int) -> Content:
-    """As painted: what is longer than a line goes on below, further in than it begins."""
+    """Join the lines for painting, wrapping long ones with a hanging indent."""
     return Content("\n").join(_content(_folded(line, room)) for line in lines)
 
 

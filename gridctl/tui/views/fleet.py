@@ -1,4 +1,4 @@
-"""The fleet in one picture: racks of nodes of GPUs."""
+"""The fleet view: a heat map of racks, nodes and GPUs."""
 
 from textual.app import ComposeResult
 
@@ -9,9 +9,9 @@ from gridctl.tui.widgets.heatmap import Heat
 
 
 class FleetView(View):
-    """Coloured by one of `MODES`."""
+    """The heat map, coloured by one of `MODES`."""
 
-    BLANK = True  # the heat covers it
+    BLANK = True  # the heat map covers it
     name = "fleet"
     hints = {**View.hints, "console.acts": "act", "heat.open": "open", "console.mode": "colours"}
 
@@ -20,7 +20,7 @@ class FleetView(View):
         self.mode = "verdict"
         self.heat = Heat()
         self._legend = ""
-        self._placed = False  # the heat has every node where it belongs
+        self._placed = False  # the heat map's layout is up to date
 
     def compose(self) -> ComposeResult:
         yield self.heat
@@ -56,7 +56,7 @@ class FleetView(View):
         self.console.go("node", opened.node)
 
     def colour_by(self, mode: str = "") -> None:
-        """ "": the next mode."""
+        """Switch to a colour mode; "" selects the next one."""
         modes = list(MODES)
         self.mode = mode or modes[(modes.index(self.mode) + 1) % len(modes)]
         self._show()

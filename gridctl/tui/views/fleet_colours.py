@@ -1,4 +1,4 @@
-"""The fleet as racks of nodes of GPUs, coloured by one thing at a time."""
+"""The fleet heat map's colour modes, each of which shows one quantity."""
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache, lru_cache
@@ -12,7 +12,7 @@ from gridctl.tui.views.related import jobs_of
 from gridctl.tui.widgets.heatmap import Cell, Group
 from gridctl.tui.widgets.text import short
 
-#: A letter's level; blindness has a colour of its own.
+#: Colour level by letter; unmonitored GPUs have a colour of their own.
 _LEVELS = {
     LETTERS[""]: 0,
     LETTERS["info"]: 1,
@@ -20,9 +20,9 @@ _LEVELS = {
     LETTERS["critical"]: 6,
     LETTERS["fatal"]: 7,
 }
-#: From here to there a figure goes through all levels.
+#: The range of each quantity that spans all levels.
 _TEMP_C, _POWER_W, _UTIL_PCT, _RISK = (40.0, 95.0), (100.0, 1000.0), (0.0, 100.0), (0.0, 100.0)
-#: Of a step, beside the usual one.
+#: The range of step times, relative to the job's median.
 _SLOWER = (1.0, 2.0)
 _JOBS_MAX, _JOB_CELLS = 6, 16
 _BLIND: Cell = (7, LETTERS["blind"])
@@ -31,7 +31,7 @@ Cells = Callable[[NodeRow], Sequence[Cell]]
 
 
 def groups(rows: Iterable[NodeRow]) -> list[Group]:
-    """Racks by name, their nodes by name."""
+    """Group the nodes by rack, both sorted by name."""
     racks: dict[str, list[str]] = {}
     for rack, name in sorted(map(attrgetter("rack", "name"), rows)):
         racks.setdefault(rack, []).append(name)
@@ -39,7 +39,7 @@ def groups(rows: Iterable[NodeRow]) -> list[Group]:
 
 
 def colours(picture: Picture, mode: str) -> Callable[[str], Sequence[Cell]]:
-    """From a node's name to its cells, made when they are asked for. `mode` is one of `MODES`."""
+    """Return a lazy, cached function from a node's name to its cells. `mode` is one of `MODES`."""
     cells = MODES[mode](picture)
     return cache(lambda name: cells(picture.nodes[name]) or (_BLIND,))
 
@@ -58,7 +58,7 @@ def _risk(row: NodeRow) -> Sequence[Cell]:
 
 
 def _cell(value: float | None, span: tuple[float, float]) -> Cell:
-    """The level of a figure; its letter is that level, so that no colour is needed."""
+    """Return a value's cell. Its letter is the level's digit, so it is readable without colour."""
     if value is None:
         return _BLIND
     low, high = span
@@ -72,30 +72,30 @@ def _each(values: Callable[[NodeRow], list[int | None]], span: tuple[float, floa
 
 
 def _span(span: tuple[float, float], unit: str) -> str:
-    """From where on a level is one, and from where on it is the last."""
+    """Return a range's legend: the values at which levels 1 and 7 begin."""
     low, high = span
     return f"1 to 7: {low + (high - low) / 8:.3g} to {high - (high - low) / 8:.3g} {unit}"
 
 
 def _by_job(picture: Picture) -> Cells:
-    """A letter for each job; a node that several share has the letters of all. No rank: nothing."""
+    """Show a letter for each job. A shared node has the letters of all its jobs, an idle one none."""
     letters = _letters(picture)
 
     def cells(row: NodeRow) -> Sequence[Cell]:
-        its = [letters.get(job, _BLIND) for job in jobs_of(row)] or [(0, LETTERS[""])]
-        return tuple(its[at % len(its)] for at in range(max(row.gpus, len(its))))
+        job_cells = [letters.get(job, _BLIND) for job in jobs_of(row)] or [(0, LETTERS[""])]
+        return tuple(job_cells[at % len(job_cells)] for at in range(max(row.gpus, len(job_cells))))
 
     return cells
 
 
 def _letters(picture: Picture) -> dict[str, Cell]:
-    """Colours of jobs come from the calm end, and repeat: it is the letter that counts."""
+    """Return each job's cell. Colours repeat, from the calm end of the scale; the letter identifies it."""
     jobs = sorted(job.name for job in picture.jobs if job.ranks)
     return {job: (1 + at % 3, ascii_lowercase[at % 26]) for at, job in enumerate(jobs)}
 
 
 def _by_step(picture: Picture) -> Cells:
-    """How much slower a node's slowest rank is than the median node of its job."""
+    """Colour by how much slower a node's slowest rank is than the median node of its job."""
     members = {job.name: job.nodes for job in picture.jobs}
 
     @cache
@@ -116,7 +116,7 @@ def _row_by_row(cells: Cells) -> Callable[[Picture], Cells]:
     return lambda _: cells
 
 
-#: What colours mean: from the whole picture to the cells of one row.
+#: Colour modes: each maps the fleet state to a function that returns a row's cells.
 MODES: dict[str, Callable[[Picture], Cells]] = {
     "verdict": _row_by_row(_verdict),
     "risk": _row_by_row(_risk),
@@ -137,10 +137,10 @@ _LEGENDS = {
 
 
 def legend(picture: Picture, mode: str) -> str:
-    """What the signs of a mode mean."""
+    """Return the legend of a mode."""
     if mode == "job":
         jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(picture).items()]
-        said = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no rank is at work"
+        text = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no rank is at work"
     else:
-        said = _LEGENDS[mode]
-    return f"{said}, {LETTERS['blind']}: unheard"
+        text = _LEGENDS[mode]
+    return f"{text}, {LETTERS['blind']}: unheard"

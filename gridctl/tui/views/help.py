@@ -1,4 +1,4 @@
-"""What every key does in the view one came from, and why one does nothing there: made of what is in force."""
+"""The help view: what each key does in the previous view, or why not, built from the active bindings."""
 
 from collections.abc import Iterable
 
@@ -20,7 +20,7 @@ _KEY_ROOM = 16
 
 
 class HelpView(PageView):
-    """About the view whose name it was opened with."""
+    """Help for the view whose name it was opened with."""
 
     name = "help"
     hints = {"page.down": "down", "console.back": "back"}
@@ -34,12 +34,12 @@ class HelpView(PageView):
         return "gridctl --help"
 
     def take(self, view: View) -> None:
-        """What is in force in this view, which is in sight now."""
+        """Capture the bindings and actions of `view`, which must still be visible."""
         self._keys = self._said(self.screen.active_bindings.values())
         self._acts = self.console.offers(view)
 
     def _said(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:
-        """One line for all keys that do the same."""
+        """Return one line per action, with all its keys."""
         lines: dict[tuple[str, str], list[str]] = {}
         for active in found:
             action = active.binding.action.removeprefix("app.")
@@ -50,18 +50,18 @@ class HelpView(PageView):
         return [(" ".join(keys), text, why) for (text, why), keys in lines.items()]
 
     def lines(self) -> list[str]:
-        told: list[str] = []
+        lines: list[str] = []
         if self._acts:
-            told += [Heading("What can be done to what the cursor is at"), *self._table(self._acts), ""]
-        told += [Heading(f"Keys in {self.about or 'this view'}")]
-        told += self._table([key for key in self._keys if not key[2]])
-        told += ["", Heading("Keys that do nothing here")]
-        told += self._table([key for key in self._keys if key[2]])
-        return [*told, "", *(line for text in _SIGNS.splitlines() for line in hanging("", text, self.room))]
+            lines += [Heading("What can be done to what the cursor is at"), *self._table(self._acts), ""]
+        lines += [Heading(f"Keys in {self.about or 'this view'}")]
+        lines += self._table([key for key in self._keys if not key[2]])
+        lines += ["", Heading("Keys that do nothing here")]
+        lines += self._table([key for key in self._keys if key[2]])
+        return [*lines, "", *(line for text in _SIGNS.splitlines() for line in hanging("", text, self.room))]
 
     def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
-        told = []
+        lines = []
         for keys, text, why in found:
             words = f"{text} (not now: {why})" if why else text
-            told += hanging(f" {keys:<{_KEY_ROOM}} ", visible(words), self.room)
-        return told
+            lines += hanging(f" {keys:<{_KEY_ROOM}} ", visible(words), self.room)
+        return lines

@@ -1,4 +1,4 @@
-"""One incident in words: what was seen, what ought to be done, what was done, who has it."""
+"""The incident view: findings, recommendation, actions taken, and who handles it."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
@@ -17,12 +17,12 @@ from gridctl.tui.views.detail import Heading, PageView
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.text import short
 
-#: Of a timeline so many of the newest are shown, of people's notes as well.
+#: How many of the newest timeline entries and notes are shown.
 MOMENTS_MAX, NOTES_MAX = 400, 100
 
 
 class IncidentView(PageView):
-    """About the incident that was opened. The controller is asked when its row or the journal has changed."""
+    """One incident. It is queried again when its row or the journal changes."""
 
     name = "incident"
 
@@ -56,12 +56,12 @@ class IncidentView(PageView):
         super().show()
 
     def lines(self) -> list[str]:
-        about = self.answer.old
-        said = [about, ""] if about else []
+        why_old = self.answer.old
+        notice = [why_old, ""] if why_old else []
         if self.answer.value is not None:
-            return [*said, *incident_lines(self.answer.value, self.picture)]
+            return [*notice, *incident_lines(self.answer.value, self.picture)]
         row = _row(self.picture, self.about)
-        return [*said, *(_row_lines(row) if row else [f"incident: {short(self.about, WORD)}"])]
+        return [*notice, *(_row_lines(row) if row else [f"incident: {short(self.about, WORD)}"])]
 
 
 def _row(picture: Picture, name: str) -> IncidentRow | None:
@@ -69,13 +69,13 @@ def _row(picture: Picture, name: str) -> IncidentRow | None:
 
 
 def _row_lines(row: IncidentRow) -> Iterator[str]:
-    """What the list knows, until the controller has answered."""
+    """Return the facts of the list row, shown until the controller has answered."""
     facts = ("id", "state", "severity", "title", "kind", "node", "job", "acked_by", "assigned_to", "decision")
     return (f"{name + ':':<13}{short(getattr(row, name), SENTENCE)}" for name in facts if getattr(row, name))
 
 
 def incident_lines(incident: Incident, picture: Picture) -> list[str]:
-    """All of it; whatever came from outside shows and does not act, and no line is too long."""
+    """Return the whole page, with external text escaped and long lines truncated."""
     sections = (
         ("What ought to be done", _choice(incident)),
         ("Findings", _findings(incident)),
@@ -91,7 +91,7 @@ def incident_lines(incident: Incident, picture: Picture) -> list[str]:
 
 
 def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
-    severity = max((its.severity for its in _seen(incident)[0]), key=_severity, default="")
+    severity = max((finding.severity for finding in _seen(incident)[0]), key=_severity, default="")
     facts = (
         ("incident", incident.id),
         ("state", incident.state.upper() if incident.state == "open" else incident.state),
@@ -117,13 +117,13 @@ def _severity(word: str) -> int:
 
 
 def _ago(t_unix_s: float, now_unix_s: float) -> str:
-    """By the minute, else all of the page would be painted each second."""
+    """Format an age; from two minutes on in whole minutes, to avoid a repaint every second."""
     past_s = now_unix_s - t_unix_s
     return f"{length(past_s if past_s < 120 else past_s - past_s % 60)} ago"
 
 
 def _seen(incident: Incident) -> tuple[list[Seen], int]:
-    """The findings, and how many could not be read."""
+    """Return the findings, and the number that could not be decoded."""
     found = []
     for data in incident.findings:
         try:
@@ -143,7 +143,7 @@ def _findings(incident: Incident) -> Iterator[str]:
 
 
 def _choice(incident: Incident) -> Iterator[str]:
-    from gridctl.assess.decide import Choice  # neither is needed for a console's first picture
+    from gridctl.assess.decide import Choice  # lazy: the console's first screen needs neither
     from gridctl.runbook.reset import command_for
 
     decision = incident.decision
@@ -162,9 +162,9 @@ def _choice(incident: Incident) -> Iterator[str]:
             yield from choice_lines(choice, known, str(incident.choice.get("basis", "")))
     if not decision and not incident.choice:
         yield "  nothing was decided or weighed yet"
-    asking = [found for found in (decision, *incident.findings) if found]
-    told = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in asking]
-    if command := next(filter(None, told), ""):
+    sources = [found for found in (decision, *incident.findings) if found]
+    commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in sources]
+    if command := next(filter(None, commands), ""):
         yield f"  once nobody runs there: {short(command, SENTENCE)}"
 
 
@@ -181,14 +181,14 @@ def _runs(incident: Incident, runs: Iterable[Run]) -> Iterator[str]:
         began = f"by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
         yield f"  run {short(name, WORD)}: {state}, {began} {short(run.text, SENTENCE)}"
         for step in run.steps:
-            told = f"{short(step.state, WORD):<8} {short(step.name, WORD)} {short(step.error, SENTENCE)}"
-            yield f"      {told}".rstrip()
+            line = f"{short(step.state, WORD):<8} {short(step.name, WORD)} {short(step.error, SENTENCE)}"
+            yield f"      {line}".rstrip()
     if not incident.plans and not incident.runs:
         yield "  none"
 
 
 def evidence_lines(incident: Incident) -> Iterator[str]:
-    """Every collection; if none has succeeded, what an action that is due would destroy."""
+    """Yield every evidence collection and, if none succeeded, what a pending action would destroy."""
     from gridctl.runbook.engine.evidence import missing
 
     for found in incident.evidence:
@@ -209,31 +209,31 @@ def evidence_lines(incident: Incident) -> Iterator[str]:
 
 
 def _notes(incident: Incident) -> Iterator[str]:
-    said = [("note", note) for note in incident.notes] + [("link", link) for link in incident.links]
-    said.sort(key=lambda one: _number(one[1].get("t_unix_s")))
-    if len(said) > NOTES_MAX:
-        yield f"  {len(said) - NOTES_MAX} older ones are left out"
-    for kind, one in said[-NOTES_MAX:]:
-        yield f"  {_moment(one, 't_unix_s')}  {kind} by {short(str(one.get('who', '')), WORD)}"
+    entries = [("note", note) for note in incident.notes] + [("link", link) for link in incident.links]
+    entries.sort(key=lambda pair: _number(pair[1].get("t_unix_s")))
+    if len(entries) > NOTES_MAX:
+        yield f"  {len(entries) - NOTES_MAX} older ones are left out"
+    for kind, entry in entries[-NOTES_MAX:]:
+        yield f"  {_moment(entry, 't_unix_s')}  {kind} by {short(str(entry.get('who', '')), WORD)}"
         if kind == "link":
-            yield f"      {short(str(one.get('value', '')), SENTENCE)}"
-        for line in str(one.get("reason", "")).splitlines()[:MOMENTS_MAX]:
+            yield f"      {short(str(entry.get('value', '')), SENTENCE)}"
+        for line in str(entry.get("reason", "")).splitlines()[:MOMENTS_MAX]:
             yield f"      {short(line, SENTENCE)}"
-    if not said:
+    if not entries:
         yield "  none"
 
 
 def _timeline(incident: Incident) -> Iterator[str]:
-    """The oldest first; a day has a line of its own, a moment its time by UTC and here."""
+    """Yield the timeline, oldest first, with a line for each day and times in UTC and local time."""
     shown = incident.timeline[-MOMENTS_MAX:]
     if len(shown) < len(incident.timeline):
         yield f"  {len(incident.timeline) - len(shown)} older moments are left out: gridctl incident show"
     today = ""
-    for its in shown:
-        if (date := day(its.t_unix_s)) != today:
+    for event in shown:
+        if (date := day(event.t_unix_s)) != today:
             today = date
             yield f"  -- {date} --"
-        yield f"  {clock(its.t_unix_s)}  {short(its.kind, WORD):<9} {short(its.what, SENTENCE)}"
+        yield f"  {clock(event.t_unix_s)}  {short(event.kind, WORD):<9} {short(event.what, SENTENCE)}"
 
 
 def _moment(told: Mapping[str, Any], *names: str) -> str:
@@ -241,10 +241,10 @@ def _moment(told: Mapping[str, Any], *names: str) -> str:
 
 
 def _number(value: Any) -> float:
-    """A figure of the journal; 0 for what is none."""
+    """Return a number from the journal; 0 for any other value."""
     return value if isinstance(value, int | float) and not isinstance(value, bool) else 0
 
 
 def _texts(value: Any) -> list[str]:
-    """A list of the journal, as texts."""
-    return [str(its) for its in value] if isinstance(value, list) else []
+    """Return a list from the journal as strings."""
+    return [str(item) for item in value] if isinstance(value, list) else []

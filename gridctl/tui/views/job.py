@@ -1,4 +1,4 @@
-"""One job in words and plots: its loss and step time, its ranks on their nodes, its epochs and hand-overs."""
+"""The job view: plots of loss and step time, ranks and their nodes, generations and handovers."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -26,10 +26,10 @@ from gridctl.tui.widgets.text import fitted, short
 if TYPE_CHECKING:
     from gridctl.client.api import Client
 
-#: Ranks change with every step; they are asked for this often while somebody looks.
+#: Ranks change with every step, so they are polled at this interval while the view is open.
 RANKS_S = 5.0
 RANKS_MAX = 256
-#: Without a line of the controller for so long, nothing is drawn over the gap.
+#: Plots draw no line across a gap in the updates longer than this.
 GAP_S = 5.0
 _PLOT_LINES = (4, 12)  #: at least, at most
 _NODE_CELLS = 16
@@ -37,14 +37,14 @@ _NODE_CELLS = 16
 
 @dataclass(frozen=True)
 class Told:
-    """What the controller says of a job when it is asked."""
+    """The controller's answer to a query about a job."""
 
-    job: Job | None  #: None: nobody reports it
+    job: Job | None  #: None: no agent reports it
     steps: list[StepEntry]
 
 
 class JobView(PageView):
-    """About the job that was opened. Points are kept of every job, as long as it is there."""
+    """One job. Plot points are collected for every job for as long as it exists."""
 
     name = "job"
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -94,17 +94,19 @@ class JobView(PageView):
         row = self._row()
         if row is None:
             return [f"There is no job {short(self.about, WORD)} (any more)."]
-        told = self.answer.value if self.answer.about == row.name else None
+        details = self.answer.value if self.answer.about == row.name else None
         points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
-        plots = _plots(drawn(points, told.steps if told else ()), self.room, self.size.height, self.ascii)
-        ranks = _ranks(told.job if told else None, self.picture.t_unix_s)
+        plots = _plots(
+            drawn(points, details.steps if details else ()), self.room, self.size.height, self.ascii
+        )
+        ranks = _ranks(details.job if details else None, self.picture.t_unix_s)
         why_old = self.answer.old
-        asked = (
-            [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if told else [])] if why_old else list(ranks)
+        rank_lines = (
+            [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if details else [])] if why_old else list(ranks)
         )
         sections: tuple[tuple[str, Sequence[str | Content]], ...] = (
-            ("Loss and step time", [_since(points, told), *plots]),
-            ("Ranks", asked),
+            ("Loss and step time", [_since(points, details), *plots]),
+            ("Ranks", rank_lines),
             ("Epochs and what became of it since then", list(_events(row, points))),
             ("Hand-overs and other runs", list(_runs(row, self.picture.runs))),
         )
@@ -114,7 +116,7 @@ class JobView(PageView):
         return lines
 
     def action_nodes(self) -> None:
-        """The nodes that its ranks are on, as a list."""
+        """Open the list of nodes, filtered to those with the job's ranks."""
         self.console.go("nodes")
         name = escape(self.about).replace('"', '""')
         self.console.filter(f'ranks~="^{name}/"')
@@ -132,13 +134,13 @@ def _call(name: str) -> Callable[["Client"], Told]:
 
 
 def drawn(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
-    """Every step that the controller keeps, and what the console has heard before and after these."""
-    told = [JobPoint(its.t_unix_s, its.step, its.loss, its.step_s or None) for its in steps]
-    if not told:
+    """Return the steps that the controller stores, plus the console's own points before and after."""
+    stored = [JobPoint(entry.t_unix_s, entry.step, entry.loss, entry.step_s or None) for entry in steps]
+    if not stored:
         return points.points
-    first, last = told[0].t_unix_s, told[-1].t_unix_s
+    first, last = stored[0].t_unix_s, stored[-1].t_unix_s
     before = [point for point in points.points if point.t_unix_s < first]
-    return before + told + [point for point in points.points if point.t_unix_s > last]
+    return before + stored + [point for point in points.points if point.t_unix_s > last]
 
 
 def _checkpoint(row: JobRow) -> str:
@@ -192,14 +194,14 @@ def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> 
 
 
 def _ends(points: Sequence[JobPoint], width: int) -> str:
-    """When and at which step a plot begins and ends."""
-    first, last = (f"{clock(its.t_unix_s)}, step {its.step}" for its in (points[0], points[-1]))
+    """Return a plot's axis label: the time and step at its start and end."""
+    first, last = (f"{clock(point.t_unix_s)}, step {point.step}" for point in (points[0], points[-1]))
     between = width - len(first) - len(last)
     return first + " " * between + last if between > 0 else fitted(f"{first} to {last}", width)
 
 
 def _ranks(job: Job | None, now_unix_s: float) -> Iterator[str]:
-    """Those that do not train come first."""
+    """Yield the table of ranks, with those that are not training first."""
     if job is None:
         yield "  no agent reports them"
         return
@@ -229,22 +231,22 @@ def _events(row: JobRow, points: JobPoints) -> Iterator[str]:
 
 
 def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
-    """Those that have not ended, and of the others what is among the fleet's newest."""
-    its = [run for run in runs if run.job == row.name]
-    for run in reversed(its):
+    """Yield the job's unfinished runs, and its finished ones that are among the fleet's newest."""
+    job_runs = [run for run in runs if run.job == row.name]
+    for run in reversed(job_runs):
         state = short(run.state, WORD).upper()
         began = f"from {short(run.node, WORD)}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
         yield f"  {short(run.id, WORD)}: {state}, {began} {short(run.text, SENTENCE)}".rstrip()
         for step in run.steps:
             yield from filter(None, (_cut(value) for value in step.values if isinstance(value, dict)))
-    if not its:
+    if not job_runs:
         yield "  none among the fleet's newest"
 
 
 def _cut(value: dict[str, object]) -> str:
-    """What a hand-over has told of itself; "" where this is no such thing."""
+    """Format a handover's report; return "" if `value` is not one."""
     pause_ms, epoch, step = (value.get(name) for name in ("cut_ms", "epoch", "boundary_step"))
     if not isinstance(pause_ms, int | float):
         return ""
-    told = f"{short(str(value.get('outcome', '')), WORD)}: epoch {epoch} from step {step} on"
-    return f"      {short(told, SENTENCE)}, pause {pause_ms / 1000:.3f} s"
+    summary = f"{short(str(value.get('outcome', '')), WORD)}: epoch {epoch} from step {step} on"
+    return f"      {short(summary, SENTENCE)}, pause {pause_ms / 1000:.3f} s"

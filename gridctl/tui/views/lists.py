@@ -19,21 +19,21 @@ from gridctl.tui.widgets.table import Table
 
 
 class ListView(View):
-    """A table of what the picture has under `name`."""
+    """A table of the rows in the attribute `name` of the fleet state."""
 
     BLANK = True  # the table covers it
     key: Callable[[Any], str]
-    steady: Callable[[Any], object] = staticmethod(lambda row: row)  #: all of a row but its figures
+    steady: Callable[[Any], object] = staticmethod(lambda row: row)  #: a row without its `Figures`
     shown: tuple[Any, ...]
-    command = ""  #: its twin
-    none = ""  #: why there may be no row at all, and what makes one
+    command = ""  #: the equivalent CLI command
+    none = ""  #: shown if there are no rows: why, and how to get one
     hints = {**View.hints, "console.acts": "act", "table.open": "open", "console.filter": "filter"}
 
     def __init__(self) -> None:
         super().__init__(id=self.name)
         self.where: Where | None = None
         self.faults = False
-        self._due = False  #: more was told than it shows
+        self._due = False  #: updates arrived while it was hidden
         self.table: Table[Any] = Table(self.shown, type(self).key, stale=self._old)
         self._search = Search(self.shown, type(self).key, type(self).steady)
 
@@ -41,11 +41,11 @@ class ListView(View):
         yield self.table
 
     def on_mount(self) -> None:
-        liking = self.console.seat.kept.likings.get(self.name, Liking())
+        layout = self.console.seat.kept.likings.get(self.name, Liking())
         known = {column.key for column in self.shown}
-        if liking.sort in known:
-            self.table.sort_by(liking.sort, liking.descending)
-        if columns := [key for key in liking.columns if key in known]:
+        if layout.sort in known:
+            self.table.sort_by(layout.sort, layout.descending)
+        if columns := [key for key in layout.columns if key in known]:
             self.table.columns_shown = columns
 
     def twin(self) -> str:
@@ -75,29 +75,29 @@ class ListView(View):
             return ""
         if not known:
             return self.none if not self.console.replaying else f"The recording tells of no {self.name}."
-        lifts = ["all of them are well, and e shows them, too"] * self.faults
-        lifts += ["/ and Enter lift the filter"] * bool(self.where and self.where.tree is not None)
-        return f"None of {known} is shown: {'; '.join(lifts)}."
+        remedies = ["all of them are well, and e shows them, too"] * self.faults
+        remedies += ["/ and Enter lift the filter"] * bool(self.where and self.where.tree is not None)
+        return f"None of {known} is shown: {'; '.join(remedies)}."
 
     def notes(self) -> list[str]:
         shown, known = self.table.counts
-        noted = [f"{shown} of {known}"]
-        noted += [f"{len(self.table.marked)} marked"] * bool(self.table.marked)
-        noted += ["frozen"] * self.table.frozen
+        notes = [f"{shown} of {known}"]
+        notes += [f"{len(self.table.marked)} marked"] * bool(self.table.marked)
+        notes += ["frozen"] * self.table.frozen
         if self.table.sort_key:
-            noted.append(f"by {self.table.sort_key}{' desc' * self.table.descending}")
-        noted += [f"/{self.where}"] * bool(self.where and self.where.tree is not None)
-        return noted + ["only what is not well"] * self.faults
+            notes.append(f"by {self.table.sort_key}{' desc' * self.table.descending}")
+        notes += [f"/{self.where}"] * bool(self.where and self.where.tree is not None)
+        return notes + ["only what is not well"] * self.faults
 
     def point(self) -> None:
         self.screen.set_focus(self.table)
 
     def row(self) -> Any:
-        """Where the cursor is; None: nowhere."""
+        """Return the row under the cursor, or None."""
         return self.table.row(self.table.cursor) if self.table.cursor else None
 
     def filter(self, text: str) -> None:
-        """Shows only what fits. Raises `UsageError` for a filter that is none; then the one before stays."""
+        """Filter the rows. Raises `UsageError` for an invalid filter, and keeps the previous one."""
         self.where = parse(text, [column.key for column in self.shown])
         self._keep()
 
@@ -108,7 +108,7 @@ class ListView(View):
         self._search.read_ahead(self.table.rows, self.picture)
 
     def put(self, verb: str, value: str) -> None:
-        """`sort` COLUMN [desc], or `columns` A,B,C; no value: as it was made. Raises `UsageError`."""
+        """Run `sort COLUMN [desc]` or `columns A,B,C`; no value restores the default. Raises `UsageError`."""
         words = value.replace(",", " ").split()
         descending = verb == "sort" and words[-1:] == ["desc"]
         names = words[:-1] if descending else words
@@ -122,15 +122,15 @@ class ListView(View):
         self._like()
 
     def sort_on(self, by: int) -> None:
-        """By the next column (1) or the one before (-1); numbers with the greatest first."""
+        """Sort by the next column (1) or the previous one (-1); numbers sort descending."""
         keys = ["", *(column.key for column in self.shown)]
         key = keys[(keys.index(self.table.sort_key) + by) % len(keys)]
         self.table.sort_by(key, any(column.key == key and column.right for column in self.shown))
         self._like()
 
     def _like(self) -> None:
-        liking = Liking(self.table.sort_key, self.table.descending, self.table.columns_shown or ())
-        self.console.seat.kept.keep(self.name, liking)
+        layout = Liking(self.table.sort_key, self.table.descending, self.table.columns_shown or ())
+        self.console.seat.kept.keep(self.name, layout)
         self.console.show_foot()
 
     def on_table_moved(self, _: Table.Moved) -> None:
@@ -144,12 +144,12 @@ class ListView(View):
             self.opened(row)
 
     def opened(self, row: Any) -> None:
-        """Enter was pressed on it."""
+        """Handle Enter on a row."""
         if node := getattr(row, "node", ""):
             self.console.go("node", node)
 
     def well(self, row: Any) -> bool:
-        """Whether somebody who looks for faults need not see it."""
+        """Return whether the row is healthy, and so hidden when only faults are shown."""
         return False
 
     def _rows(self, picture: Picture) -> list[Any]:
@@ -200,7 +200,7 @@ class NodesView(ListView):
         return row.verdict == "healthy" and row.state == "ready"
 
     def toggle_faults(self) -> None:
-        """Only what is not well, or all again."""
+        """Toggle showing only unhealthy nodes."""
         self.faults = not self.faults
         self._keep()
 
@@ -229,7 +229,7 @@ class JobsView(ListView):
 
 
 class IncidentsView(ListView):
-    """Those that are open, and those of the last day."""
+    """Open incidents, and those closed within the last day."""
 
     name, command, shown = "incidents", "gridctl incidents --all", columns.INCIDENTS
     none = "No incident is open, and none was closed within the last day."
@@ -245,12 +245,12 @@ class IncidentsView(ListView):
         return _marked(self, "incident")
 
     def _rows(self, picture: Picture) -> list[IncidentRow]:
-        """A queue: the open ones first, the newest of them on top."""
-        return sorted(picture.incidents, key=lambda its: (its.state != "open", -its.opened_unix_s))
+        """Return the open incidents first, newest on top."""
+        return sorted(picture.incidents, key=lambda row: (row.state != "open", -row.opened_unix_s))
 
 
 class SparesView(ListView):
-    """Warm spares and what became of them."""
+    """Warm spares and their states."""
 
     name, command, shown = "spares", "gridctl spares", columns.SPARES
     none = "No spare waits, so no rank can be moved: `gridagent park` on a free node makes it one."
@@ -261,7 +261,7 @@ class SparesView(ListView):
 
 
 class RunsView(ListView):
-    """What was set going."""
+    """Runs of plans."""
 
     name, command, shown = "runs", "gridctl run list", columns.RUNS
     none = "Nothing was set going yet. It begins with a plan: on a node, a and then s."
@@ -274,5 +274,5 @@ class RunsView(ListView):
         self.console.go("runbook", row.id)
 
     def _rows(self, picture: Picture) -> list[Run]:
-        """What goes on, or waits for a person, is on top; then the newest."""
+        """Return the unfinished runs first, including those that wait for a person; newest on top."""
         return sorted(picture.runs, key=lambda run: (run.state in ENDS, -run.started_unix_s))

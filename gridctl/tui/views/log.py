@@ -1,4 +1,4 @@
-"""The journal as it is written: what was found, decided, done, and by whom."""
+"""The log view: a live tail of the journal's findings, decisions and actions."""
 
 import threading
 from collections import deque
@@ -16,17 +16,17 @@ from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.lists import ListView
 from gridctl.tui.widgets.table import Column
 
-#: Older ones are in `gridctl journal` and `gridctl sql`.
+#: Older records are available through `gridctl journal` and `gridctl sql`.
 LINES_MAX = 5_000
 AGAIN_S = 2.0
 _TEXT_CHARS_MAX = 1_000
 
 
 class Line(msgspec.Struct, frozen=True, kw_only=True):
-    """A record in a line. `seq` 0: it is none, and says that some may be missing in front of the next."""
+    """A journal record as a row. A `seq` of 0 marks a gap, where records may be missing."""
 
     seq: int
-    at: int  #: its place here
+    at: int  #: its position in this view
     t_unix_s: float = 0.0
     kind: str = ""
     incident: str = ""
@@ -35,7 +35,7 @@ class Line(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def line_of(record: Record, at: int) -> Line:
-    """What a person wants to read of a record."""
+    """Convert a record to a row."""
     data = record.data
     return Line(
         seq=record.seq,
@@ -49,15 +49,17 @@ def line_of(record: Record, at: int) -> Line:
 
 
 def _text(record: Record) -> str:
-    """As in an incident's timeline; of what has no incident, who did what, and why."""
+    """Describe a record as an incident's timeline does, or else by who did what and why."""
     data = record.data
     try:
         if (text := told(record)) != record.kind:
             return text
-    except (KeyError, TypeError, AttributeError):  # another version's
+    except (KeyError, TypeError, AttributeError):  # a record of another version
         pass
-    said = " ".join(str(data[name]) for name in ("who", "what", "state", "scope", "node") if data.get(name))
-    return f"{said}: {data['reason']}" if data.get("reason") else said or record.kind
+    summary = " ".join(
+        str(data[name]) for name in ("who", "what", "state", "scope", "node") if data.get(name)
+    )
+    return f"{summary}: {data['reason']}" if data.get("reason") else summary or record.kind
 
 
 def _clock(t_unix_s: float) -> str:
@@ -75,7 +77,7 @@ COLUMNS: tuple[Column[Line], ...] = (
 
 
 class Written(Message):
-    """`records` were written, or (`why`) the controller was lost."""
+    """New journal `records`, or the loss of the controller for the reason `why`."""
 
     def __init__(self, records: list[Record], why: str = "") -> None:
         super().__init__()
@@ -83,7 +85,7 @@ class Written(Message):
 
 
 class LogView(ListView):
-    """The newest at the end; the cursor follows while it is there. Listens from when it is first opened."""
+    """The journal, newest last; a cursor on the last row follows it. Subscribes when first opened."""
 
     name, command, shown = "log", "gridctl audit show", COLUMNS
     none = "No record of the journal has been heard yet."
@@ -101,7 +103,7 @@ class LogView(ListView):
         return Subject("incident", row.incident) if row is not None and row.incident else None
 
     def told(self, change: Change) -> None:
-        """The picture has nothing of it, but that the controller is heard again."""
+        """Repaint after a reconnect; the fleet state has nothing else for this view."""
         if change.whole and self.in_sight:
             self._paint()
 
@@ -131,7 +133,7 @@ class LogView(ListView):
 
     def _gap(self, text: str) -> None:
         if self._lines and not self._lines[-1].seq:
-            return  # it is said already
+            return  # the gap is already marked
         self._take(Line(seq=0, at=self._at, text=text))
 
     def _take(self, line: Line) -> None:
@@ -146,7 +148,7 @@ class LogView(ListView):
             self.table.move_to(self.table.order[-1])
 
     def _follow(self) -> None:
-        """In its thread: the last records there are, all at once, then each as it comes."""
+        """Post the latest records in one batch, then each new one. Runs in its own thread."""
         while not self._over.is_set():
             try:
                 with self.console.client() as client:

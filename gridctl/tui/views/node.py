@@ -1,4 +1,4 @@
-"""One node in words: what it is, what is wrong with it and why, each of its GPUs as it was of late."""
+"""The node view: its facts, its findings and their evidence, and each GPU's recent readings."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
 
 _WORDS = {letter: word or "nothing found" for word, letter in LETTERS.items()}
 _UNITS = {"temp_c": ("TEMP", "°C"), "power_w": ("POWER", "W"), "util_pct": ("BUSY", "%")}
-#: What is lowest and highest in a sparkline: GPUs can be compared. Power: up to the most that one here took.
+#: Fixed sparkline ranges, so that GPUs can be compared. Power is scaled to this node's highest reading.
 _SPANS = {"temp_c": (20.0, 100.0), "util_pct": (0.0, 100.0)}
 _ROOMS = {"temp_c": 7, "power_w": 9, "util_pct": 7}
 _SPARK_CELLS_MIN, _INCIDENTS_MAX = 6, 20
-_GPU = ("gpu:", "pci:")  #: a GPU whose number is not known has its address
-_LEAD = 20  #: number and letter of a GPU
-#: What a risk rests on changes slowly; what is found shows in the row, and is asked for at once.
+_GPU = ("gpu:", "pci:")  #: a GPU whose number is unknown is named by its PCI address
+_LEAD = 20  #: cells for a GPU's number and letter
+#: Poll interval for the risk, which changes slowly. A new finding changes the row, which triggers a query.
 RISK_S = 30.0
 
 Recent = Mapping[str, Sequence[Sequence[int | None]]]
@@ -42,7 +42,7 @@ Recent = Mapping[str, Sequence[Sequence[int | None]]]
 
 @dataclass(frozen=True)
 class Told:
-    """What the controller says of a node when it is asked."""
+    """The controller's answer to a query about a node."""
 
     risk: "NodeRisk"
     findings: list[Seen]
@@ -50,7 +50,7 @@ class Told:
 
 
 class NodeView(PageView):
-    """About the node that was opened."""
+    """One node."""
 
     name = "node"
 
@@ -106,19 +106,19 @@ class NodeView(PageView):
         lines += dimmed(gpus) if row.stale_since_unix_s else gpus
         for title, section in self._asked(row):
             lines += ["", Heading(title), *section]
-        its = _incidents(row.name, self.picture)
-        return [*lines, "", Heading("Its incidents, open or of the last day"), *its]
+        incidents = _incidents(row.name, self.picture)
+        return [*lines, "", Heading("Its incidents, open or of the last day"), *incidents]
 
     def _asked(self, row: NodeRow) -> Iterator[tuple[str, list[str | Content]]]:
-        """What only the controller says; what it says no more is marked."""
-        told = self.answer.value if self.answer.about == row.name else None
+        """Yield the sections that need a query; dim them if the last query failed."""
+        details = self.answer.value if self.answer.about == row.name else None
         for title, section in _SECTIONS.items():
-            if told is None:
+            if details is None:
                 yield title, [f"  {short(self.answer.old, SENTENCE)}"]
             elif self.answer.refused:
-                yield title, [f"  {short(self.answer.old, SENTENCE)}", *dimmed(section(told))]
+                yield title, [f"  {short(self.answer.old, SENTENCE)}", *dimmed(section(details))]
             else:
-                yield title, list(section(told))
+                yield title, list(section(details))
 
 
 def _call(row: NodeRow) -> Callable[["Client"], Told]:
@@ -133,7 +133,7 @@ def _call(row: NodeRow) -> Callable[["Client"], Told]:
 
 
 def _head(row: NodeRow, now_unix_s: float, room: int) -> Iterator[str | Content]:
-    """What it is; the verdict as loud as in the lists."""
+    """Yield the node's facts, with the verdict highlighted as in the lists."""
     facts = [
         ("node", row.name),
         ("verdict", row.verdict),
@@ -149,9 +149,9 @@ def _head(row: NodeRow, now_unix_s: float, room: int) -> Iterator[str | Content]
         ("clock", f"{row.skew_s:+.1f} s beside the controller's" if row.skew_s else ""),
         ("samples", "none" + _since(row.stale_since_unix_s, now_unix_s) if row.stale_since_unix_s else ""),
     ]
-    loud = f"bold ${tone(row.verdict) or 'foreground'}"
+    style = f"bold ${tone(row.verdict) or 'foreground'}"
     for line in table([(name, short(text, SENTENCE)) for name, text in facts], room, 10):
-        yield Content.styled(line, loud) if line.startswith("verdict:") else line
+        yield Content.styled(line, style) if line.startswith("verdict:") else line
 
 
 def _since(since_unix_s: float, now_unix_s: float) -> str:
@@ -166,13 +166,13 @@ def _index(row: NodeRow) -> str:
 
 
 def _gpus_title(row: NodeRow, now_unix_s: float) -> str:
-    of_late = f"GPUs, the last {KEPT * EVERY_S / 60:.0f} min as far as this console has heard"
+    title = f"GPUs, the last {KEPT * EVERY_S / 60:.0f} min as far as this console has heard"
     stale = row.stale_since_unix_s or row.silent_since_unix_s
-    return f"{of_late}: OLD, nothing is heard{_since(stale, now_unix_s)}" if stale else of_late
+    return f"{title}: OLD, nothing is heard{_since(stale, now_unix_s)}" if stale else title
 
 
 def _gpus(row: NodeRow, recent: Recent, room: int, ascii: bool) -> Iterator[str]:  # noqa: A002
-    """A line for each; where that is too narrow for sparklines they stand below, a line for each figure."""
+    """Yield a line for each GPU. If its sparklines do not fit, they go below it, one to a line."""
     if not row.devices:
         yield "Its GPUs are unknown."
         return
@@ -180,13 +180,13 @@ def _gpus(row: NodeRow, recent: Recent, room: int, ascii: bool) -> Iterator[str]
     beside = width >= _SPARK_CELLS_MIN
     spans = _SPANS | {"power_w": (0.0, _highest(recent["power_w"]))}
     cells = width if beside else max(1, min(KEPT, room - 8))
-    titles = (f"{_UNITS[its][0]:>{_ROOMS[its]}}" + " " * ((width + 1) * beside) for its in FIGURES)
+    titles = (f"{_UNITS[name][0]:>{_ROOMS[name]}}" + " " * ((width + 1) * beside) for name in FIGURES)
     yield f"{'GPU':<5}{'FOUND':<15}{''.join(titles)}".rstrip()
     for gpu, letter in enumerate(row.devices[:GPUS_MAX]):
         found = f"{gpu:<5}" + fitted(f"{letter} {_WORDS.get(letter, '')}", _LEAD - 5)
-        figures = [_figure(getattr(row, its), gpu, _UNITS[its][1], _ROOMS[its]) for its in FIGURES]
-        kept = {its: recent[its][gpu] if gpu < len(recent[its]) else [] for its in FIGURES}
-        drawn = [sparkline(kept[its], cells, spans[its], ascii=ascii) for its in FIGURES]
+        figures = [_figure(getattr(row, name), gpu, _UNITS[name][1], _ROOMS[name]) for name in FIGURES]
+        kept = {name: recent[name][gpu] if gpu < len(recent[name]) else [] for name in FIGURES}
+        drawn = [sparkline(kept[name], cells, spans[name], ascii=ascii) for name in FIGURES]
         if beside:
             yield found + "".join(f"{f} {line}" for f, line in zip(figures, drawn, strict=True)).rstrip()
         else:
@@ -197,7 +197,7 @@ def _gpus(row: NodeRow, recent: Recent, room: int, ascii: bool) -> Iterator[str]
 
 
 def _highest(kept: Sequence[Sequence[int | None]]) -> float:
-    return float(max((value for one in kept for value in one if value is not None), default=0) or 1)
+    return float(max((value for series in kept for value in series if value is not None), default=0) or 1)
 
 
 def _figure(values: Sequence[int | None], number: int, unit: str, room: int) -> str:
@@ -206,11 +206,11 @@ def _figure(values: Sequence[int | None], number: int, unit: str, room: int) -> 
 
 
 def _on_gpus(told: Told) -> Iterator[str]:
-    return _found([its for its in told.findings if its.device.startswith(_GPU)])
+    return _found([finding for finding in told.findings if finding.device.startswith(_GPU)])
 
 
 def _elsewhere(told: Told) -> Iterator[str]:
-    return _found([its for its in told.findings if not its.device.startswith(_GPU)])
+    return _found([finding for finding in told.findings if not finding.device.startswith(_GPU)])
 
 
 def _found(its: Sequence[Seen]) -> Iterator[str]:
@@ -220,12 +220,12 @@ def _found(its: Sequence[Seen]) -> Iterator[str]:
 
 
 def _risk(told: Told) -> Iterator[str]:
-    """The index with its parts, the forecast, and what ought to be done."""
+    """Yield the risk index with its components, the forecast, and the recommendation."""
     risk = told.risk
-    its = risk.forecast
-    low, high = its.p_24h_range
-    chances = f"within 1 h {its.p_1h:.2g}, 6 h {its.p_6h:.2g}, 24 h {its.p_24h:.2g}"
-    yield f"  P(fault) {chances} (90 % range {low:.2g} to {high:.2g}; base rate {its.base_24h:.2g})"
+    forecast = risk.forecast
+    low, high = forecast.p_24h_range
+    chances = f"within 1 h {forecast.p_1h:.2g}, 6 h {forecast.p_6h:.2g}, 24 h {forecast.p_24h:.2g}"
+    yield f"  P(fault) {chances} (90 % range {low:.2g} to {high:.2g}; base rate {forecast.base_24h:.2g})"
     for index in risk.indices:
         yield f"  {short(index.device, WORD)}: {index.index} of 100"
         for part in index.parts:
@@ -236,13 +236,13 @@ def _risk(told: Told) -> Iterator[str]:
 
 
 def _incident(told: Told) -> Iterator[str]:
-    if (its := told.incident) is None:
+    if (incident := told.incident) is None:
         yield "  no incident is open about it"
         return
-    yield f"  {short(its.id, WORD)}: {short(its.title, SENTENCE)}"
-    who = short(its.acked_by, WORD) or "nobody"
-    yield f"  in hand: {who}; assigned to: {short(its.assigned_to, WORD) or 'nobody'}"
-    yield from evidence_lines(its)
+    yield f"  {short(incident.id, WORD)}: {short(incident.title, SENTENCE)}"
+    who = short(incident.acked_by, WORD) or "nobody"
+    yield f"  in hand: {who}; assigned to: {short(incident.assigned_to, WORD) or 'nobody'}"
+    yield from evidence_lines(incident)
 
 
 _SECTIONS: dict[str, Callable[[Told], Iterator[str]]] = {
@@ -254,13 +254,13 @@ _SECTIONS: dict[str, Callable[[Told], Iterator[str]]] = {
 
 
 def _incidents(node: str, picture: Picture) -> Iterator[str]:
-    its = [incident for incident in picture.incidents if incident.node == node]
-    its.sort(key=lambda incident: (incident.state != "open", -incident.opened_unix_s))
-    for incident in its[:_INCIDENTS_MAX]:
+    incidents = [incident for incident in picture.incidents if incident.node == node]
+    incidents.sort(key=lambda incident: (incident.state != "open", -incident.opened_unix_s))
+    for incident in incidents[:_INCIDENTS_MAX]:
         state = incident.state.upper() if incident.state == "open" else short(incident.state, WORD)
-        told = f"{clock(incident.opened_unix_s)}  {short(incident.id, WORD)}  {short(state, WORD)}"
-        yield f"  {told}  {short(incident.severity, WORD)}  {short(incident.title, SENTENCE)}"
-    if len(its) > _INCIDENTS_MAX:
-        yield f"  and {len(its) - _INCIDENTS_MAX} older ones"
-    if not its:
+        head = f"{clock(incident.opened_unix_s)}  {short(incident.id, WORD)}  {short(state, WORD)}"
+        yield f"  {head}  {short(incident.severity, WORD)}  {short(incident.title, SENTENCE)}"
+    if len(incidents) > _INCIDENTS_MAX:
+        yield f"  and {len(incidents) - _INCIDENTS_MAX} older ones"
+    if not incidents:
         yield "  none"

@@ -1,4 +1,4 @@
-"""A plan and its run in words: what would be done, what it costs, what undoes it; then how it goes."""
+"""Format a plan (steps, cost, how each step is undone) and the progress of its run."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -8,10 +8,10 @@ from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.wrapping import hanging, table
 from gridctl.visible import visible
 
-#: Of a step; the word of its state stands beside it.
+#: The mark of each step state, shown beside the state's name.
 _MARKS = {"planned": " ", "started": ">", "done": "+", "failed": "!", "undoing": "<", "undone": "-"}
 _KIB = 1024
-#: What the pause is made of, in its order.
+#: The phases of the pause, in order.
 _PARTS = ("capture", "transport", "verify", "switch")
 _IDENTITY = {
     "yes": "yes: every later loss is that of the undisturbed run",
@@ -21,7 +21,7 @@ _IDENTITY = {
 
 
 def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
-    """All that somebody should have read before they agree, in lines of `room` cells."""
+    """Return everything to review before confirming a plan, in lines of `room` cells."""
     left_s = plan.expires_unix_s - now_unix_s
     lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "has EXPIRED: make a new one with R"
     facts = [("plan", f"{plan.id}, {lasts}"), ("does", plan.purpose), ("incident", plan.incident)]
@@ -32,10 +32,10 @@ def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
         facts.append(("FROM" if source.chosen else "not from", f"{source.name}{cost}: {source.text}"))
     if plan.ranking[1:]:
         facts += [
-            ("not to", f"{its.node}: {its.behind}")
-            if its.behind
-            else ("TO", f"{its.node}: {', '.join(its.reasons)}")
-            for its in plan.ranking
+            ("not to", f"{ranked.node}: {ranked.behind}")
+            if ranked.behind
+            else ("TO", f"{ranked.node}: {', '.join(ranked.reasons)}")
+            for ranked in plan.ranking
         ]
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
@@ -90,7 +90,7 @@ def _inverse(step: Step) -> str:
 
 
 def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
-    """Its state, loudly, and every step with its own, in lines of `room` cells."""
+    """Return the state of a run and of each of its steps, in lines of `room` cells."""
     took_s = (run.ended_unix_s or now_unix_s) - run.started_unix_s
     at = next((step.name for step in reversed(run.steps) if step.state != "planned"), "")
     state = run.state.upper() + (f" after {_span(took_s)}" if run.state in ENDS else f" for {_span(took_s)}")
@@ -117,9 +117,9 @@ def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
 
 
 def _proof(run: Run, room: int) -> list[str]:
-    """What the job itself measured of the hand-over, and compared."""
-    told = [value for step in run.steps for value in step.values if isinstance(value, dict)]
-    cut = next((value for value in told if value.get("outcome")), None)
+    """Return the handover's timings and compared digests, as the job reported them."""
+    reports = [value for step in run.steps for value in step.values if isinstance(value, dict)]
+    cut = next((value for value in reports if value.get("outcome")), None)
     if cut is None:
         return []
     known = _dict(cut.get("parts_ms"))
@@ -158,7 +158,7 @@ def _step_lines(number: int, step: StepRun, now_unix_s: float, room: int) -> Ite
 
 
 def _next(run: Run) -> str:
-    """What a person can do now."""
+    """Return a hint at what the operator can do now."""
     if run.state == "running":
         return (
             "It goes on in the controller, whatever becomes of this terminal. a: abort it, before its commit."

@@ -1,4 +1,4 @@
-"""What rules are in force here, and by whose word: the tables that detection reads, and policy.toml."""
+"""The policy view: the rules in force and their origin, from detection's tables and policy.toml."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -25,13 +25,13 @@ class Row(msgspec.Struct, frozen=True, kw_only=True):
     action: str = ""
     preempt: str = ""
     when: str = ""
-    table: str = ""  #: policy.toml: the site's own word
+    table: str = ""  #: policy.toml: set by the site
     meaning: str = ""
 
 
 def rows(policy: Policy) -> Iterator[Row]:
-    """What the site has set comes first, then what is delivered."""
-    # The parsers come with these: 40 ms that a console does without until somebody looks here.
+    """Yield the site's settings and rules first, then the built-in ones."""
+    # Lazy: these import the parsers, which would add 40 ms to the console's start.
     from gridctl.config import detect_policy
     from gridctl.rules.listing import all_rows
 
@@ -54,11 +54,11 @@ def rows(policy: Policy) -> Iterator[Row]:
 
 def _settings(head: str, said: msgspec.Struct, usual: msgspec.Struct) -> Iterator[Row]:
     for name in said.__struct_fields__:
-        value, delivered = getattr(said, name), getattr(usual, name)
+        value, default = getattr(said, name), getattr(usual, name)
         if isinstance(value, msgspec.Struct):
-            yield from _settings(f"{head}{name}.", value, delivered)
+            yield from _settings(f"{head}{name}.", value, default)
         elif name != "xid":
-            differs = "" if value == delivered else f" (delivered: {_word(delivered)})"
+            differs = "" if value == default else f" (delivered: {_word(default)})"
             yield Row(
                 rule=f"{head}{name}",
                 kind="setting",
@@ -86,16 +86,16 @@ COLUMNS: tuple[Column[Row], ...] = (
 
 
 class PolicyView(ListView):
-    """Read anew whenever it is opened."""
+    """The policy, reloaded whenever the view is opened."""
 
     name, command, shown = "policy", "gridctl policy list", COLUMNS
     key = staticmethod(lambda row: f"{row.table} {row.rule} {row.kind}")
 
     def told(self, change: Change) -> None:
-        """No line tells of it."""
+        """Do nothing: updates do not carry the policy."""
 
     def lost(self) -> None:
-        """It is a file's, not the controller's."""
+        """Do nothing: the policy comes from a file, not from the controller."""
 
     def open(self, about: str) -> None:
         try:

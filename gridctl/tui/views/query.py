@@ -1,4 +1,4 @@
-"""What the controller has answered about the thing that a view shows: the last answer, and does it hold?"""
+"""Query the controller about a view's subject, and track whether the last answer is current."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Generic, TypeVar
@@ -12,12 +12,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: Something that changes all the time, or a refusal, is a reason to ask again after so long.
+#: Minimum interval between queries caused by a frequently changing value or by a refusal.
 AGAIN_S = 10.0
 
 
 class Answer(Generic[T]):
-    """`changed` is called when there is another answer, or none."""
+    """The latest answer to a query. `changed` is called when an answer or an error arrives."""
 
     def __init__(self, view: View, changed: Callable[[], None]) -> None:
         self.value: T | None = None
@@ -26,29 +26,29 @@ class Answer(Generic[T]):
         self._view, self._changed = view, changed
         self._asked: tuple[object, object] | None = None
         self._asked_unix_s = self._t_unix_s = 0.0
-        self._waits: object = None  # for the answer to this question; None: for none
+        self._waits: object = None  # token of the pending query; None: no query
 
     def want(
         self, about: str, call: Callable[["Client"], T], at_once: object, now_and_then: object = None
     ) -> None:
-        """Asks if nobody did, if `at_once` has changed since, or `now_and_then` has and that is long ago."""
+        """Query the first time and when `at_once` changes; on a new `now_and_then`, only after `AGAIN_S`."""
         if about != self.about:
             self.value, self.about, self.refused, self._asked, self._waits = None, about, "", None, None
         now_unix_s = self._view.picture.t_unix_s
         if self._waits is not None or self._view.console.lost or not now_unix_s:
             return
         long_ago = now_unix_s - self._asked_unix_s >= AGAIN_S
-        asked = (at_once, now_and_then)
+        triggers = (at_once, now_and_then)
         if (
             self._asked is None
             or self._asked[0] != at_once
-            or (long_ago and (self._asked != asked or self.refused))
+            or (long_ago and (self._asked != triggers or self.refused))
         ):
-            self._asked, self._asked_unix_s, self._waits = asked, now_unix_s, object()
+            self._asked, self._asked_unix_s, self._waits = triggers, now_unix_s, object()
             self._send(call, self._waits, now_unix_s)
 
     def _send(self, call: Callable[["Client"], T], question: object, now_unix_s: float) -> None:
-        # An answer that comes while the console ends has nothing left to be shown in.
+        # An answer that arrives during shutdown has no view left to update.
         def then(value: T) -> None:
             if question is self._waits and self._view.is_attached:
                 self._waits, self.value, self.refused, self._t_unix_s = None, value, "", now_unix_s
@@ -62,12 +62,12 @@ class Answer(Generic[T]):
         self._view.ask(call, then, no)
 
     def void(self) -> None:
-        """The controller was lost: it may be another one, and is asked anew."""
+        """Force a new query after a reconnect, since it may be another controller."""
         self._asked = None
 
     @property
     def old(self) -> str:
-        """Why what is shown may not hold any more, or is not there; "": it holds."""
+        """Return why the answer is stale or missing, or "" if it is current."""
         why = self._view.console.lost or self.refused
         if not why:
             return "" if self.value is not None else "asking the controller"

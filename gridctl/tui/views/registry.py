@@ -1,4 +1,4 @@
-"""The views, in the order of their keys; a new one is a class of a file of its own, and a line here."""
+"""The views, in the order of their keys. To add one, put its class in a new module and list it here."""
 
 from gridctl.tui.views.base import View
 from gridctl.tui.views.fleet import FleetView
@@ -11,7 +11,7 @@ from gridctl.tui.views.node import NodeView
 from gridctl.tui.views.policy import PolicyView
 from gridctl.tui.views.runbook import RunbookView
 
-#: Opened with 1, 2, 3 and so on, from everywhere.
+#: Opened from anywhere with the keys 1, 2, 3 and so on.
 BY_NUMBER: tuple[type[View], ...] = (
     FleetView,
     NodesView,
@@ -22,6 +22,6 @@ BY_NUMBER: tuple[type[View], ...] = (
     PolicyView,
     LogView,
 )
-#: Opened about something that has a name, by the command NAME THING.
+#: Opened on a named subject, by the command `VIEW NAME`.
 ABOUT: tuple[type[View], ...] = (NodeView, JobView, IncidentView, RunbookView)
 OTHERS: tuple[type[View], ...] = (HelpView,)

@@ -1,4 +1,4 @@
-"""What belongs to a thing of the fleet, as far as the picture tells. Pure."""
+"""Find the subjects related to a subject, from the fleet state alone. No I/O."""
 
 from collections.abc import Iterable
 
@@ -8,17 +8,19 @@ from gridctl.tui.views.base import Subject
 
 
 def related(picture: Picture, subject: Subject) -> list[Subject]:
-    """What most likely explains it first; each once, never itself. Nodes and jobs only if they are there."""
+    """Return the other related subjects, likeliest cause first, each once. Nodes and jobs must exist."""
     find = {"node": _of_node, "job": _of_job, "incident": _of_incident, "run": _of_run, "plan": _of_plan}
     found = find[subject.kind](picture, subject.name) if subject.kind in find else []
-    there = {"node": picture.nodes.keys(), "job": {job.name for job in picture.jobs}}
+    existing = {"node": picture.nodes.keys(), "job": {job.name for job in picture.jobs}}
     return [
-        its for its in dict.fromkeys(found) if its != subject and its.name in there.get(its.kind, (its.name,))
+        other
+        for other in dict.fromkeys(found)
+        if other != subject and other.name in existing.get(other.kind, (other.name,))
     ]
 
 
 def jobs_of(row: NodeRow) -> list[str]:
-    """The jobs whose ranks are at work there."""
+    """Return the jobs with active ranks on a node."""
     return list(dict.fromkeys(rank.rpartition("/")[0] for rank in row.ranks))
 
 
@@ -27,18 +29,18 @@ def _of_node(picture: Picture, name: str) -> list[Subject]:
     found = [Subject("incident", row.incident)] if row and row.incident else []
     found += [Subject("job", job) for job in jobs_of(row)] if row else []
     found += [Subject("job", job.name) for job in picture.jobs if name in job.nodes]
-    found += _incidents(its for its in picture.incidents if its.node == name)
+    found += _incidents(incident for incident in picture.incidents if incident.node == name)
     return found + _runs(picture, "node", name)
 
 
 def _of_job(picture: Picture, name: str) -> list[Subject]:
-    """Of its nodes those that are not well before the others."""
+    """Return a job's incidents, runs and nodes, with unhealthy nodes before healthy ones."""
     job = next((job for job in picture.jobs if job.name == name), None)
     on = set(job.nodes) if job else set()
     found = _incidents(
-        its
-        for its in picture.incidents
-        if its.job == name or (not its.job and its.state == "open" and its.node in on)
+        incident
+        for incident in picture.incidents
+        if incident.job == name or (not incident.job and incident.state == "open" and incident.node in on)
     )
     found += _runs(picture, "job", name)
     nodes = [picture.nodes[node] for node in sorted(on) if node in picture.nodes]
@@ -48,13 +50,13 @@ def _of_job(picture: Picture, name: str) -> list[Subject]:
 
 
 def _of_incident(picture: Picture, name: str) -> list[Subject]:
-    row = next((its for its in picture.incidents if its.id == name), None)
+    row = next((incident for incident in picture.incidents if incident.id == name), None)
     if row is None:
         return []
     found = [Subject("plan", row.plan)] if row.plan and row.state == "open" and not row.run else []
     found += [Subject("node", row.node), Subject("job", row.job)]
     found += _runs(picture, "incident", name)
-    found += _incidents(its for its in picture.incidents if its.node == row.node)
+    found += _incidents(incident for incident in picture.incidents if incident.node == row.node)
     node = picture.nodes.get(row.node)
     return found + [Subject("job", job) for job in (jobs_of(node) if node else [])]
 
@@ -72,7 +74,7 @@ def _of_run(picture: Picture, name: str) -> list[Subject]:
 def _of_plan(picture: Picture, name: str) -> list[Subject]:
     runs = [run for run in picture.runs if run.plan == name]
     found = [Subject("run", run.id) for run in runs]
-    found += [its for run in runs for its in _of_run(picture, run.id)]
+    found += [subject for run in runs for subject in _of_run(picture, run.id)]
     for row in picture.incidents:
         if row.plan == name:
             found += [Subject("incident", row.id), Subject("node", row.node), Subject("job", row.job)]
@@ -80,11 +82,11 @@ def _of_plan(picture: Picture, name: str) -> list[Subject]:
 
 
 def _incidents(rows: Iterable[IncidentRow]) -> list[Subject]:
-    """Open ones first, then the newest."""
-    ordered = sorted(rows, key=lambda its: (its.state != "open", -its.opened_unix_s))
-    return [Subject("incident", its.id) for its in ordered]
+    """Return the incidents, open ones first, then newest first."""
+    ordered = sorted(rows, key=lambda row: (row.state != "open", -row.opened_unix_s))
+    return [Subject("incident", row.id) for row in ordered]
 
 
 def _runs(picture: Picture, field: str, name: str) -> list[Subject]:
-    """The newest first."""
+    """Return the runs whose `field` is `name`, newest first."""
     return [Subject("run", run.id) for run in reversed(picture.runs) if getattr(run, field) == name]

@@ -1,4 +1,4 @@
-"""The guided runbook: a plan, what it costs, the gate, then its run, step by step."""
+"""The guided runbook: a plan and its cost, the confirmation, then its run step by step."""
 
 from shlex import quote
 from typing import ClassVar
@@ -20,7 +20,7 @@ No plan and no run is open here.
 From a node: a, then s plans how its ranks move to a warm spare. Nothing is done by a plan.
 From the list of runs: Enter opens one, also one that somebody else began.
 """
-#: Word -> the runbook, and whether a job is named behind it, or a node.
+#: Command -> its runbook, and whether its argument is a job (else a node).
 _RUNBOOKS = {
     "swap": ("hot-swap", False),
     "fence": ("fence", False),
@@ -31,7 +31,7 @@ _PLANNED = tuple(f"{word} " for word in (*_RUNBOOKS, "reset"))
 
 
 class RunbookView(PageView):
-    """About `swap NODE` or `reset NODE gpu|reboot`, planned then; or about a plan (p-...) or run (r-...)."""
+    """Plans `swap NODE` or `reset NODE gpu|reboot` when opened, or shows a plan (p-...) or run (r-...)."""
 
     name = "runbook"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("R", "again", "plan anew", id="runbook.again")]
@@ -40,7 +40,7 @@ class RunbookView(PageView):
         super().__init__()
         self.plan: Plan | None = None
         self._run: Run | None = None
-        self._waits = ""  #: for what
+        self._waits = ""  #: message shown while a query is pending
         self._refused: list[str] = []
 
     def twin(self) -> str:
@@ -62,7 +62,7 @@ class RunbookView(PageView):
 
     @property
     def run(self) -> Run | None:
-        """The run of what is open, as it was told last."""
+        """Return the latest known state of the open run, or of the open plan's run."""
         known = self._run.id if self._run else self.about
         plan = self.plan.id if self.plan else ""
         for run in reversed(self.picture.runs):
@@ -79,7 +79,7 @@ class RunbookView(PageView):
             self._begin()
 
     def action_again(self) -> None:
-        """A new plan like the one that is open."""
+        """Create a new plan like the open one."""
         if self.console.replaying:
             self.console.say("this is a replay: what is over cannot be planned")
         elif self.run is not None:
@@ -94,8 +94,8 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.room)
         if self.plan is not None:
-            gate = f"To carry it out: a, then a. You are asked to type {visible(self.plan.name)}, and why."
-            return [gate, "", *plan_lines(self.plan, now_unix_s, self.room)]
+            prompt = f"To carry it out: a, then a. You are asked to type {visible(self.plan.name)}, and why."
+            return [prompt, "", *plan_lines(self.plan, now_unix_s, self.room)]
         if self._refused:
             return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
         return [self._waits] if self._waits else _EMPTY.splitlines()
@@ -105,7 +105,7 @@ class RunbookView(PageView):
         if self.in_sight:
             self.console.show_foot()
 
-    # Asking
+    # Queries
 
     def _begin(self) -> None:
         if self.about.startswith(_PLANNED):

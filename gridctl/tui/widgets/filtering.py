@@ -1,4 +1,4 @@
-"""A filter as a test of a table's rows."""
+"""Apply a filter to a table's rows."""
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
@@ -12,15 +12,15 @@ from gridctl.tui.widgets.table import Column
 
 T = TypeVar("T")
 
-#: So many rows are read ahead at a time: a key waits for no more than that, 5 ms where all are new.
+#: Rows formatted per read-ahead batch. A key waits for at most one batch: 5 ms if all rows are new.
 AHEAD_ROWS = 400
 _WORDED_MAX = 32_768
 
 
 class Search(Generic[T]):
-    """Rows in words, kept while they stay the same: to word 10,000 takes longer than a key may.
+    """Caches the text of unchanged rows, because formatting 10,000 exceeds a key's latency budget.
 
-    Between two rows of which `steady` gives the same, only columns that are figures differ.
+    Two rows for which `steady` returns the same value differ only in columns with `figure` set.
     """
 
     def __init__(
@@ -33,7 +33,7 @@ class Search(Generic[T]):
         self._ahead: Iterator[T] = iter(())
 
     def test(self, where: Where, now_unix_s: Callable[[], float]) -> Callable[[T], bool]:
-        """Whether a row fits."""
+        """Return a predicate for the rows that match the filter."""
         matches = where.matches
         if where.reads_text:
             return lambda row: matches({}, self._text(row), 0.0)
@@ -43,7 +43,7 @@ class Search(Generic[T]):
         return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
 
     def read_ahead(self, rows: Collection[T], as_of: object) -> None:
-        """Words some more of the rows, while a filter is typed: each once for every new `as_of`."""
+        """Format the next batch of rows while a filter is typed; each row once for every new `as_of`."""
         if as_of is not self._as_of:
             known = set(map(id, map(itemgetter(0), self._worded.values())))
             self._as_of, self._ahead = as_of, iter([row for row in rows if id(row) not in known])
@@ -52,23 +52,23 @@ class Search(Generic[T]):
 
     def _text(self, row: T) -> str:
         key = self._key(row)
-        worded = self._worded.get(key)
-        if worded is not None and worded[0] is row:
-            return worded[2]
-        if worded is not None and self._steady(worded[0]) == self._steady(row):
-            texts = worded[1]
+        cached = self._worded.get(key)
+        if cached is not None and cached[0] is row:
+            return cached[2]
+        if cached is not None and self._steady(cached[0]) == self._steady(row):
+            texts = cached[1]
             for at, column in self._figures:
                 texts[at] = column.text(column.value(row))
         else:
             if len(self._worded) >= _WORDED_MAX:
-                self._worded.clear()  # most are of rows that are gone
+                self._worded.clear()  # most entries are for rows that are gone
             texts = [column.text(column.value(row)) for column in self._columns]
-        worded = self._worded[key] = (row, texts, " ".join(texts))
-        return worded[2]
+        cached = self._worded[key] = (row, texts, " ".join(texts))
+        return cached[2]
 
 
 def _of_one(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:
-    """A filter of one column, as most are: a fleet has few racks, risks and verdicts."""
+    """Return a memoised predicate for the usual one-column filter: a column has few distinct values."""
 
     def fits(value: object) -> bool:
         return where.matches({column: value}, "", 0.0)

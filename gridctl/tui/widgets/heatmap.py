@@ -1,7 +1,7 @@
-"""Rack by node by GPU: a line for each node, a cell for each GPU, racks side by side as far as there is room.
+"""The heat map: a line for each node, a cell for each GPU, and as many racks side by side as fit.
 
-Needs these theme variables (colours), which the app gives in `get_theme_variable_defaults`: $heat-0 to
-$heat-7 (calm to worst) and $blind. Everything else ($foreground, $background) is Textual's own.
+Needs these theme variables (colours), which the app provides in `get_theme_variable_defaults`: $heat-0 to
+$heat-7 (calm to worst) and $blind. The others ($foreground, $background) are Textual's own.
 """
 
 from collections.abc import Callable, Sequence
@@ -21,17 +21,17 @@ from textual.reactive import var
 from gridctl.tui.widgets.scroll import Sheet, exactly
 from gridctl.tui.widgets.text import fitted
 
-#: How hot, 0 (calm) to 7, and the letter that says it; "." is fine.
+#: A level, 0 (calm) to 7, and its letter; "." means fine.
 Cell = tuple[int, str]
-#: Of a line: text, and the names of its styles.
+#: A part of a line: its text and the names of its styles.
 Part = tuple[str, tuple[str, ...]]
 
 BLOCKS = "▁▂▃▄▅▆▇█"
 FINE, BLIND = ".", "?"
-NAME_CELLS = 20  #: longer names of nodes are cut
-PIECE_ROWS = 32  #: a group with more nodes goes on in the next column
+NAME_CELLS = 20  #: longer node names are truncated
+PIECE_ROWS = 32  #: a group with more nodes continues in the next column
 GAP = 2
-_PIECES_MAX = 8192  #: so many painted names and rows of cells are kept
+_PIECES_MAX = 8192  #: size of the cache of painted names and rows of cells
 
 
 @dataclass(frozen=True)
@@ -43,17 +43,17 @@ class Group:
 
 
 class Spot(NamedTuple):
-    """What stands in one column of one line: a title, or a node."""
+    """The content of one column of one line: a title or a node."""
 
     title: str = ""
     node: str = ""
 
 
 class Heat(Sheet, inherit_bindings=False):
-    """Every GPU of a fleet, with a cursor that goes from node to node.
+    """Every GPU of a fleet, with a cursor that moves from node to node.
 
-    A cell that is not fine shows its letter whatever the glyphs, and the height of a block says its level:
-    colour only repeats it.
+    Colour is redundant: a cell that is not fine always shows its letter, and a block's height shows its
+    level.
     """
 
     DEFAULT_CSS = """
@@ -90,7 +90,7 @@ class Heat(Sheet, inherit_bindings=False):
     ]
 
     class Told(Message):
-        """Something happened at `node`."""
+        """The base class of messages about `node`."""
 
         def __init__(self, heat: "Heat", node: str) -> None:
             super().__init__()
@@ -102,30 +102,30 @@ class Heat(Sheet, inherit_bindings=False):
             return self.heat
 
     class Moved(Told):
-        """The cursor is at another node; "" is none."""
+        """The cursor moved to another node; "" means none."""
 
     class Opened(Told):
         """Enter was pressed on the node."""
 
-    ascii: var[bool] = var(False)  #: letters alone, no blocks
+    ascii: var[bool] = var(False)  #: ASCII only, no blocks
 
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:  # noqa: A002
         super().__init__(id=id, classes=classes)
-        self.cursor = ""  #: the node it is at
+        self.cursor = ""  #: the selected node
         self._groups: Sequence[Group] = ()
         self._in_order: list[str] = []
         self._cells: Callable[[str], Sequence[Cell]] = lambda _: ()
         self._name_room = self._cells_room = 0
         self._lines: list[list[Spot]] = []
         self._where: dict[str, tuple[int, int]] = {}  # line and column of a node
-        self._painted: dict[int, tuple[list[Sequence[Cell]], list[Segment]]] = {}  # and what of
-        self._pieces: dict[object, list[Segment]] = {}  # by name, or by cells: most nodes have the same
+        self._painted: dict[int, tuple[list[Sequence[Cell]], list[Segment]]] = {}  # cells, segments
+        self._pieces: dict[object, list[Segment]] = {}  # by name, or by cells: most nodes share theirs
         self._styles: dict[tuple[str, ...], Style] = {}
 
     # Contents
 
     def place(self, groups: Sequence[Group], gpus: int, cells: Callable[[str], Sequence[Cell]]) -> None:
-        """Other nodes, each with room for so many GPUs; `cells` as for `colour`."""
+        """Lay out new groups, with room for `gpus` cells per node. `cells` is as for `colour`."""
         self._groups, self._cells_room, self._cells = groups, gpus, cells
         self._in_order = [node for group in groups for node in group.nodes]
         self._lay(self.room)
@@ -135,21 +135,21 @@ class Heat(Sheet, inherit_bindings=False):
         self.refresh()
 
     def colour(self, cells: Callable[[str], Sequence[Cell]]) -> None:
-        """`cells` gives those of a node, and is asked only for what is in sight. What changed is painted."""
+        """Repaint what changed. `cells` returns a node's cells, and is called only for visible nodes."""
         self._cells = cells
-        seen = range(self.top, min(len(self._lines), self.top + self.height))
+        shown = range(self.top, min(len(self._lines), self.top + self.height))
         self._painted = {
             line: painted
             for line, painted in self._painted.items()
-            if line in seen and painted[0] == self._cells_in(line)
+            if line in shown and painted[0] == self._cells_in(line)
         }
-        self._repaint(set(seen) - self._painted.keys())
+        self._repaint(set(shown) - self._painted.keys())
 
     def _cells_in(self, line: int) -> list[Sequence[Cell]]:
         return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
 
     def _lay(self, width: int) -> None:
-        """Pour groups, in pieces, into as many columns as the width has, a band of columns under another."""
+        """Split the groups into pieces and lay them out in as many columns as fit, band below band."""
         self._forget()
         longest = max(map(cell_len, (*self._in_order, *(group.title for group in self._groups))), default=0)
         self._name_room = max(1, min(longest, NAME_CELLS, width - self._cells_room - 2))
@@ -175,7 +175,7 @@ class Heat(Sheet, inherit_bindings=False):
     # Cursor
 
     def move_to(self, node: str) -> None:
-        """The cursor to `node`. KeyError: it is not shown."""
+        """Move the cursor to `node`. Raises `KeyError` if it is not shown."""
         if node not in self._where:
             raise KeyError(node)
         self._set_cursor(node)
@@ -194,21 +194,21 @@ class Heat(Sheet, inherit_bindings=False):
             return
         line, top = self._where[self.cursor][0], self.top
         if line <= top:
-            # The rack's title comes into sight with its first node.
+            # Scroll the rack's title into view with its first node.
             self.slide(line - 1)
         elif line >= top + self.height:
             self.slide(line - self.height + 1)
 
     def action_down(self, by: int) -> None:
-        """To the next node below (or above) in this column."""
+        """Move to the next node below (or above) in this column."""
         self._seek(by, 1)
 
     def action_page(self, pages: int) -> None:
-        """As far as a screen is high, in this column."""
+        """Move by one screen in this column."""
         self._seek(pages, max(1, self.height - 2))
 
     def _seek(self, direction: int, lines: int) -> None:
-        """To the first node that is at least so many lines away, else the last there is in that direction."""
+        """Move to the first node at least `lines` away, or else to the last one in that direction."""
         if self.cursor not in self._where:
             return
         y, x = self._where[self.cursor]
@@ -223,7 +223,7 @@ class Heat(Sheet, inherit_bindings=False):
             self._set_cursor(found)
 
     def action_right(self, by: int) -> None:
-        """To the node beside, or the last one of a column that is shorter."""
+        """Move to the node in the adjacent column, or to that column's last node if it is shorter."""
         if self.cursor not in self._where:
             return
         y, x = self._where[self.cursor]
@@ -233,17 +233,17 @@ class Heat(Sheet, inherit_bindings=False):
             self._set_cursor(self._lines[y][x + by].node)
 
     def action_to(self, at: int) -> None:
-        """To the first or (-1) last node."""
+        """Move to the first or (-1) last node."""
         if self._in_order:
             self._set_cursor(self._in_order[at])
 
     def action_open(self) -> None:
-        """Say that the node was opened."""
+        """Post `Opened` for the selected node."""
         if self.cursor:
             self.post_message(self.Opened(self, self.cursor))
 
     def on_click(self, event: events.Click) -> None:
-        """The cursor to the node that was clicked."""
+        """Move the cursor to the clicked node."""
         y, x = self.top + event.y, event.x // (self._piece_room + GAP)
         if self.slide_by_bar(event):
             return
@@ -253,7 +253,7 @@ class Heat(Sheet, inherit_bindings=False):
     # Painting
 
     def notify_style_update(self) -> None:
-        """Theme or style changed: nothing that was painted holds."""
+        """Discard everything painted, after a change of theme or style."""
         super().notify_style_update()
         self._styles.clear()
         self._forget()
@@ -263,7 +263,7 @@ class Heat(Sheet, inherit_bindings=False):
         self.refresh()
 
     def resized(self) -> None:
-        """Flow the groups anew, the cursor in sight."""
+        """Lay out the groups again and keep the cursor visible."""
         self._lay(self.room)
         self.slide(self.top, len(self._lines))
         self._into_sight()
@@ -278,7 +278,7 @@ class Heat(Sheet, inherit_bindings=False):
         self.repaint(lines)
 
     def _line(self, line: int) -> list[Segment]:
-        """Racks side by side; every column has as many cells."""
+        """Return one line across the racks; all columns have the same width."""
         if len(self._pieces) > _PIECES_MAX:
             self._pieces.clear()
         segments: list[Segment] = []
@@ -309,13 +309,13 @@ class Heat(Sheet, inherit_bindings=False):
             style = self.rich_style
             for name in names:
                 style += self.get_component_rich_style(f"heat--{name}", partial=True)
-            if "found" in names and style.color:  # reversed: what is behind is what is written with
+            if "found" in names and style.color:  # in reverse video, the background is the text colour
                 style += Style(bgcolor=_readable_on(style.color.get_truecolor()))
             self._styles[names] = self.final(style)
         return self._styles[names]
 
     def segments(self, y: int) -> list[Segment]:
-        """One line of racks, or nothing."""
+        """Return one line of racks, or a blank line."""
         line = self.top + y
         if line >= len(self._lines):
             return [Segment(" " * self.room, self._style(()))]
@@ -326,7 +326,7 @@ class Heat(Sheet, inherit_bindings=False):
         return self._painted[line][1]
 
     def lines(self, width: int, height: int) -> list[str]:
-        """The plain text of what is in sight, were the widget of this size."""
+        """Return the plain text that would be visible at this size."""
         top = self.top
         self._lay(width)
         texts = [
@@ -338,7 +338,7 @@ class Heat(Sheet, inherit_bindings=False):
 
 
 def _runs(cells: tuple[Cell, ...], room: int, letters: bool) -> tuple[Part, ...]:
-    """A node's cells in exactly so much room, equal neighbours together."""
+    """Return a node's cells at exactly `room` width, merging equal neighbours."""
     parts: list[Part] = []
     for cell, run in groupby(cells[:room]):
         level, letter, length = max(0, min(cell[0], 7)), fitted(cell[1], 1), len(list(run))
@@ -351,13 +351,13 @@ def _runs(cells: tuple[Cell, ...], room: int, letters: bool) -> tuple[Part, ...]
 
 
 def _readable_on(colour: ColorTriplet) -> str:
-    """Black or white, whichever differs more in luminance."""
+    """Return black or white, whichever contrasts more in luminance."""
     red, green, blue = ((part / 255) ** 2.2 for part in colour)
     return "#000000" if 0.2126 * red + 0.7152 * green + 0.0722 * blue > 0.18 else "#ffffff"
 
 
 def _pieces(title: str, nodes: Sequence[str]) -> list[list[Spot]]:
-    """A group as columns of a title and at most so many nodes."""
+    """Split a group into columns, each with a title and at most `PIECE_ROWS` nodes."""
     return [
         [
             Spot(title=f"{title} +{at}" if at else title),

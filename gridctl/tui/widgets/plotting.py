@@ -1,4 +1,4 @@
-"""Figures as a line of blocks, or as a plot of dots. Pure: text in, text out, whatever the figures are."""
+"""Render values as a sparkline of blocks or a plot of dots. Pure functions that accept any float."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -6,12 +6,12 @@ from collections.abc import Iterator, Sequence
 Point = tuple[float, float | None]
 
 BLOCKS = "▁▂▃▄▅▆▇█"
-#: The same levels where blocks do not show, as in the heatmap.
+#: The same levels for terminals without blocks, as in the heat map.
 DIGITS = "01234567"
-#: What is no number (nan, inf), told as one.
+#: Marks a reported value that is not finite (nan, inf).
 NO_NUMBER = "!"
 _DOTS = ((0x01, 0x08), (0x02, 0x10), (0x04, 0x20), (0x40, 0x80))  # of a braille character, by row and column
-_FLAT = 3  #: the level of figures that are all the same
+_FLAT = 3  #: the level used if all values are equal
 
 
 def sparkline(
@@ -21,10 +21,10 @@ def sparkline(
     *,
     ascii: bool = False,  # noqa: A002
 ) -> str:
-    """The newest figure at the right, in exactly `width` cells; blank where there is none (None).
+    """Return a sparkline of exactly `width` cells, with the newest value at the right and None as a blank.
 
-    Of more figures than cells the highest of each cell shows. `span`: the lowest and the highest level; left
-    out, those of the figures.
+    If there are more values than cells, each cell shows its highest. `span` gives the values of the lowest
+    and highest level; the default is the range of `values`.
     """
     if width <= 0:
         return ""
@@ -49,15 +49,15 @@ def _cell(values: Sequence[float | None], low: float, high: float, glyphs: str) 
 
 
 def _share(value: float, low: float, high: float) -> float | None:
-    """Where it lies from low (0) to high (1); None where these are the same. Halves never overflow."""
+    """Return a value's position from `low` (0) to `high` (1); None if equal. Halving avoids overflow."""
     extent = high / 2 - low / 2
     return min(1.0, max(0.0, (value / 2 - low / 2) / extent)) if extent > 0 else None
 
 
 def plot(points: Sequence[Point], width: int, height: int, *, ascii: bool = False) -> list[str]:  # noqa: A002
-    """`height` lines of at most `width` cells: figures over what they are told by, an axis below them.
+    """Plot (x, value) points in `height` lines of at most `width` cells, with an axis below.
 
-    The line is broken where there is no figure (None). What is no number is a mark on the axis.
+    The line is broken where a value is None. A value that is not finite is marked on the axis.
     """
     if width <= 0 or height <= 0:
         return []
@@ -80,13 +80,13 @@ def plot(points: Sequence[Point], width: int, height: int, *, ascii: bool = Fals
 
 
 class _Canvas:
-    """Dots: braille has 2 by 4 in a cell, ASCII one."""
+    """A grid of dots: 2 by 4 per cell in braille, one per cell in ASCII."""
 
     def __init__(self, width: int, height: int, ascii: bool) -> None:  # noqa: A002
         self._ascii = ascii
         self._across, self._down = (1, 1) if ascii else (2, 4)
         self._width, self._height = width, height
-        self._spans: dict[int, tuple[int, int]] = {}  # of a column of dots: from the upper to the lower row
+        self._spans: dict[int, tuple[int, int]] = {}  # dot column -> its upper and lower row
         self._marks: set[int] = set()
 
     def draw(self, points: Sequence[Point], low: float, high: float) -> None:
@@ -126,12 +126,12 @@ class _Canvas:
 
 
 def _line(start: tuple[int, int], end: tuple[int, int]) -> Iterator[tuple[int, int, int]]:
-    """From one dot to another: of each column the upper and the lower row. Two columns share a step."""
+    """Yield (column, upper row, lower row) for a line between two dots. Two columns share each step."""
     across, down = end[0] - start[0], end[1] - start[1]
     if not across:
         yield start[0], min(start[1], end[1]), max(start[1], end[1])
     for at in range(across):
-        here, there = (start[1] + round(down * its / across) for its in (at, at + 1))
+        here, there = (start[1] + round(down * offset / across) for offset in (at, at + 1))
         if here <= there:
             middle = (here + there) // 2
             yield start[0] + at, here, middle

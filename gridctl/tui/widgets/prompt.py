@@ -1,4 +1,4 @@
-"""The line that one types in: commands, which it completes, and filters."""
+"""The prompt for commands, with completion, and for filters."""
 
 from collections.abc import Callable
 from typing import ClassVar
@@ -11,9 +11,9 @@ _AHEAD_S = 0.006
 
 
 class Line(Input):
-    """Behind `:` it shows what `complete` makes of what is typed, "": nothing. Tab takes it.
+    """After `:` it suggests what `complete` returns ("": nothing), and Tab accepts that.
 
-    Behind `/` it calls `read_ahead` again and again. Enter gives `submitted` the text.
+    After `/` it calls `read_ahead` repeatedly. Enter passes the text to `submitted`.
     """
 
     BINDINGS: ClassVar[list[BindingType]] = [
@@ -31,7 +31,7 @@ class Line(Input):
         self._ahead = self.set_interval(_AHEAD_S, self._typing, pause=True)
 
     def watch_has_focus(self, _has_focus: bool) -> None:
-        """It is in sight only with the focus. Textual would work out all its styles anew."""
+        """Skip Textual's style recomputation: the prompt is visible only while it has the focus."""
 
     def on_focus(self) -> None:
         self._ahead.resume()
@@ -44,13 +44,13 @@ class Line(Input):
             self._read_ahead()
 
     async def action_submit(self) -> None:
-        """No message: the next key belongs to where this one leads."""
+        """Call `submitted` directly, without a message, so that the next key goes to the new target."""
         self._submitted(self.value)
 
     def action_complete(self) -> None:
-        """Takes what is shown; Tab leads nowhere else."""
-        if self.value.startswith(":") and (whole := self._complete(self.value[1:])):
-            self.value = f":{whole}"
+        """Accept the suggestion. Tab never moves the focus."""
+        if self.value.startswith(":") and (completion := self._complete(self.value[1:])):
+            self.value = f":{completion}"
             self.cursor_position = len(self.value)
 
 
@@ -60,5 +60,5 @@ class _Completes(Suggester):
         self._complete = complete
 
     async def get_suggestion(self, value: str) -> str | None:
-        whole = self._complete(value[1:]) if value.startswith(":") else ""
-        return f":{whole}" if whole else None
+        completion = self._complete(value[1:]) if value.startswith(":") else ""
+        return f":{completion}" if completion else None

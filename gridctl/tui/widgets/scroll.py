@@ -1,7 +1,7 @@
-"""What table and heat map have in common: many lines, of which only those that changed are painted again.
+"""The base of the table and the heat map: many lines, of which only the changed ones are repainted.
 
-A sheet scrolls by itself and draws its own bar. With Textual's, every page and every filter cost a layout
-of the screen, and the bar as much as all lines beside it.
+A sheet scrolls itself and draws its own scrollbar. With Textual's scrolling, every page and every filter cost
+a screen layout, and the scrollbar cost as much as all the lines beside it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,7 +23,7 @@ WHEEL_LINES = 2
 
 
 class _Line(Strip):
-    """Textual's keeps itself as its only piece: garbage that is collected while some key waits."""
+    """Avoids the reference cycle of `Strip.divide`'s cache, whose garbage collection delays keys."""
 
     def divide(self, cuts: Iterable[int]) -> Sequence[Strip]:
         cuts = list(cuts)
@@ -31,36 +31,36 @@ class _Line(Strip):
 
 
 class Sheet(Widget, can_focus=True, inherit_bindings=False):
-    """Lines that scroll. They look the same with the focus and without it. Hidden, it keeps its size."""
+    """Scrolling lines that look the same with and without the focus. Keeps its size while hidden."""
 
     DEFAULT_CSS = "Sheet { height: 1fr; background: $background; }"
     ALLOW_SELECT = False
 
     def __init__(self, *, id: str | None = None, classes: str | None = None) -> None:  # noqa: A002
         self._rendered: dict[int, Strip] = {}
-        self.top = 0  #: the first line in sight
-        self.length = 0  #: lines that there are
+        self.top = 0  #: the first visible line
+        self.length = 0  #: the total number of lines
         super().__init__(id=id, classes=classes)
 
     def segments(self, y: int) -> list[Segment]:
-        """What stands in line `y` of those in sight: exactly `room` cells, in styles that `final` gave."""
+        """Return visible line `y`: exactly `room` cells, in styles resolved by `final`."""
         raise NotImplementedError
 
     def resized(self) -> None:
-        """It has another size, and is about to be painted."""
+        """Handle a change of size, before painting."""
 
     @property
     def room(self) -> int:
-        """Cells of a line: the bar has its own, also while there is none."""
+        """Return the width of a line in cells. The scrollbar's column is always reserved."""
         return max(0, self._size.width - 1)
 
     @property
     def height(self) -> int:
-        """Lines in sight."""
+        """Return the number of visible lines."""
         return self._size.height
 
     def slide(self, top: int, length: int | None = None) -> None:
-        """Shows from this line on, or as near to it as there are lines; `length`: there are so many now."""
+        """Scroll to line `top`, or as near as possible. `length` sets a new total number of lines."""
         before = (self.top, self._thumb())
         self.length = self.length if length is None else length
         self.top = max(0, min(top, self.length - self.height))
@@ -68,7 +68,7 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
             self.refresh()
 
     def _thumb(self) -> range:
-        """The lines of the bar that say where one is. It touches an end only at that end."""
+        """Return the lines of the scrollbar's thumb. It touches an end only when scrolled to that end."""
         height, beyond = self.height, self.length - self.height
         if beyond <= 0:
             return range(0)
@@ -77,7 +77,7 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
         return range(at, at + long)
 
     def slide_by_bar(self, click: events.Click) -> bool:
-        """Whether that was a click on the bar; then it has led there."""
+        """Return whether the click was on the scrollbar, and if so scroll there."""
         if click.x >= self.room:
             self.slide(click.y * (self.length - self.height) // max(1, self.height - 1))
         return click.x >= self.room
@@ -91,45 +91,51 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
     # Painting
 
     def repaint(self, lines: set[int]) -> None:
-        """Those of these lines that are in sight, counted from the very first."""
-        seen = [line - self.top for line in lines if 0 <= line - self.top < self.height]
-        if len(seen) > WHOLE_REPAINT_SHARE * self.height:
+        """Repaint those of these lines that are visible. They are numbered from the start of the content."""
+        shown = [line - self.top for line in lines if 0 <= line - self.top < self.height]
+        if len(shown) > WHOLE_REPAINT_SHARE * self.height:
             self.refresh()
-        elif seen:
-            self.refresh(*(Region(0, y, self._size.width, 1) for y in seen))
+        elif shown:
+            self.refresh(*(Region(0, y, self._size.width, 1) for y in shown))
 
     def refresh(
         self, *regions: Region, repaint: bool = True, layout: bool = False, recompose: bool = False
     ) -> Self:
-        """As Textual's; these lines, or all, are rendered anew."""
+        """Refresh as Textual does, and drop these lines, or all, from the render cache."""
         for y in [y for region in regions for y in region.line_range] if regions else list(self._rendered):
             self._rendered.pop(y, None)
         return super().refresh(*regions, repaint=repaint, layout=layout, recompose=recompose)
 
     def final(self, style: Style) -> Style:
-        """With the colours that the terminal gets. Textual would work them out for every segment."""
+        """Resolve a style to the terminal's colours once; Textual would do so for every segment."""
         segments = [Segment("", style)]
-        for each in self.get_line_filters():
-            if isinstance(each, ANSIToTruecolor):
-                segments = each.apply(segments, self.background_colors[1])
+        for line_filter in self.get_line_filters():
+            if isinstance(line_filter, ANSIToTruecolor):
+                segments = line_filter.apply(segments, self.background_colors[1])
         return segments[0].style or style
 
     def render_lines(self, crop: Region) -> list[Strip]:
-        """Past Textual's borders, paddings and tints, of which it has none: they cost as much as a line."""
+        """Render without Textual's border, padding and tint steps: unused, they cost as much as a line."""
         width, rendered = self._size.width, self._rendered
         if lacking := [y for y in crop.line_range if y not in rendered]:
-            filters = [each for each in self.get_line_filters() if not isinstance(each, ANSIToTruecolor)]
+            filters = [
+                line_filter
+                for line_filter in self.get_line_filters()
+                if not isinstance(line_filter, ANSIToTruecolor)
+            ]
             thumb, bar = self._thumb(), self._bar()
             for y in lacking:
                 segments = [*self.segments(y), bar[y in thumb]]
-                for each in filters:
-                    segments = each.apply(segments, self.background_colors[1])
+                for line_filter in filters:
+                    segments = line_filter.apply(segments, self.background_colors[1])
                 rendered[y] = _Line(segments, width)
         strips = [rendered[y] for y in crop.line_range]
-        return strips if crop.column_span == (0, width) else [each.crop(*crop.column_span) for each in strips]
+        return (
+            strips if crop.column_span == (0, width) else [strip.crop(*crop.column_span) for strip in strips]
+        )
 
     def _bar(self) -> tuple[Segment, Segment]:
-        """A cell beside the thumb, and one of it: reversed, so that it needs no colour."""
+        """Return a track cell and a thumb cell. The thumb is reversed, so it needs no colour."""
         behind = self.background_colors[1]
         thumb = Style.from_color((behind + self.styles.scrollbar_color).rich_color, behind.rich_color)
         track = Style.from_color(bgcolor=behind.rich_color)
@@ -138,49 +144,49 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
     def _size_updated(
         self, size: Size, virtual_size: Size, container_size: Size, layout: bool = True
     ) -> bool:
-        """Textual's own word of it comes after a painting that would have to be done again."""
-        other = size != self._size
+        """Handle a resize now: Textual's event arrives after a paint that would have to be repeated."""
+        resized = size != self._size
         updated = super()._size_updated(size, virtual_size, container_size, layout=False)
-        if other:
+        if resized:
             self._rendered.clear()
             self.slide(self.top)
             self.resized()
         return updated
 
     def notify_style_update(self) -> None:
-        """Theme or style changed: no line holds."""
+        """Discard all rendered lines, after a change of theme or style."""
         super().notify_style_update()
         self._rendered.clear()
 
     def watch_has_focus(self, _has_focus: bool) -> None:
-        """Textual would work out all its styles anew."""
+        """Skip Textual's recomputation of all styles."""
 
     def on_focus(self, event: events.Focus) -> None:
-        """Textual would paint all of it anew."""
+        """Take the focus without Textual's full repaint."""
         self.has_focus = True
         event.prevent_default()
 
     def on_blur(self, event: events.Blur) -> None:
-        """Likewise."""
+        """Lose the focus without Textual's full repaint."""
         self.has_focus = False
         event.prevent_default()
 
 
 def exactly(segments: list[Segment], cells: int, room: int, blank: Style) -> list[Segment]:
-    """Segments of so many cells, cut or filled to `room`."""
+    """Crop or pad segments that are `cells` wide to `room`."""
     if cells > room:
         return Segment.adjust_line_length(segments, room)
     return [*segments, Segment(" " * (room - cells), blank)] if cells < room else segments
 
 
 class CoveredScreen(Screen[None]):
-    """Its children leave nothing of it in sight."""
+    """A screen that its children cover completely."""
 
     BLANK = True
 
 
 class CoveredSwitcher(ContentSwitcher):
-    """Likewise. It begins with its first child alone: to mount all takes longer than to paint that one."""
+    """A switcher that its children cover. It mounts only the first at start, to paint sooner."""
 
     BLANK = True
 
@@ -190,7 +196,7 @@ class CoveredSwitcher(ContentSwitcher):
         self._mounting: AwaitMount | None = None
 
     async def complete(self) -> None:
-        """Returns when all children are there."""
+        """Mount the remaining children and wait for them."""
         if self._mounting is None:
             for child in self._others:
                 child.display = False

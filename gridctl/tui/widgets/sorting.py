@@ -1,7 +1,7 @@
-"""Which rows a table shows, and in what order: sorted and filtered, unless they are held where they are.
+"""Sort and filter a table's rows, or hold them in place.
 
-What is known of rows stands in lists, in the order in which they came: over 10,000 rows every pass that
-looks them up by name takes a tenth of the time that a key may.
+Row data is kept in lists, in arrival order: with 10,000 rows, each pass of lookups by name takes a tenth of a
+key's latency budget.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Places(Mapping[str, int]):
-    """Where each of some keys is. One is looked for when it is asked for: few ever are."""
+    """Maps keys to their positions. Lookups are lazy, because few keys are ever looked up."""
 
     def __init__(self, keys: list[str]) -> None:
         self._keys = keys
@@ -34,28 +34,28 @@ class Places(Mapping[str, int]):
 
 
 class Order(Generic[T]):
-    """Rows by key, and `keys`: those that are shown, in order.
+    """Rows by key, and in `keys` the shown ones in order.
 
-    Set from outside are `keep`, and then `choose` is called; `value` and `descending`, and then `sort`.
+    Call `choose` after setting `keep`, and `sort` after setting `value` or `descending`.
     """
 
     def __init__(self, key: Callable[[T], str]) -> None:
         self.keep: Callable[[T], bool] | None = None
-        self.value: Callable[[T], Any] | None = None  #: what to sort by; None: as the rows came
+        self.value: Callable[[T], Any] | None = None  #: what to sort by; None: arrival order
         self.descending = False
         self.rows: dict[str, T] = {}
-        self.gone: dict[str, T] = {}  #: that are no more, but stay in sight until rows are held no longer
+        self.gone: dict[str, T] = {}  #: removed rows that stay visible while rows are held
         self.keys: list[str] = []
         self.at = Places([])  #: where each of `keys` is
         self._key = key
-        self._came: dict[str, int] = {}  # of each row where it stands in the lists below
+        self._came: dict[str, int] = {}  # each row's index in the lists below
         self._names: list[str] = []
         self._values: list[Any] = []  # what rows are sorted by
         self._kept: list[bool] = []
-        self._ranked: Sequence[int] = ()  # all rows in order: another filter sorts nothing
+        self._ranked: Sequence[int] = ()  # all rows in order, so that a new filter needs no sort
 
     def take(self, rows: Sequence[T], changed: Iterable[str] | None, held: bool) -> set[str]:
-        """New contents; the keys of rows that look different now. `changed` None: every row may be."""
+        """Replace the rows; return the keys of those to repaint. `changed` None: any may have changed."""
         names = list(map(self._key, rows))
         if changed is not None and names == self._names:
             return self._take_some(rows, self._came.keys() & changed, held)
@@ -74,16 +74,16 @@ class Order(Generic[T]):
 
     def _take_some(self, rows: Sequence[T], touched: set[str], held: bool) -> set[str]:
         places = sorted(map(self._came.__getitem__, touched))
-        theirs = [rows[at] for at in places]
-        self.rows.update(zip(map(self._names.__getitem__, places), theirs, strict=True))
-        moved = _put(self._values, places, self._valued(theirs))
-        chosen = _put(self._kept, places, self._fitting(theirs))
+        changed_rows = [rows[at] for at in places]
+        self.rows.update(zip(map(self._names.__getitem__, places), changed_rows, strict=True))
+        moved = _put(self._values, places, self._valued(changed_rows))
+        chosen = _put(self._kept, places, self._fitting(changed_rows))
         if moved:
             self._rank()
         return touched | self.settle(held) if moved or chosen else touched
 
     def settle(self, held: bool) -> set[str]:
-        """Every row to its place, or, while they are held, new ones to the end. The keys of rows let go."""
+        """Reorder the rows or, if they are held, append new ones. Return the keys of the rows dropped."""
         if held:
             stay = [key for key in self.keys if key in self.rows or key in self.gone]
             self._arrange(list(dict.fromkeys(stay + self._sorted())))
@@ -94,18 +94,18 @@ class Order(Generic[T]):
         return released
 
     def sort(self) -> None:
-        """Sort anew, by what `value` and `descending` are now."""
+        """Sort again by the current `value` and `descending`."""
         self._values = self._valued(self.rows.values())
         self._rank()
         self.settle(held=False)
 
     def choose(self) -> None:
-        """Choose anew, by what `keep` is now."""
+        """Filter again by the current `keep`."""
         self._kept = self._fitting(self.rows.values())
         self.settle(held=False)
 
     def row(self, key: str) -> T:
-        """The row `key`, as it was last if it is gone. KeyError: it is not shown."""
+        """Return the row `key`, or its last version if it is gone. Raises `KeyError` if it is not shown."""
         return self.rows[key] if key in self.rows else self.gone[key]
 
     def _arrange(self, keys: list[str]) -> None:
@@ -117,11 +117,11 @@ class Order(Generic[T]):
     def _valued(self, rows: Collection[T]) -> list[Any]:
         if self.value is None:
             return [None] * len(rows)
-        # What is not a number is not known either; it would spoil the order of all others.
+        # Treat NaN as unknown; it would break the order of the other values.
         return [value if value == value else None for value in map(self.value, rows)]
 
     def _rank(self) -> None:
-        """By value, None last in either direction; those that are equal as they came."""
+        """Sort stably by value, with None last in either direction."""
         values = self._values
         known = [at for at, value in enumerate(values) if value is not None]
         known.sort(key=values.__getitem__, reverse=self.descending)
@@ -134,7 +134,7 @@ class Order(Generic[T]):
 
 
 def _put(values: list[T], places: Sequence[int], new: Sequence[T]) -> bool:
-    """Whether that has changed any."""
+    """Store `new` at `places` in `values`. Return whether any value changed."""
     if list(map(values.__getitem__, places)) == new:
         return False
     for at, value in zip(places, new, strict=True):

@@ -1,4 +1,4 @@
-"""The console's first and last line: how the fleet is; what was answered, and what helps here."""
+"""The console's header and footer: the fleet summary, messages and key hints."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -13,27 +13,27 @@ from gridctl.tui.widgets.text import short
 from gridctl.tui.widgets.wrapping import hanging
 from gridctl.visible import visible
 
-#: A long answer takes more lines than one, and no more than these.
+#: The most lines that a long message may take.
 _SAID_LINES_MAX = 5
 _SCOPES_CELLS = 20
-#: What `counted` reads of a node.
+#: The node fields that `counted` reads.
 COUNTED = ("verdict", "devices", "frozen")
 
 
 def counted(picture: Picture) -> str:
-    """What is frozen; nodes by verdict, the worst first; unheard GPUs, where no verdict says so."""
+    """Summarise freezes, nodes by verdict (worst first), and unmonitored GPUs that no verdict covers."""
     verdicts: Counter[str] = Counter()
-    unheard = 0
+    unmonitored = 0
     alike = Counter(map(attrgetter("verdict", "devices"), picture.nodes.values()))
     for (verdict, devices), count in alike.items():
         verdicts[verdict] += count
-        unheard += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
+        unmonitored += count * devices.count(LETTERS["blind"]) * (verdict not in ("blind", "unknown"))
     wrong = [
         f"{verdicts[word]} {word.upper()}"
         for word in ("faulty", "blind", "suspect", "unknown")
         if verdicts[word]
     ]
-    wrong += [f"{unheard} GPUs UNHEARD"] * bool(unheard)
+    wrong += [f"{unmonitored} GPUs UNHEARD"] * bool(unmonitored)
     unclosed = sum(incident.state == "open" for incident in picture.incidents)
     scopes = sorted(set(chain.from_iterable(map(attrgetter("frozen"), picture.nodes.values()))))
     frozen = f"FROZEN: {short(' '.join(scopes), _SCOPES_CELLS)}  " * bool(scopes)
@@ -41,12 +41,12 @@ def counted(picture: Picture) -> str:
 
 
 def last_lines(said: str, rest: Iterable[str], room: int) -> str:
-    """The answer comes first, and whole if it is not endless; the rest ends where its line does."""
-    told = " | ".join(filter(None, map(visible, rest)))
+    """Return the footer: the message, wrapped up to a limit, then `rest`, which is not wrapped."""
+    tail = " | ".join(filter(None, map(visible, rest)))
     lines = hanging(" ", visible(said), room)[:_SAID_LINES_MAX] if said else []
     if len(lines) == 1:
-        return f"{lines[0]} | {told}"
-    return "\n".join([*lines, f" {told}"])
+        return f"{lines[0]} | {tail}"
+    return "\n".join([*lines, f" {tail}"])
 
 
 def hints(keys: Mapping[str, str], names: Mapping[str, str]) -> str:
@@ -55,6 +55,6 @@ def hints(keys: Mapping[str, str], names: Mapping[str, str]) -> str:
 
 
 def key_word(key: str) -> str:
-    """A key as a person calls it, in letters that every terminal has."""
+    """Return a key's display name, in ASCII."""
     shown = format_key(key)
     return shown if shown.isascii() else key.capitalize()

@@ -1,7 +1,7 @@
-"""A table of a fleet: ten thousand rows, of which only those in sight that changed are painted again.
+"""A table for ten thousand rows, of which only the visible ones that changed are repainted.
 
-Needs these theme variables (colours), which the app gives in `get_theme_variable_defaults`: $good, $warn,
-$bad, $blind, $dim. Everything else ($accent, $foreground, $background, $panel) is Textual's own.
+Needs these theme variables (colours), which the app provides in `get_theme_variable_defaults`: $good, $warn,
+$bad, $blind, $dim. The others ($accent, $foreground, $background, $panel) are Textual's own.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -26,36 +26,36 @@ TONES = ("", "good", "warn", "bad", "blind", "dim", "accent")
 
 GUTTER = 2  #: cells before a row: cursor, mark
 TRAIL = 2  #: cells after it: a space; stale or gone
-_CELLS_MAX = 8192  #: so many painted cells are kept
+_CELLS_MAX = 8192  #: size of the cache of painted cells
 
 
 def shown_value(value: Any) -> str:
-    """How a column shows a value unless it says otherwise; unknown is "-"."""
+    """Format a value, as columns do by default; None is "-"."""
     return "-" if value is None else str(value)
 
 
 @dataclass(frozen=True)
 class Column(Generic[T]):
-    """What a table shows of a row. `value` is for sorting, `text` is what it looks like."""
+    """A table column. `value` extracts the value, which also sorts; `text` formats it."""
 
     key: str
     heading: str
     value: Callable[[T], Any]
     text: Callable[[Any], str] = shown_value
-    room: int = 8  #: cells; with a `share`, at least as many
-    share: int = 0  #: of the cells that are left, in proportion to other columns' shares
-    right: bool = False  #: numbers end at the right
+    room: int = 8  #: width in cells; the minimum if it has a `share`
+    share: int = 0  #: its share of the leftover cells, relative to other columns
+    right: bool = False  #: right-aligned, for numbers
     wide: bool = False  #: shown only in wide mode
-    pinned: bool = False  #: stays when the columns move to the side
-    figure: bool = False  #: may differ between two rows that are alike but for their figures
+    pinned: bool = False  #: stays when the columns scroll sideways
+    figure: bool = False  #: shows one of the row's `Figures`, which change every second
     tone: Callable[[T], str] | None = None  #: one of `TONES`
 
 
 class Table(Sheet, Generic[T], inherit_bindings=False):
     """Rows under a heading, with a cursor, marks, a sort order and a filter.
 
-    While rows are marked, or `frozen` is set, no row moves: new ones come at the end and those that are gone
-    stay, with an "x", until the marks are lifted. A row is known by `key`; its cursor and mark follow it.
+    While rows are marked or `frozen` is set, no row moves: new ones are appended, and removed ones stay with
+    an "x" until the marks are cleared. Rows are identified by `key`; the cursor and marks follow them.
     """
 
     DEFAULT_CSS = """
@@ -89,7 +89,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     ]
 
     class Told(Message):
-        """Something happened at the row `key`."""
+        """The base class of messages about the row `key`."""
 
         def __init__(self, table: "Table[Any]", key: str) -> None:
             super().__init__()
@@ -101,7 +101,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             return self.table
 
     class Moved(Told):
-        """The cursor is at another row; key "" is none."""
+        """The cursor moved to another row; key "" means none."""
 
     class Opened(Told):
         """Enter was pressed on the row, which may be one that is gone."""
@@ -111,8 +111,8 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
 
     frozen: var[bool] = var(False)  #: no row moves
     wide: var[bool] = var(False)
-    ascii: var[bool] = var(False)  #: no glyph beyond ASCII of our own
-    counts: var[tuple[int, int]] = var((0, 0))  #: rows that are shown, and of how many
+    ascii: var[bool] = var(False)  #: the table's own glyphs are ASCII only
+    counts: var[tuple[int, int]] = var((0, 0))  #: shown rows, all rows
 
     def __init__(
         self,
@@ -127,22 +127,22 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self.columns = tuple(columns)
         self.marked: set[str] = set()
         self.cursor = ""  #: the key of its row
-        self.sort_key = ""  #: a column's key; "": as the rows came
+        self.sort_key = ""  #: a column's key; "": arrival order
         self._by_key = {column.key: column for column in self.columns}
         self._order = Order(key)
         self._stale = stale
         self._columns_shown: tuple[str, ...] | None = None
-        self._left = 0  # as many columns are moved out at the left
+        self._left = 0  # number of columns scrolled out at the left
         self._anchor = ""
         self._layout: tuple[int, list[tuple[Column[T], int]]] = (-1, [])
-        self._rows_painted: dict[str, list[Segment]] = {}  # of those that were in sight of late
-        self._cells: dict[tuple[int, str, str, tuple[str, ...]], Segment] = {}  # most rows have the same
+        self._rows_painted: dict[str, list[Segment]] = {}  # recently visible rows
+        self._cells: dict[tuple[int, str, str, tuple[str, ...]], Segment] = {}  # shared by most rows
         self._styles: dict[tuple[str, tuple[str, ...]], Style] = {}
 
     # Contents
 
     def show(self, rows: Sequence[T], changed: Iterable[str] | None = None) -> None:
-        """New contents. `changed` names the keys of rows that are new or changed; None: all may be."""
+        """Replace the rows. `changed` has the keys of new or changed rows; None: any may have changed."""
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         touched = self._order.take(rows, changed, self._held)
         if lost := self.marked - self._order.rows.keys():
@@ -154,7 +154,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
 
     @property
     def keep(self) -> Callable[[T], bool] | None:
-        """Which rows are shown; None: all. Setting it moves even held rows: the user asked for it."""
+        """Return the row filter; None shows all. Setting it moves even held rows, as the user asked."""
         return self._order.keep
 
     @keep.setter
@@ -163,19 +163,19 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._anew(self._order.choose)
 
     def sort_by(self, key: str, descending: bool = False) -> None:
-        """Sort by the column `key`, "": as the rows come. None is always last. KeyError: no such column."""
+        """Sort by the column `key` ("": arrival order), None last. Raises `KeyError` for an unknown one."""
         self._order.value = self._by_key[key].value if key else None
         self._order.descending, self.sort_key = descending, key
         self._anew(self._order.sort)
 
     @property
     def descending(self) -> bool:
-        """Whether the greatest comes first."""
+        """Return whether the sort order is descending."""
         return self._order.descending
 
     @property
     def columns_shown(self) -> tuple[str, ...] | None:
-        """The keys of the columns that were chosen, in that order; None: all, by wide mode."""
+        """Return the keys of the chosen columns, in order; None means all, subject to `wide`."""
         return self._columns_shown
 
     @columns_shown.setter
@@ -185,21 +185,21 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._restyle()
 
     def row(self, key: str) -> T | None:
-        """The row `key`, None if it is gone."""
+        """Return the row `key`, or None if it is gone."""
         return self._order.rows.get(key)
 
     @property
     def order(self) -> list[str]:
-        """The keys of the rows as they are shown."""
+        """Return the keys of the shown rows, in order."""
         return list(self._order.keys)
 
     @property
     def rows(self) -> Collection[T]:
-        """All of them, shown or not."""
+        """Return all rows, shown or not."""
         return self._order.rows.values()
 
     def unmark(self) -> None:
-        """Lift all marks."""
+        """Clear all marks."""
         if self.marked:
             self.marked.clear()
             self._marks_changed()
@@ -214,7 +214,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         arrange()
         self._arranged(before, was_at, set())
-        if hidden := self.marked.difference(self._order.keys):  # nothing is done to what one does not see
+        if hidden := self.marked.difference(self._order.keys):  # never act on rows that are hidden
             self.marked -= hidden
             self._marks_changed(hidden)
         self.refresh()
@@ -224,7 +224,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._arranged(before, was_at, touched | self._order.settle(self._held))
 
     def _arranged(self, before: list[str], was_at: int, touched: set[str]) -> None:
-        """The order may be another one now: count, keep the cursor on its row, paint what differs."""
+        """After a possible reordering, update the counts, keep the cursor on its row and repaint changes."""
         keys = self._order.keys
         self.counts = (len(keys) - len(self._order.gone), len(self._order.rows))
         self.slide(self.top, len(keys) + 1)
@@ -250,7 +250,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     # Cursor and marks
 
     def move_to(self, key: str) -> None:
-        """The cursor to the row `key`. KeyError: it is not shown."""
+        """Move the cursor to the row `key`. Raises `KeyError` if it is not shown."""
         at = self._order.at[key]
         if key == self.cursor:
             return
@@ -269,7 +269,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             self.slide(at if at < top else at - body + 1)
 
     def action_by(self, rows: int) -> None:
-        """Move the cursor by so many rows."""
+        """Move the cursor by `rows`."""
         if self._order.keys:
             at = self._order.at.get(self.cursor, 0) + rows
             self.move_to(self._order.keys[max(0, min(at, len(self._order.keys) - 1))])
@@ -280,11 +280,11 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             self.move_to(self._order.keys[at])
 
     def action_page(self, pages: int) -> None:
-        """Move the cursor by as many rows as are in sight."""
+        """Move the cursor by whole screens."""
         self.action_by(pages * max(1, self.height - 2))
 
     def action_columns(self, by: int) -> None:
-        """Move the columns that are not pinned to the side."""
+        """Scroll the unpinned columns sideways."""
         loose = sum(not column.pinned for column in self._chosen())
         hidden = self._hidden_right(self.room)
         if by < 0 or hidden:
@@ -292,12 +292,12 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             self._restyle()
 
     def action_open(self) -> None:
-        """Say that the row was opened."""
+        """Post `Opened` for the row under the cursor."""
         if self.cursor:
             self.post_message(self.Opened(self, self.cursor))
 
     def action_mark(self) -> None:
-        """Mark the row at the cursor, or lift its mark."""
+        """Toggle the mark of the row under the cursor."""
         if self.cursor in self._order.rows:
             self.marked ^= {self.cursor}
             self._anchor = self.cursor
@@ -322,7 +322,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self.post_message(self.Marked(self, self.cursor))
 
     def on_click(self, event: events.Click) -> None:
-        """The cursor to the row that was clicked."""
+        """Move the cursor to the clicked row."""
         at = self.top + event.y - 1
         if not self.slide_by_bar(event) and event.y > 0 and at < len(self._order.keys):
             self.move_to(self._order.keys[at])
@@ -330,13 +330,13 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     # Painting
 
     def notify_style_update(self) -> None:
-        """Theme or style changed: nothing that was painted holds."""
+        """Discard everything painted, after a change of theme or style."""
         super().notify_style_update()
         self._styles.clear()
         self._restyle()
 
     def resized(self) -> None:
-        """Keep the cursor in sight."""
+        """Keep the cursor visible."""
         self._restyle()
         self._into_sight()
 
@@ -350,7 +350,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         return self._order.keys[top : top + max(0, self.height - 1)]
 
     def _repaint(self, before: list[str], touched: set[str]) -> None:
-        """Paint rows in sight that were in other places `before`, and what has changed of those touched."""
+        """Repaint the visible rows that moved since `before`, and those of `touched` that changed."""
         top, now = self.top, self._window()
         before = before + [""] * (len(now) - len(before))
         painted = self._rows_painted
@@ -375,7 +375,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         return bool(chosen) and len(self._laid(width)) + self._left < len(chosen)
 
     def _laid(self, width: int) -> list[tuple[Column[T], int]]:
-        """The columns in sight and their cells, pinned ones first; a first one that does not fit is cut."""
+        """Return the visible columns and widths, pinned ones first. The first is cropped if too wide."""
         if self._layout[0] == width:
             return self._layout[1]
         chosen = self._chosen()
@@ -410,7 +410,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         return fitted(line, width - 1, cut="") + (">" if self._hidden_right(width) else " ")
 
     def _row(self, key: str, width: int) -> list[Segment]:
-        """A segment for each cell, not merged: one that is as it was is not sent."""
+        """Return a segment for each cell. They are not merged, so that unchanged cells are not resent."""
         row, cells = self._order.row(key), self._cells
         at_cursor, marked, trail = key == self.cursor, key in self.marked, self._trail(key, row)
         over = ("stale",) * (trail != "  ") + ("marked",) * marked + ("cursor",) * at_cursor
@@ -432,17 +432,17 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         return " ~" if self._stale is not None and self._stale(row) else "  "
 
     def _style(self, tone: str, over: tuple[str, ...] = ()) -> Style:
-        """Of a tone or of the heading, with some of `OVERLAYS` on it."""
+        """Return the style of a tone or of the heading, with some of `OVERLAYS` applied."""
         if (tone, over) not in self._styles:
             style = self.get_component_rich_style(f"table--{tone}") if tone else self.rich_style
             for name in over:
-                if (name, tone) != ("stale", "blind"):  # which is as loud as a fault
+                if (name, tone) != ("stale", "blind"):  # unmonitored stays as prominent as a fault
                     style += self.get_component_rich_style(f"table--{name}", partial=True)
             self._styles[tone, over] = self.final(style)
         return self._styles[tone, over]
 
     def segments(self, y: int) -> list[Segment]:
-        """The heading, a row, or nothing."""
+        """Return the heading, a row, or a blank line."""
         if y == 0:
             return [Segment(self._heading(self.room)[: self.room], self._style("heading"))]
         if self.top + y > len(self._order.keys):
@@ -458,8 +458,11 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         return self._rows_painted[key]
 
     def lines(self, width: int, height: int) -> list[str]:
-        """The plain text of what is in sight, were the table of this size."""
+        """Return the plain text that would be visible at this size."""
         top = self.top
         rows = self._order.keys[top : top + max(0, height - 1)]
-        texts = [self._heading(width), *("".join(it.text for it in self._row(key, width)) for key in rows)]
+        texts = [
+            self._heading(width),
+            *("".join(segment.text for segment in self._row(key, width)) for key in rows),
+        ]
         return [fitted(text, width, cut="").rstrip() for text in texts[:height]]

@@ -1,17 +1,17 @@
-"""Text from outside in so many cells of a terminal, whatever it is made of."""
+"""Fit arbitrary external text into a given number of terminal cells."""
 
 from rich.cells import get_character_cell_size
 
 from gridctl.visible import visible
 
-#: As many marks (accents, vowels) stay on a letter; a hostile pile of them has hundreds.
+#: The most combining marks (accents, vowels) kept on a letter; hostile text stacks hundreds.
 MARKS = 2
 
 
 def fitted(text: str, width: int, *, right: bool = False, cut: str = "…") -> str:
-    """`text` in exactly `width` cells: filled with spaces, or cut, and `cut` (one cell or none) says so.
+    """Pad or truncate `text` to exactly `width` cells. `cut` (one cell or none) marks a truncation.
 
-    Controls and direction marks are shown, as `visible` does. However long `text`, only what fits is read.
+    Control characters and direction marks are escaped by `visible`. Only as much of `text` as fits is read.
     """
     if width <= 0:
         return ""
@@ -27,7 +27,7 @@ def fitted(text: str, width: int, *, right: bool = False, cut: str = "…") -> s
 
 
 def _head(text: str, width: int) -> tuple[str, int, bool]:
-    """As much of `text` as fits in `width` cells, the cells it takes, and whether that is all of it."""
+    """Return the prefix of `text` that fits in `width` cells, its width, and whether it is all of `text`."""
     kept: list[str] = []
     cells = marks = 0
     for character in text:
@@ -35,7 +35,7 @@ def _head(text: str, width: int) -> tuple[str, int, bool]:
         if cells + size > width:
             return "".join(kept), cells, False
         marks = 0 if size else marks + 1
-        # A mark without a letter would sit on the neighbour's; a variation selector widens what was counted.
+        # Drop a leading mark, which would land on the previous cell, and variation selectors, which widen.
         if size or (kept and marks <= MARKS and not "\ufe00" <= character <= "\ufe0f"):
             kept.append(character)
             cells += size
@@ -43,6 +43,6 @@ def _head(text: str, width: int) -> tuple[str, int, bool]:
 
 
 def short(text: str, width: int) -> str:
-    """As much of `text` as fits in `width` cells, where it need not be filled."""
+    """Truncate `text` to `width` cells, without padding."""
     shown = fitted(text, width)
     return shown if shown.endswith("…") else shown.rstrip()
