@@ -1,4 +1,4 @@
-"""The controller, and the way to it: a process of its own that a closed terminal does not end."""
+"""The controller daemon and how to connect to it. It is a separate process that outlives the terminal."""
 
 from typing import TYPE_CHECKING
 
@@ -9,10 +9,10 @@ if TYPE_CHECKING:
 
 
 def main(home: Home, *, read_only: bool = False, listen: str = "") -> None:
-    """Is the controller of `home` until SIGTERM, SIGINT or POST /v1/stop.
+    """Run the controller of `home` until SIGTERM, SIGINT or POST /v1/stop.
 
-    `listen` ("HOST:PORT"): nodes join and renew there as well; HOST is the address that they call.
-    Raises `ConfigError`, or `GridctlError` if another one is at work.
+    With `listen` ("HOST:PORT"), also serve node joins and renewals; HOST is the address that nodes call.
+    Raises `ConfigError`, or `GridctlError` if another controller is running.
     """
     from gridctl.control.process import serve
 
@@ -20,9 +20,9 @@ def main(home: Home, *, read_only: bool = False, listen: str = "") -> None:
 
 
 def ensure(home: Home) -> "Client":
-    """A client of the home's controller; one is started, detached, if none runs.
+    """Return a client of the home's controller, starting a detached one if none is running.
 
-    Raises `Unanswered` with the last lines of its log if it does not come up.
+    Raises `Unanswered`, with the end of its log, if it does not start.
     """
     from gridctl.client.spawn import ensure_running
 
@@ -30,7 +30,7 @@ def ensure(home: Home) -> "Client":
 
 
 def connect(home: Home) -> "Client":
-    """A client of the home's controller, if one runs. Raises `Unanswered`."""
+    """Return a client of the home's running controller. Raises `Unanswered` if there is none."""
     from gridctl.client.spawn import connect_running
 
     return connect_running(home)

@@ -37,7 +37,7 @@ from gridctl.journal.state import close_incident
 
 
 class Controller:
-    """One for each home. Raises `ConfigError` and `GridctlError` where the home is not usable."""
+    """One per home. Raises `ConfigError` or `GridctlError` if the home is not usable."""
 
     def __init__(self, home: Home, *, read_only: bool = False) -> None:
         # The lambdas call back up to services that are built further down.
@@ -72,22 +72,22 @@ class Controller:
         self.scheduler = SlurmManager(fleet, spares)
 
         plans, quarantine = MaintenancePlans(fleet, self.scheduler), QuarantineRecords(fleet)
-        visitor = partial(
+        node_maintenance = partial(
             NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.followers
         )
-        self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, visitor)
+        self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
         self._turning: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Begins to ask the nodes and to follow those that answer; waits for the first answers."""
+        """Start polling the nodes, wait for the first answers, then start the periodic services."""
         for run, (plan, _) in self.fleet.ledger.runs.items():
             known = self.fleet.ledger.plans[plan]
             self.monitor.expect(known.handover, known.incident, run)
         self.fleet.poll.keep(self.fleet.config.node)
         await self.fleet.poll.first()
         self.keeper.start()
-        parts = (
+        services = (
             ("following the nodes", self._follow),
             ("tending the fleet's trust", self._tend_trust),
             (
@@ -104,10 +104,10 @@ class Controller:
             ("keeping quarantines", self.quarantine_manager.turn),
             ("keeping the history", self.keeper.turn),
         )
-        self._turning = asyncio.create_task(turn_for_ever(parts, POLL_S))
+        self._turning = asyncio.create_task(turn_for_ever(services, POLL_S))
 
     async def until(self, stop: asyncio.Event) -> None:
-        """Returns once `stop` is set. Raises `GridctlError` if the controller's own loop ends before that."""
+        """Wait until `stop` is set. Raises `GridctlError` if the service loop ends first."""
         assert self._turning is not None
         stopped = asyncio.create_task(stop.wait())
         await asyncio.wait([stopped, self._turning], return_when=asyncio.FIRST_COMPLETED)
@@ -116,10 +116,10 @@ class Controller:
             raise GridctlError(f"the controller's loop has ended, please report it: {self._turning!r}")
 
     async def close(self) -> None:
-        """Lets go of everything. Runs in hand stay as they are in the journal: interrupted."""
+        """Stop all services. Runs in progress stay unfinished in the journal, i.e. interrupted."""
         if self._turning:
             self._turning.cancel()
-        await self.maintenance_manager.close()  # before the runs, which it would take up again
+        await self.maintenance_manager.close()  # before the runs, which it would resume
         await self.quarantine_manager.close()
         await self.runs.close()
         if self._turning:
@@ -151,9 +151,9 @@ class Controller:
         journal_facts(self.fleet.ledger, self.fleet.devices, self.fleet.nodes.values())
 
     async def _tend_trust(self) -> None:
-        for act in self.fleet.tls_identity.acts():
-            if tuple(act["key"]) not in self.fleet.ledger.said:
-                self.fleet.ledger.append("audit", act)
+        for action in self.fleet.tls_identity.acts():
+            if tuple(action["key"]) not in self.fleet.ledger.said:
+                self.fleet.ledger.append("audit", action)
         await self.fleet.tls_identity.turn(
             self.fleet.agents, list(self.fleet.nodes.values()), read_only=bool(self.fleet.read_only)
         )

@@ -1,4 +1,4 @@
-"""This process as the controller, until it is told to end or its home is gone."""
+"""Run the controller in this process until it is stopped or its home is deleted."""
 
 import asyncio
 import contextlib
@@ -24,13 +24,13 @@ LOCK_S = 2.0
 
 
 def serve(home: Home, *, read_only: bool, listen: str) -> None:
-    """Is the controller in this process. Raises `GridctlError`."""
+    """Run the controller in this process. Raises `GridctlError`."""
     from gridctl.trust import IdentityError, TrustError
 
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("httpx").setLevel(logging.WARNING)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # every node takes two
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # two descriptors per node
     home.make_state()
     lock = take_lock(home, patience_s=LOCK_S)
     os.chdir(home.state)  # the folder where it was started may be unmounted
@@ -67,7 +67,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
         finally:
             os.umask(before)
         logging.getLogger("gridctl.control").info("controller %s serves %s", os.getpid(), home.socket)
-        gc.freeze()  # what was imported stays: no collection need look at it while a job stands
+        gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         watching = asyncio.create_task(_until_homeless(home, lock, stop))
         await controller.until(stop)
         watching.cancel()
@@ -81,7 +81,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
 
 
 async def _until_homeless(home: Home, lock: int, stop: asyncio.Event) -> None:
-    """Ends a controller whose home was deleted: nobody could reach it any more."""
+    """Stop the controller if its home is deleted, since no client could reach it any more."""
     while True:
         try:
             mine = os.path.samestat(os.fstat(lock), os.stat(home.lock))
@@ -95,7 +95,7 @@ async def _until_homeless(home: Home, lock: int, stop: asyncio.Event) -> None:
 
 
 async def _let_join(controller: "Controller", listen: str) -> Callable[[], Awaitable[None]]:
-    """Opens the endpoint where nodes enrol and renew. Returns what closes it."""
+    """Open the endpoint where nodes enrol and renew. Returns the function that closes it."""
     from gridctl.trust import Authority, serve_join
 
     host, _, port = listen.rpartition(":")

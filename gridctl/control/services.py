@@ -1,4 +1,4 @@
-"""What is to be done again and again, and does not end because it failed once."""
+"""Run the controller's periodic services; one that fails does not stop the others."""
 
 import asyncio
 import logging
@@ -10,18 +10,16 @@ log = logging.getLogger("gridctl.control")
 
 
 async def turn_for_ever(parts: Sequence[tuple[str, Callable[[], Awaitable[None]]]], pause_s: float) -> None:
-    """Every part in its turn, then a pause. A part that fails is logged once until it works again or fails
-    in another way; the others have their turn all the same.
-    """
-    said: dict[str, str] = {}
+    """Call each service in order, pause, and repeat. A failure is logged once until it changes or clears."""
+    last_errors: dict[str, str] = {}
     while True:
-        for name, part in parts:
-            before = said.pop(name, "")
+        for name, service in parts:
+            before = last_errors.pop(name, "")
             try:
-                await part()
+                await service()
             except Exception as error:
-                said[name] = repr(error)
-                if said[name] != before:
+                last_errors[name] = repr(error)
+                if last_errors[name] != before:
                     unexpected = not isinstance(error, GridctlError)
                     log.warning("%s failed and is tried again: %s", name, error, exc_info=unexpected)
         await asyncio.sleep(pause_s)

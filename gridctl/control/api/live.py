@@ -1,4 +1,4 @@
-"""What consoles are told, from the controller's parts: one picture a second, shared by all who look."""
+"""Build the live view of the fleet: one `Picture` per second, shared by all consoles."""
 
 import math
 import os
@@ -17,20 +17,20 @@ if TYPE_CHECKING:
     from gridctl.control.controller import Controller
 
 LIVE_S = 1.0
-#: A picture has so many new rows at most: beyond that, figures of a node that is as well as it was wait for
-#: their turn. It keeps the controller from the nodes for 20 us a row.
+#: Unchanged nodes whose rows are refreshed per picture; the rest wait for a later one. Each row blocks the
+#: event loop for 20 us.
 ROWS_MAX = 2500
-#: Risk rests on hours. What was found of a node changes it at once.
+#: Risk is based on hours of data, so it is refreshed slowly. A new finding refreshes it at once.
 RISK_S = 60.0
 RISKS_MAX = 250
-#: Making rows of jobs takes at most this share of the time: a look at all ranks of 10,000 nodes takes 0.2 s.
+#: Largest share of time spent on job rows: scanning all ranks of 10,000 nodes takes 0.2 s.
 JOBS_SHARE = 0.1
 #: Ended runs that a console still shows.
 RUNS_ENDED_MAX = 20
 
 
 class _Grounds(NamedTuple):
-    """What the row of a node must not be late with."""
+    """The fields of a node's row whose change refreshes the row at once."""
 
     state: str
     verdict: str
@@ -40,7 +40,7 @@ class _Grounds(NamedTuple):
 
 
 class Pictures:
-    """Nothing is worked out while nobody looks."""
+    """Builds pictures on demand, so it costs nothing while no console is connected."""
 
     def __init__(self, controller: "Controller") -> None:
         self._controller = controller
@@ -52,7 +52,7 @@ class Pictures:
         self._jobs_due_s = float("-inf")
 
     def now(self) -> Picture:
-        """The fleet as it is, or was less than a second ago."""
+        """Return a picture of the fleet that is less than a second old."""
         if time.monotonic() - self._made_s >= LIVE_S / 2:
             self._made = self._make()
             self._made_s = time.monotonic()
@@ -78,7 +78,7 @@ class Pictures:
         )
 
     def _rows(self, nodes: Sequence[Node], parked: Sequence[Spare], now_unix_s: float) -> dict[str, NodeRow]:
-        """New ones of nodes whose state, verdict or findings have changed, and of those whose turn it is."""
+        """Return the node rows. Rebuild those whose `_Grounds` changed, and a rotating share of the rest."""
         monitor, devices = self._controller.monitor, self._controller.fleet.devices
         waiting = {spare.node: spare.state for spare in parked if spare.state in WAITING}
         unclosed = {incident.node: incident.id for incident in self._controller.fleet.ledger.incidents.open()}
@@ -88,36 +88,36 @@ class Pictures:
             verdict, findings = monitor.verdict(name), monitor.findings(name)
             incident, spare = unclosed.get(name, ""), waiting.get(name, "")
             self._grounds[name] = _Grounds(state_of(node), verdict, findings, incident, spare)
-        changed = {name for name, its in self._grounds.items() if before.get(name) != its}
+        changed = {name for name, basis in self._grounds.items() if before.get(name) != basis}
         self._assess(changed)
         due = changed | _share(list(self._grounds), ROWS_MAX, self._turns)
         self._turns += 1
         return {
             node.name: node_row(
                 node,
-                verdict=its.verdict,
-                findings=its.findings,
+                verdict=basis.verdict,
+                findings=basis.findings,
                 samples=devices.of(node.name),
-                incident=its.incident,
-                spare=its.spare,
+                incident=basis.incident,
+                spare=basis.spare,
                 risk=self._risk.get(node.name),
                 now_unix_s=now_unix_s,
             )
             if node.name in due
             else self._made.nodes[node.name]
             for node in nodes
-            for its in (self._grounds[node.name],)
+            for basis in (self._grounds[node.name],)
         }
 
     def _assess(self, changed: Set[str]) -> None:
-        """Nodes of which nothing, or something else than before, is known; and others as their turn comes."""
+        """Refresh the risk of new and changed nodes, and of a rotating share of the rest."""
         names = list(self._grounds)
         if time.monotonic() - self._made_s > RISK_S:
             self._risk = {}
         self._risk = {name: self._risk[name] for name in names if name in self._risk and name not in changed}
         unknown = [name for name in names if name not in self._risk][:RISKS_MAX]
-        turns = _share(names, math.ceil(len(names) * LIVE_S / RISK_S), self._turns)
-        self._risk |= self._controller.assessor.glance({*unknown, *turns})
+        due = _share(names, math.ceil(len(names) * LIVE_S / RISK_S), self._turns)
+        self._risk |= self._controller.assessor.glance({*unknown, *due})
 
     def _jobs(self, nodes: Sequence[Node]) -> list[JobRow]:
         begun_s = time.monotonic()
@@ -142,6 +142,6 @@ class Pictures:
 
 
 def _share(names: Sequence[str], most: int, turn: int) -> set[str]:
-    """So many of the names, others with each turn, until all had theirs."""
+    """Return up to `most` names, rotating with `turn` so that all are covered in time."""
     first = turn * most % len(names) if len(names) > most else 0
     return {*names[first : first + most], *names[: max(0, first + most - len(names))]}

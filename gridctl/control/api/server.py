@@ -1,4 +1,4 @@
-"""The controller's socket: HTTP over a Unix socket, for the faces (docs/api.md)."""
+"""The controller's HTTP API, served to clients on a Unix socket (docs/api.md)."""
 
 import asyncio
 import logging
@@ -37,7 +37,7 @@ from gridctl.model.slurm import SlurmWish
 
 T = TypeVar("T")
 
-#: A reader of records hears something that often.
+#: The records stream sends a line at least this often.
 RECORDS_S = 1.0
 SLURM_S = 5.0
 
@@ -60,7 +60,7 @@ class Freeze(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Service:
-    """Answers from a controller. `stop` is set when somebody asks it to end."""
+    """The API's request handlers. Sets `stop` when a client asks the controller to exit."""
 
     def __init__(self, controller: Controller, stop: asyncio.Event) -> None:
         self._controller = controller
@@ -140,7 +140,7 @@ class Service:
         if view is None:
             raise Refused("bad-request", f"there is no view {request.match_info['what']!a}")
         if request.match_info["what"] == "places" and not controller.fleet.slurm.nodes:
-            with suppress(GridctlError, TimeoutError):  # a controller that has just begun
+            with suppress(GridctlError, TimeoutError):  # just started: Slurm was not queried yet
                 await asyncio.wait_for(controller.scheduler.look(), SLURM_S)
         return _json(view())
 
@@ -168,13 +168,13 @@ class Service:
             raise Refused("bad-request", "after must be a whole number") from None
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
         await response.prepare(request)
-        with suppress(ConnectionError):  # the reader has gone away
+        with suppress(ConnectionError):  # the client disconnected
             async for record in self._controller.fleet.ledger.events(after):
                 await response.write(msgspec.json.encode(record) + b"\n")
         return response
 
     async def _records(self, request: web.Request) -> web.StreamResponse:
-        """For a recording: its beginning, then records as they come, and an empty line a second."""
+        """Stream a recording: its `Beginning`, then records as they arrive, or an empty line each second."""
         controller = self._controller
         names = frozenset(request.query.getall("node", []))
         beginning, before = taps.beginning(controller.fleet.nodes, names, time.time())
@@ -183,21 +183,21 @@ class Service:
             await response.prepare(request)
             await response.write(msgspec.json.encode(beginning) + b"\n")
             while True:
-                found = await tap.batch(RECORDS_S)
-                await response.write(b"".join(msgspec.json.encode(r) + b"\n" for r in found) or b"\n")
+                records = await tap.batch(RECORDS_S)
+                await response.write(b"".join(msgspec.json.encode(r) + b"\n" for r in records) or b"\n")
         return response
 
     async def _live(self, request: web.Request) -> web.StreamResponse:
-        """For a console: a line a second. Who reads slower is told the difference when it reads again."""
+        """Stream one console update per second. A slow client gets the difference since its last line."""
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
-        told = None
+        sent = None
         await response.prepare(request)
         with suppress(ConnectionError):
             while True:
                 next_s = time.monotonic() + LIVE_S
                 now = self._pictures.now()
-                await response.write(msgspec.json.encode(line_between(told, now)) + b"\n")
-                told = now
+                await response.write(msgspec.json.encode(line_between(sent, now)) + b"\n")
+                sent = now
                 await asyncio.sleep(max(next_s - time.monotonic(), LIVE_S / 2))
         return response
 
@@ -205,7 +205,7 @@ class Service:
         return _json(await _to_the_end(collect(self._controller.fleet, await _body(request, Wanted))))
 
     async def _job(self, request: web.Request) -> web.StreamResponse:
-        """As its nodes say just now, for who changes something of it."""
+        """Return a job from a fresh poll, for clients that are about to change it."""
         name = request.match_info["id"]
         for job in jobs((await self._controller.fleet.survey(set())).values()):
             if job.name == name:
@@ -214,25 +214,25 @@ class Service:
 
     async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
-        wish = await _body(request, Wish)
+        body = await _body(request, Wish)
         return _json(
-            await _to_the_end(self._controller.checkpoint_manager.answer(request.match_info["verb"], wish))
+            await _to_the_end(self._controller.checkpoint_manager.answer(request.match_info["verb"], body))
         )
 
     async def _slurm(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
-        wish = await _body(request, SlurmWish)
-        return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], wish)))
+        body = await _body(request, SlurmWish)
+        return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], body)))
 
     async def _upkeep(self, request: web.Request) -> web.StreamResponse:
-        controller, wish = self._controller, await _body(request, UpkeepWish)
+        controller, body = self._controller, await _body(request, UpkeepWish)
         controller.fleet.refresh()
-        asked = (
+        service = (
             controller.maintenance_manager
             if request.match_info["what"] == "maintain"
             else controller.quarantine_manager
         )
-        return _json(await _to_the_end(asked.answer(request.match_info["verb"], wish)))
+        return _json(await _to_the_end(service.answer(request.match_info["verb"], body)))
 
     async def _latency(self, request: web.Request) -> web.StreamResponse:
         return _json(await placement.latencies(self._controller.fleet))
@@ -261,11 +261,11 @@ class Service:
         return _json(await _to_the_end(verbs[request.match_info["verb"]](request.match_info["id"], gate)))
 
     async def _act(self, request: web.Request) -> web.StreamResponse:
-        controller, about = self._controller, request.match_info
+        controller, route = self._controller, request.match_info
         if why := controller.fleet.read_only:
             raise Refused("read-only", f"this controller changes nothing: {why}")
         return _json(
-            actions.act(controller.fleet.ledger, about["id"], about["verb"], await _body(request, Act))
+            actions.act(controller.fleet.ledger, route["id"], route["verb"], await _body(request, Act))
         )
 
     async def _freeze(self, request: web.Request) -> web.StreamResponse:
@@ -295,7 +295,7 @@ class Service:
 
 
 def _limit(request: web.Request) -> int:
-    """How many of the newest are wanted; 0: all."""
+    """Return the `limit` parameter: how many of the newest items to return; 0 for all."""
     try:
         return max(0, int(request.query.get("limit", "0")))
     except ValueError:
@@ -303,7 +303,7 @@ def _limit(request: web.Request) -> int:
 
 
 async def _to_the_end(work: Awaitable[T]) -> T:
-    """What was begun is not given up because the asker went away."""
+    """Await `work`, shielded from cancellation when the client disconnects."""
     return await asyncio.shield(asyncio.ensure_future(work))
 
 
@@ -322,7 +322,7 @@ async def _refusals(request: web.Request, handler: Handler) -> web.StreamRespons
         code = "config" if isinstance(error, ConfigError) else "failed"
         return _json({"code": code, "text": str(error)}, 500)
     except ConnectionError:
-        raise  # the asker has gone away
+        raise  # the client disconnected
     except Exception as error:
         log.exception("%s %s failed", request.method, ascii(request.path))
         return _json({"code": "internal", "text": f"the controller failed: {error!r}"}, 500)
@@ -333,7 +333,7 @@ def _json(value: Any, status: int = 200) -> web.Response:
 
 
 def _any(name: str) -> str:
-    """The part of a route that may be any text, quoted: an unknown name is for the ledger to refuse."""
+    """Return a route segment that matches any quoted text, so that the lookup refuses unknown names."""
     return f"{{{name}:(?s:.+)}}"
 
 

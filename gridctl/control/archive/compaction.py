@@ -12,7 +12,7 @@ from gridctl.home import Home
 
 if __name__ == "__main__":
     logging.basicConfig(stream=sys.stderr, level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-    os.nice(19)  # everything else goes first
+    os.nice(19)  # lowest priority
     home = Home(Path(sys.argv[1]), Path(sys.argv[2]))
     try:
         kept = load_policy(home).history

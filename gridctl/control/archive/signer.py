@@ -1,4 +1,4 @@
-"""Signs the journal's chain soon after the start and every hour, where the audit key is in the keyring."""
+"""Sign the journal's hash chain soon after start and then hourly, if the audit key is in the keyring."""
 
 import logging
 import threading
@@ -16,26 +16,26 @@ from gridctl.trust.checkpoints import AuditKey, account, append
 EVERY_S = 3600.0
 #: Soon after the start, since a controller on a laptop may never be an hour old.
 FIRST_S = 120.0
-#: A keyring that asks somebody for a password may take as long as it likes; from then on that is said.
+#: A keyring that prompts for a password may block indefinitely. Log a warning after this long.
 PATIENCE_S = 10.0
 
 log = logging.getLogger("gridctl.control")
 
 
 class JournalSigner:
-    """One for each controller. Without the key nothing is signed; `gridctl audit checkpoint` makes it."""
+    """One per controller. Signs nothing without the key, which `gridctl audit checkpoint` creates."""
 
     def __init__(self, home: Home, ledger: JournalState, clock: Callable[[], float] = time.monotonic) -> None:
         self._home, self._ledger = home, ledger
         self._clock = clock
         self._due_s = clock() + FIRST_S
-        self._seq = 0  #: of the last checkpoint
+        self._seq = 0  #: seq of the last signature's record
         self._asked_s = 0.0
         self._asked: Future[AuditKey | None] | None = None
         self.problem = ""
 
     async def turn(self) -> None:
-        """Signs if it is time, and if anything was written since. Raises `Refused` for the journal."""
+        """Sign if a signature is due and the journal has grown. Raises `Refused` on a journal error."""
         if self._asked is None:
             if self._clock() < self._due_s or self._ledger.seq <= self._seq:
                 return
@@ -79,8 +79,7 @@ class JournalSigner:
 
 
 def _look_up(name: str) -> "Future[AuditKey | None]":
-    """Asks the keyring in a thread of its own: one that never answers keeps neither a worker of the loop
-    nor the end of the process."""
+    """Fetch the key in a daemon thread, so that a hung keyring blocks neither the executor nor exit."""
     answer: Future[AuditKey | None] = Future()
 
     def ask() -> None:

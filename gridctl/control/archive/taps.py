@@ -1,4 +1,4 @@
-"""Readers beside the watchdog: each gets what the nodes tell from now on, or is told of a gap."""
+"""Copy the nodes' records to readers other than the watchdog. A reader that falls behind gets a gap."""
 
 import asyncio
 import contextlib
@@ -13,17 +13,17 @@ from gridctl.errors import Refused
 from gridctl.model.findings import WatchedNode
 from gridctl.model.fleet import Node, jobs, several
 
-#: A reader that is further behind loses the newest; about 20 MB.
+#: Records buffered per reader (about 20 MB). Beyond this the newest are dropped.
 KEPT_MAX = 20_000
-#: What a gap says that is a reader's own doing, and not an agent's.
+#: Text of a gap caused by the reader, not by an agent.
 TOO_SLOW = "the reader was too slow"
 
 
 class Tap:
-    """One reader's records."""
+    """One reader's buffer of records."""
 
     def __init__(self, nodes: frozenset[str], before: Mapping[str, int]) -> None:
-        """`nodes`: of these, all if empty. `before`: node -> the last record that is too old."""
+        """`nodes` selects nodes (all if empty). `before` maps a node to the last seq to skip."""
         self._nodes, self._before = nodes, dict(before)
         self._kept: deque[StreamRecord] = deque()
         self._dropped: dict[str, StreamRecord] = {}
@@ -31,11 +31,11 @@ class Tap:
         self._news = asyncio.Event()
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes one record; never waits."""
+        """Buffer one record without blocking."""
         node = record.node
         if (self._nodes and node not in self._nodes) or record.seq <= self._before.get(node, 0):
             return
-        self._before.pop(node, None)  # from now on all is new, also where the node's spool begins anew
+        self._before.pop(node, None)  # accept everything from now on, even if the node's spool restarts
         if len(self._kept) >= KEPT_MAX:
             self._dropped[node] = record
             self._lost[node] = self._lost.get(node, 0) + 1
@@ -44,13 +44,13 @@ class Tap:
         self._news.set()
 
     async def batch(self, wait_s: float) -> list[StreamRecord]:
-        """What came since the last call; none if nothing comes for so long."""
+        """Return the records since the last call, waiting up to `wait_s` for the first."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._news.wait(), wait_s)
         self._news.clear()
-        found = [*self._kept, *self._gaps()]
+        records = [*self._kept, *self._gaps()]
         self._kept.clear()
-        return found
+        return records
 
     def _gaps(self) -> Iterator[StreamRecord]:
         for node, last in self._dropped.items():
@@ -72,41 +72,42 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
 def beginning(
     nodes: Mapping[str, Node], names: frozenset[str], now_unix_s: float
 ) -> tuple[Beginning, dict[str, int]]:
-    """What holds when a reader begins, and each node's newest record then. `names`: of these, all if empty.
+    """Return the initial state for a new reader, and each node's newest seq.
 
-    Raises `Refused` for a name that no node has.
+    `names` selects nodes (all if empty). Raises `Refused` for an unknown name.
     """
     if unknown := names - nodes.keys():
         raise Refused("unknown-node", f"the fleet has no node {several(unknown)}; `gridctl nodes` lists them")
-    kept = [nodes[name] for name in sorted(names or nodes)]
-    where = {node.name for node in kept}
+    selected = [nodes[name] for name in sorted(names or nodes)]
+    selected_names = {node.name for node in selected}
     ranks = {
-        job.name: {str(r.rank): r.node for r in job.ranks if r.node in where} for job in jobs(nodes.values())
+        job.name: {str(r.rank): r.node for r in job.ranks if r.node in selected_names}
+        for job in jobs(nodes.values())
     }
-    told = Beginning(
+    header = Beginning(
         start_unix_s=now_unix_s,
-        nodes=[watched(node) for node in kept],
+        nodes=[watched(node) for node in selected],
         jobs={job: held for job, held in ranks.items() if held},
     )
-    return told, {node.name: node.status.stream_seq for node in kept if node.status}
+    return header, {node.name: node.status.stream_seq for node in selected if node.status}
 
 
 class Taps:
-    """All readers. What they get goes on to `onward`, the watchdog, which may raise `Refused`."""
+    """Feeds records to all taps, then to `onward` (the watchdog), which may raise `Refused`."""
 
     def __init__(self, onward: Callable[[StreamRecord], None]) -> None:
         self._onward = onward
-        self.taps: set[Tap] = set()  #: who reads now
+        self.taps: set[Tap] = set()  #: the open taps
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes one record."""
+        """Pass one record on."""
         for tap in self.taps:
             tap.feed(record)
         self._onward(record)
 
     @contextlib.contextmanager
     def open(self, nodes: frozenset[str], before: Mapping[str, int]) -> Iterator[Tap]:
-        """A reader for as long as it lasts."""
+        """Open a tap for the duration of the `with` block."""
         tap = Tap(nodes, before)
         self.taps.add(tap)
         try:

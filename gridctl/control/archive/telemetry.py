@@ -1,7 +1,7 @@
-"""Keeps what the nodes tell for the history: spools it as it comes, and has it compacted every hour.
+"""Spool the nodes' telemetry for the history as it arrives, and compact it every hour.
 
-Neither may hold the loop up or take room from the journal: the disk is written in a thread, what it cannot
-take in time is lost and counted, and compaction is a process of its own that yields to everything else.
+Neither may block the event loop or take disk space from the journal. A thread writes the spool, records that
+it cannot write in time are dropped and counted, and compaction runs in a low-priority process.
 """
 
 import asyncio
@@ -20,14 +20,14 @@ COMPACT_S = 3600.0
 #: Soon after the start, since a controller on a laptop may never be an hour old.
 FIRST_S = 120.0
 BATCH_S = 1.0
-#: As many at once come after a restart: then nothing is waited for.
+#: A batch this large is a backlog, as after a restart: do not pause before the next.
 BUSY = 5000
 
 log = logging.getLogger("gridctl.control")
 
 
 class TelemetryArchiver:
-    """One for each controller. Never raises for a disk that is full."""
+    """One per controller. Never raises on a full disk."""
 
     def __init__(self, home: Home, taps: Taps, clock: Callable[[], float] = time.monotonic) -> None:
         self._home = home
@@ -35,16 +35,16 @@ class TelemetryArchiver:
         self._clock = clock
         self._spool = Spool(home.spool)
         self._tasks: list[asyncio.Task[None]] = []
-        self.child: asyncio.subprocess.Process | None = None  #: the compaction in hand
+        self.child: asyncio.subprocess.Process | None = None  #: the running compaction
         self._due_s = clock() + FIRST_S
         self._said = ""
 
     def start(self) -> None:
-        """Begins to spool."""
+        """Start spooling."""
         self._tasks.append(asyncio.create_task(self._keep()))
 
     async def turn(self) -> None:
-        """To be called now and then: starts a compaction that is due, and tells how the last one ended."""
+        """Start a compaction if one is due, and log a failure of the last one. Call periodically."""
         if self.child is not None:
             if self.child.returncode is None:
                 return
@@ -60,7 +60,7 @@ class TelemetryArchiver:
         )
 
     async def close(self) -> None:
-        """Writes what has come, and ends a compaction: the next one goes on where it was."""
+        """Flush the spool and terminate a running compaction; the next one resumes its work."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -80,11 +80,11 @@ class TelemetryArchiver:
                     if record.kind == "gap" and record.v.get("text") == TOO_SLOW:
                         self._spool.lose(record.v["records"], TOO_SLOW)
                 self._tell()
-                if len(records) < BUSY:  # many records cost one write
+                if len(records) < BUSY:  # batch many records into one write
                     await asyncio.sleep(BATCH_S)
 
     def _tell(self) -> None:
-        """Says once that telemetry is lost, and once that it is no longer."""
+        """Log once when telemetry starts being lost, and once when that ends."""
         why = self._spool.why
         if bool(why) != bool(self._said):
             if why:

@@ -1,1 +1,1 @@
-"""The controller's side of checkpoints: what there is (survey), trying one (trials), all else (curator)."""
+"""The controller's side of checkpoints: list, verify, restore and remove them."""

@@ -1,4 +1,4 @@
-"""Which checkpoints there are. The stores are asked every time; the journal has what was found of them."""
+"""List checkpoints. The stores are queried every time; the journal holds the verdicts on them."""
 
 import asyncio
 from typing import Any
@@ -11,17 +11,17 @@ from gridctl.model.checkpoints import Catalog, Checkpoint
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, AgentRefused
 
-#: So many nodes are asked for one object store before it counts as away.
+#: Nodes to try for one object store before it counts as unreachable.
 _GATEWAYS = 2
 
 
 async def catalog_of(fleet: FleetState, name: str) -> Catalog:
-    """Of the job that the name begins with; "": of all. What is whole for the first time is journaled."""
-    job, nodes, blind = name.partition("@")[0], list(fleet.nodes.values()), []
+    """Return the catalog of the job in `name` (all jobs for ""), and journal newly complete checkpoints."""
+    job, nodes, unread = name.partition("@")[0], list(fleet.nodes.values()), []
     buckets: dict[str, list[Node]] = {}
     for node in nodes:
         if not node.reachable:
-            blind.append(f"{node.name} does not answer")
+            unread.append(f"{node.name} does not answer")
         elif node.status and node.status.object_store:
             buckets.setdefault(node.status.object_store, []).append(node)
 
@@ -35,23 +35,27 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
                 found = Holdings(unread=[str(error)])
             if not found.unread:
                 break
-        blind.extend(f"{node.name}: {why}" for why in found.unread)
+        unread.extend(f"{node.name}: {why}" for why in found.unread)
         return Holdings(
             [c for c in found.copies if c.holder == node.name], [f"{node.name}: {f}" for f in found.flaws]
         )
 
-    told = await asyncio.gather(
+    holdings = await asyncio.gather(
         *(ask("node", [node]) for node in nodes if node.reachable),
         *(ask("object", among[:_GATEWAYS]) for among in buckets.values()),
     )
-    checkpoints = assemble((copy for its in told for copy in its.copies), fleet.ledger.marks)
-    for its in checkpoints:
-        if its.state == "written" and set(its.tiers) != {"memory"} and its.id not in fleet.ledger.marks.seen:
-            note(fleet, its, "written", t_unix_s=its.t_unix_s, parent=its.parent)
-    return Catalog(checkpoints, [flaw for its in told for flaw in its.flaws], sorted(blind))
+    checkpoints = assemble((copy for held in holdings for copy in held.copies), fleet.ledger.marks)
+    for checkpoint in checkpoints:
+        if (
+            checkpoint.state == "written"
+            and set(checkpoint.tiers) != {"memory"}
+            and checkpoint.id not in fleet.ledger.marks.seen
+        ):
+            note(fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent)
+    return Catalog(checkpoints, [flaw for held in holdings for flaw in held.flaws], sorted(unread))
 
 
 def note(fleet: FleetState, its: Checkpoint, state: str, **more: Any) -> None:
-    """Journals what has become of one. Raises `Refused`."""
+    """Journal a checkpoint's new state. Raises `Refused`."""
     about = {"job": its.job, "step": its.step, "path": its.id, "sha256": its.sha256, "state": state}
     fleet.ledger.append("checkpoint", {**about, "bytes": sum(its.bytes.values()), **more})

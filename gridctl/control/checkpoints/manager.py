@@ -1,4 +1,4 @@
-"""Answers what is asked about checkpoints; beside that it removes old ones and, where armed, restores."""
+"""Serve `gridctl checkpoint` requests, remove old checkpoints, and restore automatically if armed."""
 
 import asyncio
 import logging
@@ -24,7 +24,7 @@ from gridctl.runbook.engine.calls import to_node
 from gridctl.trust.escrow import Escrow
 
 VERBS = ("ls", "show", "diff", "verify", "restore", "pin", "unpin", "gc", "rotate", "retire")
-#: Between two surveys of a job lies at least this, and so many times what the last has taken.
+#: Pause between two listings of a job: at least `_REST_S`, and `_REST_FACTOR` times the last one's duration.
 _REST_S, _REST_FACTOR = 2.0, 10
 _DROP_S = 600.0
 
@@ -32,23 +32,23 @@ log = logging.getLogger("gridctl.control")
 
 
 class CheckpointManager:
-    """One for each controller. Raises `Refused`."""
+    """One per controller. Its methods raise `Refused`."""
 
     def __init__(self, fleet: FleetState) -> None:
         self._fleet = fleet
-        #: By job: none is removed while one is restored or pinned, and nobody restores beside another.
+        #: Per job: serializes removing, restoring and pinning.
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._tending: dict[str, asyncio.Task[None]] = {}
         self._tended: dict[str, set[tuple[str, int]]] = {}
 
     async def answer(self, verb: str, wish: Wish) -> Any:
-        """To one of `VERBS`."""
+        """Handle one of `VERBS`."""
         match verb:
             case "ls":
                 await self._fleet.survey(set())
                 found = await catalog_of(self._fleet, wish.name)
-                meant = [its for its in found.checkpoints if its.is_called(wish.name or its.job)]
-                return replace(found, checkpoints=[replace(its, copies=[]) for its in meant])
+                matching = [c for c in found.checkpoints if c.is_called(wish.name or c.job)]
+                return replace(found, checkpoints=[replace(c, copies=[]) for c in matching])
             case "show":
                 return await self._one(wish.name)
             case "diff":
@@ -65,17 +65,17 @@ class CheckpointManager:
             return await restore.restore(self._fleet, wish)
 
     async def turn(self) -> None:
-        """Looks after each job that has written a checkpoint since, or has begun to wait for one."""
-        news = defaultdict(set)
+        """Start a task for each job that has written a new checkpoint or begun to wait for one."""
+        progress = defaultdict(set)
         for node in self._fleet.nodes.values():
             for rank in node.status.ranks if node.status else []:
-                if (its := rank.protection).saving:
-                    news[rank.job].add((rank.session, its.saving.step + its.saving.missed))
-                elif its.resuming:
-                    news[rank.job].add((rank.session, -1))
-        for job, told in news.items():
-            if told != self._tended.get(job) and job not in self._tending and not self._fleet.read_only:
-                self._tended[job], self._tending[job] = told, asyncio.create_task(self._tend(job))
+                if (protection := rank.protection).saving:
+                    progress[rank.job].add((rank.session, protection.saving.step + protection.saving.missed))
+                elif protection.resuming:
+                    progress[rank.job].add((rank.session, -1))
+        for job, latest in progress.items():
+            if latest != self._tended.get(job) and job not in self._tending and not self._fleet.read_only:
+                self._tended[job], self._tending[job] = latest, asyncio.create_task(self._tend(job))
 
     async def close(self) -> None:
         for task in self._tending.values():
@@ -90,7 +90,7 @@ class CheckpointManager:
                 catalog = await catalog_of(fleet, name)
                 took_s = time.monotonic() - began_s
                 await self._restore_if_armed(name, catalog)
-                ours = [its for its in catalog.checkpoints if its.series in fleet.ledger.marks.rewinds]
+                ours = [c for c in catalog.checkpoints if c.series in fleet.ledger.marks.rewinds]
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
@@ -98,25 +98,25 @@ class CheckpointManager:
         del self._tending[name]
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:
-        """Once, and the newest alone: to give up more steps is a person's choice."""
+        """Restore once, and only the newest checkpoint: losing more steps is an operator's decision."""
         fleet, marks = self._fleet, self._fleet.ledger.marks
-        job = next((its for its in jobs(fleet.nodes.values()) if its.name == name), None)
+        job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
         if not (fleet.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.asked:
             return
-        whole = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
-        if whole and not objection(whole[0], name):
+        complete = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
+        if complete and not objection(complete[0], name):
             await restore.restore(
-                fleet, Wish(name=whole[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
+                fleet, Wish(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
             )
 
     async def _one(self, name: str) -> Checkpoint:
         found = named(await catalog_of(self._fleet, name), name)
-        return next((its for its in found if not objection(its, name)), found[0])
+        return next((c for c in found if not objection(c, name)), found[0])
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
         if old.shards[0].order.hash != new.shards[0].order.hash:
             raise Refused("not-possible", "their series have different hashes, so digests say nothing")
-        was, now = ({**its.shards[0].facts, "world_size": str(its.world_size)} for its in (old, new))
+        was, now = ({**c.shards[0].facts, "world_size": str(c.world_size)} for c in (old, new))
         changed = sorted({name for name, _ in was.items() ^ now.items()})
         facts = [
             Difference(n, "provenance", f"{was.get(n, '-'):.16} -> {now.get(n, '-'):.16}") for n in changed
@@ -136,17 +136,17 @@ class CheckpointManager:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
         gates.check_meant(name.partition("@")[0], gate)
-        said = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._fleet.ledger.append("audit", {**said, **more, "text": f"{text}: {gate.reason}"})
+        record = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
+        self._fleet.ledger.append("audit", {**record, **more, "text": f"{text}: {gate.reason}"})
 
     async def _pin(self, verb: str, wish: Wish) -> Checkpoint:
         self._fleet.may_act()
-        its = await self._one(wish.name)
-        self._check_ours(its)
-        if verb == "pin" and all(copy.tier == "memory" for copy in its.copies):
-            raise Refused("not-now", f"{its.id} is in memory alone, where newer ones push it out")
-        self._audit(f"checkpoint-{verb}", its.id, wish.gate, its.id)
-        return await self._one(its.id)
+        checkpoint = await self._one(wish.name)
+        self._check_ours(checkpoint)
+        if verb == "pin" and all(copy.tier == "memory" for copy in checkpoint.copies):
+            raise Refused("not-now", f"{checkpoint.id} is in memory alone, where newer ones push it out")
+        self._audit(f"checkpoint-{verb}", checkpoint.id, wish.gate, checkpoint.id)
+        return await self._one(checkpoint.id)
 
     def _check_ours(self, its: Checkpoint) -> None:
         if its.shards[0].order.escrow not in Escrow(self._fleet.home.trust, its.tenant).generations:
@@ -160,8 +160,8 @@ class CheckpointManager:
             )
         catalog = await catalog_of(self._fleet, wish.name)
         named(catalog, wish.name)
-        for its in catalog.checkpoints:
-            self._check_ours(its)
+        for checkpoint in catalog.checkpoints:
+            self._check_ours(checkpoint)
         found = removals(catalog, wish.keep)
         if wish.gate is not None:
             self._fleet.may_begin(wish.name)
@@ -174,22 +174,24 @@ class CheckpointManager:
             return
         fleet, job = self._fleet, catalog.checkpoints[0].job
         fleet.may_begin(job)
-        told: dict[str, dict[str, list[str]]] = defaultdict(dict)
-        for its in found:
-            for holder in its.holders:
-                told[holder].setdefault(its.tier, []).append(its.checkpoint)
+        drops: dict[str, dict[str, list[str]]] = defaultdict(dict)
+        for removal in found:
+            for holder in removal.holders:
+                drops[holder].setdefault(removal.tier, []).append(removal.checkpoint)
         calls = [
             to_node(fleet.nodes[name], "checkpoint.drop", job, {"job": job, "checkpoints": tiers}, _DROP_S)
-            for name, tiers in told.items()
+            for name, tiers in drops.items()
         ]
         await operate_all(fleet, calls, who)
-        gone = {(its.checkpoint, tier) for its in found for tier in (its.tier, "memory")}
-        for one in catalog.checkpoints:
-            if one.id in fleet.ledger.marks.seen and all((one.id, copy.tier) in gone for copy in one.copies):
-                note(fleet, one, "removed", who=who)
+        gone = {(removal.checkpoint, tier) for removal in found for tier in (removal.tier, "memory")}
+        for checkpoint in catalog.checkpoints:
+            if checkpoint.id in fleet.ledger.marks.seen and all(
+                (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
+            ):
+                note(fleet, checkpoint, "removed", who=who)
 
     async def _keys(self, verb: str, wish: Wish) -> list[str]:
-        """What is still under older keys of the tenant: jobs after `rotate`, checkpoints for `retire`."""
+        """Rotate or retire a tenant's keys; return the jobs (rotate) or checkpoints (retire) on old keys."""
         fleet, tenant = self._fleet, wish.name
         nodes, catalog = await fleet.survey(set()), await catalog_of(fleet, "")
         escrow = Escrow(fleet.home.trust, tenant)
@@ -213,8 +215,8 @@ class CheckpointManager:
             fleet.may_begin("fleet")
             self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
-            if verb == "retire":  # only now: until the file is written the keys open what they did
+            if verb == "retire":  # only now: the keys still work until the file is written
                 self._audit("key-retired", tenant, wish.gate, f"{len(old)} keys are destroyed", keys=old)
-        under = [its for its in catalog.checkpoints if any(shard.order.escrow in old for shard in its.shards)]
-        closed = [f"{its.id} ({its.kept or its.state})" for its in under]
+        under = [c for c in catalog.checkpoints if any(shard.order.escrow in old for shard in c.shards)]
+        closed = [f"{c.id} ({c.kept or c.state})" for c in under]
         return writing if verb == "rotate" else [*closed, *(f"perhaps more: {why}" for why in catalog.blind)]

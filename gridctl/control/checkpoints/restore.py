@@ -1,4 +1,4 @@
-"""A checkpoint is tried: in a sandbox, or by the ranks that are to go on from it. All raise `Refused`."""
+"""Verify a checkpoint in a sandbox, or restore it into a job's waiting ranks. Both raise `Refused`."""
 
 import asyncio
 import contextlib
@@ -28,44 +28,44 @@ from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import members_of, refuse_if_fatal, status_of
 from gridctl.trust.escrow import Escrow
 
-#: Reading one may take so long, and a second for each so many bytes; so long its keys hold.
+#: Read timeout: a base time plus one second per `_READ_BYTES`, capped. Released keys are valid as long.
 _READ_S, _READ_BYTES, _READ_S_MAX = 600.0, 20e6, 3600.0
 _PROBE_S = 600.0
 _TRIES_MAX = 8
 
 
 async def verify(fleet: FleetState, wish: Wish) -> list[Trial]:
-    """The one that is named, or a job's newest that is whole or has been."""
+    """Verify the named checkpoint, or the job's newest one that is or once was complete."""
     nodes = await fleet.survey({wish.other})
     catalog, marks = await catalog_of(fleet, wish.name), fleet.ledger.marks
     found = named(catalog, wish.name)
-    its = next(
+    checkpoint = next(
         (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
     )
-    if why := objection(its, wish.name, force=may_retry(its, marks)):
-        return [Trial(its.id, "failed", why, notes=catalog.blind)]
+    if why := objection(checkpoint, wish.name, force=may_retry(checkpoint, marks)):
+        return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
     if wish.gate is None:
         raise Refused("not-confirmed", "keys are released in somebody's name")
-    node = _sandbox(its, wish.other, nodes)
-    _check(fleet, [node], its.job)
-    if its.job in marks.reading:
-        raise Refused("busy", f"{marks.reading[its.job]} is being verified: wait for that")
-    marks.reading[its.job] = its.id
+    node = _sandbox(checkpoint, wish.other, nodes)
+    _check(fleet, [node], checkpoint.job)
+    if checkpoint.job in marks.reading:
+        raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified: wait for that")
+    marks.reading[checkpoint.job] = checkpoint.id
     try:
-        call = await _released(fleet, its, node, its.tenant, wish.gate, "verify")
+        call = await _released(fleet, checkpoint, node, checkpoint.tenant, wish.gate, "verify")
         vitals = msgspec.convert(await operate(fleet, call, wish.gate.who), list[Vitals])
     except Refused as error:
-        trial, vitals = _failed(its, error), []
+        trial, vitals = _failed(checkpoint, error), []
     else:
-        trial = _judged(fleet, its, vitals)
+        trial = _judged(fleet, checkpoint, vitals)
     finally:
-        del marks.reading[its.job]
-    _note(fleet, its, trial, vitals, [node.name])
+        del marks.reading[checkpoint.job]
+    _note(fleet, checkpoint, trial, vitals, [node.name])
     return [trial]
 
 
 def _sandbox(its: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
-    """An idle node. Beside a rank on a GPU it might take the memory that this needs next."""
+    """Choose an idle node: on a GPU shared with a rank, the sandbox could take memory that the rank needs."""
     if wanted:
         if wanted not in nodes:
             raise Refused("unknown-node", f"the fleet has no node {wanted!r}; `gridctl nodes` lists them")
@@ -81,18 +81,18 @@ def _sandbox(its: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
 
 
 async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
-    """All that were tried or passed over; the last is the one restored, if any is."""
+    """Restore a job and return the checkpoints tried or skipped. The restored one, if any, is last."""
     nodes = await fleet.survey(set())
     catalog = await catalog_of(fleet, wish.name)
     found = named(catalog, wish.name)
     if wish.force and "@" not in wish.name:
         raise Refused("bad-request", "--force is for one checkpoint: name it, as JOB@STEP")
     job = _waiting(wish.other or found[0].job, nodes)
-    objections = {its.id: objection(its, wish.name, force=wish.force) for its in found}
-    turns = [its for its in found if not objections[its.id]][:_TRIES_MAX]
-    _check_nothing_is_hidden(fleet, found, turns, catalog.blind)
+    objections = {c.id: objection(c, wish.name, force=wish.force) for c in found}
+    candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
+    _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
     if wish.gate is None:
-        roles = {its.id: "fallback" if at else "first" for at, its in enumerate(turns)}
+        roles = {c.id: "fallback" if at else "first" for at, c in enumerate(candidates)}
         return [
             Trial(c.id, roles.get(c.id, "passed over"), objections[c.id] or c.why, "", catalog.blind)
             for c in found
@@ -100,18 +100,20 @@ async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
     gates.check_meant(job.name, wish.gate)
     _check(fleet, [nodes[name] for name in {rank.node for rank in job.ranks}], job.name)
     epochs = [rank.epoch for node in nodes.values() for rank in ranks_of(node) if rank.job == job.name]
-    epochs += [its.epoch for its in catalog.checkpoints]
+    epochs += [c.epoch for c in catalog.checkpoints]
     epochs += [epoch + 1 for _, epoch, _ in fleet.ledger.marks.rewinds.get(found[0].series, [])]
-    schedule = schedule_of([its for its in catalog.checkpoints if its.series == found[0].series])
+    schedule = schedule_of([c for c in catalog.checkpoints if c.series == found[0].series])
     run, trials = _Restore(fleet, job, nodes, wish.gate, max(epochs) + 1, schedule), []
     await fleet.take_lease(run.name)
     try:
         run.audit("begun", wish.name)
-        for its in found:
-            if its not in turns:
-                trials.append(Trial(its.id, "passed over", objections[its.id] or "too many have failed"))
+        for checkpoint in found:
+            if checkpoint not in candidates:
+                trials.append(
+                    Trial(checkpoint.id, "passed over", objections[checkpoint.id] or "too many have failed")
+                )
                 continue
-            trials.append(await run.attempt(its, force=wish.force))
+            trials.append(await run.attempt(checkpoint, force=wish.force))
             if trials[-1].outcome == "restored":
                 return trials
         run.audit("failed", wish.name)
@@ -123,9 +125,9 @@ async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
 def _check_nothing_is_hidden(
     fleet: FleetState, found: list[Checkpoint], turns: list[Checkpoint], blind: list[str]
 ) -> None:
-    """Unreachable is not lost. The very last one may just have been cut off by the job's end."""
+    """Refuse to skip a checkpoint that may only be unreachable. The job's end may have cut off the newest."""
     newer = found[: found.index(turns[0])] if turns and blind else []
-    hidden = [its for its in newer if its.state == "incomplete" and not its.abandoned]
+    hidden = [c for c in newer if c.state == "incomplete" and not c.abandoned]
     if len(hidden) > 1 or (hidden and hidden[0].id in fleet.ledger.marks.seen):
         raise Refused(
             "node-unreachable",
@@ -135,7 +137,7 @@ def _check_nothing_is_hidden(
 
 
 def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
-    job = next((its for its in jobs(nodes.values()) if its.name == name), None)
+    job = next((j for j in jobs(nodes.values()) if j.name == name), None)
     ranks = [(rank, node) for node in nodes.values() for rank in at_work(node) if rank.job == name]
     for rank, node in ranks:
         if not rank.protection.resuming:
@@ -150,7 +152,7 @@ def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
 
 
 class _Restore:
-    """Nothing is lost before the commit: the ranks wait on, and can be given another one."""
+    """One restore. Nothing is lost before the commit: the ranks keep waiting and can load another one."""
 
     def __init__(
         self,
@@ -170,12 +172,12 @@ class _Restore:
     def audit(self, state: str, checkpoint: str, **more: Any) -> None:
         gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
         about = {"who": gate.who, "reason": gate.reason, "text": text, "session": self._members[0].session}
-        said = {"what": "checkpoint-restore", "state": state, "id": checkpoint, "run": self.name}
-        self._fleet.ledger.append("audit", {**said, **about, **more})
+        record = {"what": "checkpoint-restore", "state": state, "id": checkpoint, "run": self.name}
+        self._fleet.ledger.append("audit", {**record, **about, **more})
 
     async def attempt(self, its: Checkpoint, *, force: bool) -> Trial:
         trial, vitals = await self._try(its, force=force)
-        if its.job == self._job.name:  # what another job's script makes of it says nothing of it
+        if its.job == self._job.name:  # a result with another job's script is no verdict on the checkpoint
             _note(self._fleet, its, trial, vitals, self._names)
         if trial.outcome != "verified" and not (force and vitals):
             return trial
@@ -188,7 +190,7 @@ class _Restore:
             loaded = msgspec.convert(await self._all(loads), list[list[Vitals]])
         except Refused as error:
             return _failed(its, error), []
-        vitals = [one for node in loaded for one in node]
+        vitals = [v for node in loaded for v in node]
         if force or not _nonsense(self._fleet, its, vitals):
             probes = [
                 to_session(member, "job.probe", self._job.name, {}, _PROBE_S) for member in self._members
@@ -210,12 +212,12 @@ class _Restore:
             schedule=self._schedule,
             escrow=Escrow(self._fleet.home.trust, its.tenant).public(),
         )
-        told = checkpointing.orders(self._names, self._nodes, wanted)
-        with contextlib.suppress(Refused):  # a full disk fails its next checkpoints, which say so
-            await self._all(checkpointing.expectations(job, told, self._nodes, Schedule()))
+        orders = checkpointing.orders(self._names, self._nodes, wanted)
+        with contextlib.suppress(Refused):  # on a full disk the next checkpoints fail and report it
+            await self._all(checkpointing.expectations(job, orders, self._nodes, Schedule()))
         self.audit("committed", its.id, rewinds={wanted.series: wanted.rewinds})
         resumes = [
-            to_session(m, "job.resume", job, plain(Resume(its.id, self._epoch, told[m.node])), _read_s(its))
+            to_session(m, "job.resume", job, plain(Resume(its.id, self._epoch, orders[m.node])), _read_s(its))
             for m in self._members
         ]
         try:
@@ -241,19 +243,19 @@ def _read_s(its: Checkpoint) -> float:
 async def _released(
     fleet: FleetState, its: Checkpoint, node: Node, tenant: str, gate: Gate, use: str
 ) -> Call:
-    """The operation that reads it on that node. The audit has the keys' release before they leave."""
+    """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
     offer = await operate(fleet, to_node(node, "checkpoint.offer", its.job, {}), gate.who)
     terms = Terms(offer, node.name, tenant, its.id, time.time() + _read_s(its), status_of(node).attestation)
-    said = {"what": "key-release", "who": gate.who, "reason": gate.reason, "id": its.id, **plain(terms)}
+    record = {"what": "key-release", "who": gate.who, "reason": gate.reason, "id": its.id, **plain(terms)}
     try:
         wrapped = Escrow(fleet.home.trust, tenant).release(its.shards, terms)
     except Refused as error:
-        fleet.ledger.append("audit", {**said, "state": "refused", "text": error.text})
+        fleet.ledger.append("audit", {**record, "state": "refused", "text": error.text})
         raise
     text = f"keys of {its.id} (tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
     key_ids = [shard.key_id for shard in its.shards]
-    fleet.ledger.append("audit", {**said, "state": "released", "text": text, "key_ids": key_ids})
-    release = Release(terms, wrapped, its.sought({name: one.url for name, one in fleet.nodes.items()}))
+    fleet.ledger.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
+    release = Release(terms, wrapped, its.sought({name: n.url for name, n in fleet.nodes.items()}))
     return to_node(node, f"checkpoint.{use}", its.job, {"release": plain(release)}, _read_s(its))
 
 
@@ -275,14 +277,14 @@ def _nonsense(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> str:
 
 
 def _judged(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> Trial:
-    why, notes = _nonsense(fleet, its, vitals), sorted({text for one in vitals for text in one.notes})
-    loss, last = next((one.probe_loss for one in vitals if one.probe_loss), ""), its.shards[0].loss
+    why, notes = _nonsense(fleet, its, vitals), sorted({text for v in vitals for text in v.notes})
+    loss, last = next((v.probe_loss for v in vitals if v.probe_loss), ""), its.shards[0].loss
     if not (loss or why):
         notes.append("no loss was probed: the script tells none, or has no step left")
     elif loss and last and float(loss) > limits().resume["loss_ratio_max"] * float(last) > 0:
         notes.append(f"the probe's loss is {float(loss):.4g}; the step before had {float(last):.4g}")
-    if not why and not all(math.isfinite(float(one.probe_loss or 0)) for one in vitals):
-        # It may be the script's doing: the checkpoint is not condemned.
+    if not why and not all(math.isfinite(float(v.probe_loss or 0)) for v in vitals):
+        # The script may be at fault, so the checkpoint is not rejected.
         return Trial(its.id, "failed", "the loss of a step from there is no finite number", loss, notes)
     return Trial(its.id, "rejected" if why else "verified", why, loss, notes)
 

@@ -1,4 +1,4 @@
-"""A freeze on its way to the agents: from a controller, or from any process where no controller can run."""
+"""Relay a freeze to the agents, from the controller or, if none can run, from any process."""
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,9 +19,10 @@ from gridctl.trust import IdentityError
 
 
 async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str]) -> list[dict[str, str]]:
-    """[{"node", "answer"}]: "ok", or why this agent did not take it or not for good.
+    """Send the request to all agents and return one {"node", "answer"} each.
 
-    `refused` beside them: it takes nothing from this certificate, and to ask again would not change that.
+    The answer is "ok", or why the agent did not accept or persist it. A "refused" key is added if the agent
+    rejects this certificate, in which case retrying is useless.
     """
 
     async def one(name: str, url: str) -> dict[str, str]:
@@ -29,7 +30,7 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
             reply = await agents.freeze(url, request)
         except AgentError as error:
             answer = {"node": name, "answer": str(error)}
-            # Without a status it was said on this side: somebody else answers at that address.
+            # Without a status the refusal is our own: a different peer answers at that address.
             final = isinstance(error, AgentRefused) and error.code == "forbidden" and error.status
             return {**answer, "refused": "forbidden"} if final else answer
         return {"node": name, "answer": "ok" if reply.durable else reply.text}
@@ -38,7 +39,7 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
 
 
 def relayed(scope: str, answers: Sequence[Mapping[str, str]], unasked: Iterable[str] = ()) -> dict[str, Any]:
-    """The audit record of what came of it; `unasked` have missed it before and were not asked now."""
+    """Return the audit record of a relay. `unasked` nodes missed it earlier and were not retried now."""
     refused = sorted(a["node"] for a in answers if "refused" in a)
     missed = {a["node"] for a in answers if a["answer"] != "ok"} - {*refused}
     return {"what": "relayed", "scope": scope, "missed": sorted(missed | {*unasked}), "refused": refused}
@@ -47,13 +48,13 @@ def relayed(scope: str, answers: Sequence[Mapping[str, str]], unasked: Iterable[
 async def spread(
     agents: Agents, ledger: JournalState, request: FreezeRequest, urls: Mapping[str, str]
 ) -> list[dict[str, str]]:
-    """Journals a freeze or thaw and relays it. Raises `Refused`: to set going again needs the journal."""
+    """Journal a freeze or thaw and relay it. Raises `Refused` if a thaw cannot be journaled."""
     what = "freeze" if request.frozen else "thaw"
-    said = {"what": what, "scope": request.scope, "who": request.who, "reason": request.reason}
+    record = {"what": what, "scope": request.scope, "who": request.who, "reason": request.reason}
     if request.frozen:
-        ledger.insist(said)
+        ledger.insist(record)
     else:
-        ledger.append("audit", said)
+        ledger.append("audit", record)
     answers = await relay(agents, request, urls)
     if _is_news(ledger, outcome := relayed(request.scope, answers)):
         ledger.insist(outcome)
@@ -61,11 +62,11 @@ async def spread(
 
 
 async def relay_missed(agents: Agents, ledger: JournalState, nodes: Mapping[str, Node]) -> None:
-    """To those that answer again. Raises `Refused` for the journal."""
+    """Resend missed freezes and thaws to nodes that are reachable again. Journal errors raise `Refused`."""
     for scope, missed in list(ledger.missed.items()):
         back = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
-        if back and (said := ledger.freezes.get(scope)):
-            request = FreezeRequest(scope, said["what"] == "freeze", said["who"], said["reason"])
+        if back and (record := ledger.freezes.get(scope)):
+            request = FreezeRequest(scope, record["what"] == "freeze", record["who"], record["reason"])
             outcome = relayed(scope, await relay(agents, request, back), missed - set(back))
             if _is_news(ledger, outcome):
                 ledger.append("audit", outcome)
@@ -76,10 +77,13 @@ def _is_news(ledger: JournalState, outcome: dict[str, Any]) -> bool:
 
 
 def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
-    """Sends it to all agents from this process, with the home's certificate; answers as `relay`.
+    """Send a freeze to all agents from this process, with the home's certificate. Returns as `relay` does.
 
-    Writes nothing: it is in no journal, and an agent that misses it does not get it later. Raises
-    `ConfigError` where the home says neither who is asked nor by whom, `Refused` without the role for it.
+    Nothing is journaled, so an agent that misses the freeze does not get it later.
+
+    Raises:
+        ConfigError: the home has no usable fleet.toml or certificate.
+        Refused: the certificate's role may not freeze.
     """
 
     async def send() -> list[dict[str, str]]:
@@ -105,7 +109,7 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
 
 
 async def freeze(fleet: FleetState, scope: str, gate: Gate, *, frozen: bool) -> list[dict[str, str]]:
-    """Relays a freeze or thaw to all agents; those that miss it get it when they answer again."""
+    """Relay a freeze or thaw to all agents. Those that miss it get it when they are reachable again."""
     fleet.may_act()
     gates.check_meant(scope, gate)
     request = FreezeRequest(scope=scope, frozen=frozen, who=gate.who, reason=gate.reason)

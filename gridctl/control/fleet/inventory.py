@@ -1,4 +1,4 @@
-"""What every node is, journaled whenever something of it changes: history asks by rack, class and driver."""
+"""Journal each node's inventory when it changes, so that history can query by rack, class and driver."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -10,23 +10,22 @@ from gridctl.model.fleet import Node
 
 #: States of a rank whose job runs on the node.
 _ON = ("training", "standing")
-#: Each is a write that waits for the disk, and all else waits with it: a large fleet takes several turns.
+#: Each write blocks the event loop on the disk, so a large fleet is spread over several ticks.
 WRITTEN_A_TURN = 64
 
 
 def journal_facts(ledger: JournalState, devices: DeviceLog, nodes: Iterable[Node]) -> None:
-    """Writes down what is new of the nodes that answer, of so many at a time as `WRITTEN_A_TURN`.
+    """Journal the changed inventory of reachable nodes, at most `WRITTEN_A_TURN` per call.
 
+    Skips nodes whose agent still waits for sessions, since their jobs are not known yet.
     Raises `Refused` if the journal cannot be written.
-    A silent node stays what it was, and so does one whose agent still waits for sessions: what runs there is
-    not known yet.
     """
     written = 0
     for node in nodes:
         if written < WRITTEN_A_TURN and node.reachable and node.status and node.status.complete:
             before = ledger.facts.get(node.name, {})
-            told = {**before.get("devices", {}), **devices.identities(node.name)}
-            now = _facts(node, node.status, told)
+            identities = {**before.get("devices", {}), **devices.identities(node.name)}
+            now = _facts(node, node.status, identities)
             if now != before:
                 ledger.append("facts", now)
                 written += 1

@@ -1,4 +1,4 @@
-"""The lease with which one controller steers: asked of all agents only while something is to be done."""
+"""The lease that lets one controller act. It is requested from all agents, and only while there is work."""
 
 import asyncio
 import time
@@ -14,9 +14,9 @@ TRIES = 3
 
 
 class FleetLease:
-    """`take` and `drop` are counted by user; it is renewed while there is one, then given back.
+    """A lease shared by named users: renewed while it has one, released after the last `drop`.
 
-    `urls` tells the agents of the fleet, `on_lost` is called with a code and a text when it is gone.
+    `urls` returns the fleet's agents. `on_lost` is called with a code and a text when the lease is lost.
     """
 
     def __init__(
@@ -43,10 +43,11 @@ class FleetLease:
         return bool(self._users) and time.monotonic() < self._held_until_s
 
     async def take(self, user: str, highest_seen: int) -> None:
-        """Holds the lease for `user`. `highest_seen`: the highest fence that any agent has shown.
+        """Hold the lease for `user`. `highest_seen` is the highest fence that any agent has reported.
 
-        Raises `Refused`: fenced while another controller's lease lives, no-lease without a majority,
-        forbidden for a certificate without the role.
+        Raises:
+            Refused: `fenced` while another controller holds the lease, `no-lease` without a majority,
+                `forbidden` if the certificate lacks the role.
         """
         async with self._turn:
             if not self.held:
@@ -56,13 +57,13 @@ class FleetLease:
                 self._renewal = asyncio.create_task(self._renew())
 
     def check_granted(self, nodes: Iterable[str]) -> None:
-        """Raises `Refused` if one of these did not grant it: it would carry out nothing of what follows."""
+        """Raise `Refused` if one of `nodes` did not grant the lease, since it would reject all operations."""
         for node in sorted(nodes):
             if why := self._denied.get(node):
                 raise Refused("no-lease", f"{node} did not grant the lease: {why}")
 
     async def drop(self, user: str) -> None:
-        """Gives the lease back when nobody needs it any more."""
+        """Remove `user`, and release the lease if it was the last."""
         async with self._turn:
             self._users.discard(user)
             if self._users or self._renewal is None:
@@ -77,9 +78,9 @@ class FleetLease:
         replies: dict[str, LeaseReply | AgentError] = {}
         for _ in range(TRIES):
             self.fence += 1
-            asked_s = time.monotonic()
+            sent_s = time.monotonic()
             replies = await self._ask(TTL_S)
-            if self._count(replies, asked_s):
+            if self._count(replies, sent_s):
                 return
             seen = [reply.fence for reply in replies.values() if isinstance(reply, LeaseReply)]
             if max(seen, default=0) < self.fence:
@@ -89,7 +90,7 @@ class FleetLease:
         raise self._refusal(replies)
 
     def _count(self, replies: Mapping[str, LeaseReply | AgentError], asked_s: float) -> bool:
-        """Whether a majority of the whole fleet has granted it."""
+        """Record the replies and return whether a majority of the whole fleet granted the lease."""
         self.granted = sorted(
             node for node, reply in replies.items() if isinstance(reply, LeaseReply) and reply.granted
         )
@@ -120,7 +121,7 @@ class FleetLease:
     async def _renew(self) -> None:
         while True:
             await asyncio.sleep(TTL_S / 3)
-            asked_s = time.monotonic()
+            sent_s = time.monotonic()
             replies = await self._ask(TTL_S)
             newer = [r for r in replies.values() if isinstance(r, LeaseReply) and r.fence > self.fence]
             if newer:
@@ -128,7 +129,7 @@ class FleetLease:
                     "fenced", f"{newer[0].holder or 'another controller'} acts with fence {newer[0].fence}"
                 )
                 return
-            if not self._count(replies, asked_s) and time.monotonic() > self._held_until_s:
+            if not self._count(replies, sent_s) and time.monotonic() > self._held_until_s:
                 self._lose("no-lease", "no majority of the fleet's agents renewed the lease in time")
                 return
 
@@ -153,7 +154,7 @@ class FleetLease:
 
 
 def _why(reply: LeaseReply | AgentError) -> str:
-    """Why an agent did not grant the lease."""
+    """Return why an agent did not grant the lease."""
     if isinstance(reply, AgentError):
         return str(reply)
     if reply.holder:

@@ -1,6 +1,6 @@
-"""Other nodes look after one that has fallen silent: that this controller does not hear it proves nothing.
+"""Have other nodes probe a silent node: the controller's own failure to reach it proves nothing.
 
-What they find comes back in their own streams, as `probe` records. A fleet that is well probes nothing.
+Results arrive in the probing nodes' streams as `probe` records. A healthy fleet sends no probes.
 """
 
 import asyncio
@@ -10,18 +10,18 @@ from collections.abc import Callable, Mapping, Sequence
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents
 
-#: Agents beat every second.
+#: Agents send a heartbeat every second.
 QUIET_S = 4.0
-#: By then it was decided on, or a person was told: nobody probes a dead machine for days.
+#: By then a decision was made or an operator notified; a dead machine is not probed for days.
 GIVE_UP_S = 900.0
 #: One more than detection needs.
 WITNESSES = 3
-#: The last to have fallen silent. More than these at once are an outage, in which nobody is given up.
+#: Probe only the most recently silent nodes. More at once is an outage, in which no node is declared dead.
 PROBED_MAX = 32
 
 
 def witnesses_of(silent: Node, heard: Sequence[Node]) -> list[Node]:
-    """Its next neighbours by name: one of its own rack, which no uplink cuts off from it, then of others."""
+    """Return the next nodes by name: one in the same rack (no uplink in between), then from other racks."""
     ring = sorted(heard, key=lambda node: (node.name < silent.name, node.name))
     near = [node for node in ring if node.rack == silent.rack]
     far = [node for node in ring if node.rack != silent.rack]
@@ -29,20 +29,20 @@ def witnesses_of(silent: Node, heard: Sequence[Node]) -> list[Node]:
 
 
 class PeerProbes:
-    """`unheard_s`: for how long nothing was heard of a node; infinite for one that never spoke."""
+    """`unheard_s` returns the seconds since a node's last record; infinity if it never sent one."""
 
     def __init__(self, agents: Agents, unheard_s: Callable[[str], float]) -> None:
         self._agents, self._unheard_s = agents, unheard_s
         self._asked: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     def turn(self, nodes: Mapping[str, Node]) -> None:
-        """Asks for one more probe of every silent node, and waits for none."""
+        """Request another probe of every silent node, without waiting for results."""
         self._asked = {pair: task for pair, task in self._asked.items() if not task.done()}
         unheard_s = {name: self._unheard_s(name) for name in nodes}
-        heard = [node for name, node in nodes.items() if node.reachable and unheard_s[name] < QUIET_S]
+        responsive = [node for name, node in nodes.items() if node.reachable and unheard_s[name] < QUIET_S]
         silent = [name for name in nodes if QUIET_S <= unheard_s[name] < GIVE_UP_S]
         for name in sorted(silent, key=unheard_s.__getitem__)[:PROBED_MAX]:
-            for witness in witnesses_of(nodes[name], heard):
+            for witness in witnesses_of(nodes[name], responsive):
                 if (witness.name, name) not in self._asked:
                     self._asked[witness.name, name] = asyncio.create_task(self._ask(witness, nodes[name]))
 
@@ -52,5 +52,5 @@ class PeerProbes:
         await asyncio.gather(*self._asked.values(), return_exceptions=True)
 
     async def _ask(self, witness: Node, silent: Node) -> None:
-        with contextlib.suppress(AgentError):  # then it is no witness, neither for nor against
+        with contextlib.suppress(AgentError):  # an unreachable witness counts neither way
             await self._agents.probe(witness.url, silent.name, silent.url)

@@ -1,4 +1,4 @@
-"""A rank says that it stands: its job is looked at now, and not at the next poll."""
+"""Poll a job's nodes at once when a rank reports that it is blocked, instead of at the next regular poll."""
 
 import asyncio
 import contextlib
@@ -10,25 +10,25 @@ from gridctl.control.fleet.poller import POLL_S, Poll
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, jobs
 
-#: The others come to stand within a forward or backward pass; each says so, unless it has died as well.
+#: The other ranks block within a forward or backward pass. Each reports it, unless it has died too.
 _AGAIN_S = 0.1
 
 
 class PollTimer:
-    """`changed` is called once the job stands as a whole."""
+    """Calls `changed` once the whole job is stalled."""
 
     def __init__(self, poll: Poll, changed: Callable[[], None]) -> None:
         self._poll, self._changed = poll, changed
         self._looking: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes any record."""
+        """Start or wake a poll if the record reports a blocked rank; ignore other records."""
         if record.kind != "session" or record.v.get("state") != "standing":
             return
         job = str(record.v.get("job"))
         if job not in self._looking:
-            news = asyncio.Event()
-            self._looking[job] = (asyncio.create_task(self._look(job, news)), news)
+            reported = asyncio.Event()
+            self._looking[job] = (asyncio.create_task(self._look(job, reported)), reported)
         self._looking[job][1].set()
 
     async def close(self) -> None:
@@ -45,8 +45,8 @@ class PollTimer:
                     await asyncio.wait_for(news.wait(), _AGAIN_S)
                 news.clear()
                 await self._poll.look(names)
-            if any((its.name, its.state) == (job, "standing") for its in jobs(self._poll.nodes.values())):
-                with contextlib.suppress(Refused):  # the journal: the next turn says so
+            if any((j.name, j.state) == (job, "standing") for j in jobs(self._poll.nodes.values())):
+                with contextlib.suppress(Refused):  # a journal error; the next tick reports it
                     self._changed()
         finally:
             del self._looking[job]

@@ -1,4 +1,4 @@
-"""What every node last said: those that answer are asked every two seconds, silent ones ever more rarely."""
+"""Poll the status of every node: every two seconds if it answers, with exponential backoff if not."""
 
 import asyncio
 import logging
@@ -14,26 +14,27 @@ from gridctl.ports.agents import AgentError, Agents
 
 POLL_S = 2.0
 PAUSE_S_MAX = 30.0
-#: So much of a pause is left to chance: nodes that fell silent together are not asked together for ever.
+#: Jitter, as a share of the pause, so that nodes that fell silent together are not always polled together.
 SPREAD = 0.25
-#: Each holds a socket until its time is over. Those that answer hold theirs for milliseconds: no bound.
+#: Concurrent polls of silent nodes, which hold a socket until the timeout. Others take milliseconds: no cap.
 SILENT_ASKED_MAX = 256
-#: A start waits for the first answers until for so long no node has answered.
+#: At start, stop waiting for first answers once none has arrived for this long.
 FIRST_S = 2.0
 
 log = logging.getLogger("gridctl.control")
 
 
 def pause_s(silences: int, chance: float) -> float:
-    """How long a node is left alone that gave no answer so many times in a row (0, 1, 2 ...): 2, 2, 4, 8,
-    16, then 30 s. `chance` in [0, 1) takes up to a quarter of it away.
+    """Return the pause after 0, 1, 2 ... consecutive failed polls: 2, 2, 4, 8, 16, then 30 s.
+
+    `chance` in [0, 1) shortens it by up to a quarter.
     """
-    whole = POLL_S * 2.0 ** min(max(silences - 1, 0), 8)
-    return min(whole, PAUSE_S_MAX) * (1 - SPREAD * chance)
+    backoff_s = POLL_S * 2.0 ** min(max(silences - 1, 0), 8)
+    return min(backoff_s, PAUSE_S_MAX) * (1 - SPREAD * chance)
 
 
 class Poll:
-    """Every node has a task that asks it: a silent one costs a socket now and then, and nobody's time."""
+    """Polls each node in its own task, so that a silent node delays no other."""
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
@@ -41,11 +42,11 @@ class Poll:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._room = asyncio.Semaphore(SILENT_ASKED_MAX)
         self._unasked: set[str] = set()
-        self._news = asyncio.Event()  #: one more node has answered, or all were asked
-        self.nodes: dict[str, Node] = {}  #: every node of the fleet, also one that was not asked yet
+        self._news = asyncio.Event()  #: set when another node has answered, or all were polled
+        self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
 
     def keep(self, members: Iterable[FleetNode]) -> None:
-        """Asks these nodes from now on and no others; new ones, and those with another address, at once."""
+        """Poll exactly these nodes from now on. New nodes and changed addresses are polled at once."""
         before, self._members = self._members, {member.name: member for member in members}
         for name in before.keys() - self._members.keys():
             self._tasks.pop(name).cancel()
@@ -57,7 +58,7 @@ class Poll:
                 self._begin(member)
 
     async def first(self) -> None:
-        """Returns once every node was asked, or none has answered for `FIRST_S`."""
+        """Wait until every node was polled, or none has answered for `FIRST_S`."""
         while self._unasked:
             self._news.clear()
             try:
@@ -66,17 +67,17 @@ class Poll:
                 return
 
     async def look(self, names: set[str]) -> Mapping[str, Node]:
-        """These nodes as they are now: asked at once, however silent they were."""
+        """Poll these nodes now, ignoring their backoff, and return them."""
         before = dict(self.nodes)
         wanted = [member for name, member in self._members.items() if name in names]
         found = await asyncio.gather(*(self._ask(member) for member in wanted))
         for member, node in zip(wanted, found, strict=True):
             if node.reachable and not before[node.name].reachable and node.name in self._members:
-                self._begin(member)  # its pause is over
+                self._begin(member)  # reset its backoff
         return {node.name: node for node in found}
 
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
-        """All nodes. Those that ever answered and `names` are asked now; the others are as they were."""
+        """Poll `names` and every node that has ever answered, then return all nodes."""
         await self.look(names | {name for name, node in self.nodes.items() if node.status})
         return dict(self.nodes)
 
@@ -102,14 +103,14 @@ class Poll:
             await asyncio.sleep(pause_s(silences, random.random()))
 
     async def _ask(self, member: FleetNode) -> Node:
-        """Never raises: a node that cannot be asked is unknown, and says why."""
+        """Poll one node. Never raises: on failure the node is unreachable and carries the error."""
         try:
             node = await self._status(member)
         except AgentError as error:
             node = self._silent(member, str(error))
         except Exception as error:
             known, node = self.nodes.get(member.name), self._silent(member, f"it cannot be asked: {error!r}")
-            if known and known.error != node.error:  # else the log has it
+            if known and known.error != node.error:  # otherwise already logged
                 log.exception("%s at %s cannot be asked", member.name, member.url)
         if node.reachable and (before := self.nodes.get(member.name)):
             node = msgspec.structs.replace(node, missed=missed(before, node, self.nodes.values()))
@@ -123,10 +124,10 @@ class Poll:
 
     async def _status(self, member: FleetNode) -> Node:
         name, url = member.name, member.url
-        asked_unix_s = time.time()
+        sent_unix_s = time.time()
         status = await self._agents.status(url)
         seen_unix_s = time.time()
-        # What the agent says of its rack counts before what the operator wrote at its enrolment.
+        # The rack that the agent reports overrides the one that the operator gave at enrolment.
         status = msgspec.structs.replace(status, rack=status.rack or member.rack)
         if status.node != name:
             error = f"{url} is the agent of {status.node}, not of {name}: correct fleet.toml"
@@ -137,12 +138,12 @@ class Poll:
             rack=status.rack,
             reachable=True,
             seen_unix_s=seen_unix_s,
-            skew_s=status.now_unix_s - (asked_unix_s + seen_unix_s) / 2,
+            skew_s=status.now_unix_s - (sent_unix_s + seen_unix_s) / 2,
             status=status,
         )
 
     def _silent(self, member: FleetNode, error: str) -> Node:
-        """What was known of a node is kept when it falls silent."""
+        """Mark a node unreachable, keeping its last known status."""
         known = self.nodes.get(member.name) or Node(name=member.name, url=member.url)
         return msgspec.structs.replace(
             known, reachable=False, url=member.url, rack=known.rack or member.rack, error=error

@@ -1,6 +1,6 @@
-"""Nodes that would have to meet when a standby takes over are connected before anybody has died.
+"""Connect in advance the nodes that would exchange state when a hot standby takes over.
 
-This saves time and nothing else: an agent that was not introduced connects when it has to.
+This only saves time: an agent that was not introduced to a peer connects on demand.
 """
 
 import asyncio
@@ -13,20 +13,20 @@ from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents
 from gridctl.runbook.standby import callees
 
-#: An introduction may be lost once.
+#: Frequent enough to survive one lost introduction.
 AGAIN_S = INTRODUCED_S / 3
 
 
 class Preconnector:
-    """A fleet without standbys is told nothing."""
+    """Sends agents the peers to connect to. Sends nothing in a fleet without standbys."""
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
-        self._told: dict[str, tuple[dict[str, str], float]] = {}  #: node -> of whom, and when
+        self._told: dict[str, tuple[dict[str, str], float]] = {}  #: node -> peers sent, and when
         self._asking: set[asyncio.Task[None]] = set()
 
     def turn(self, nodes: Mapping[str, Node]) -> None:
-        """Tells those that have other callees than before, or were told long ago. Waits for none."""
+        """Send each node its peers if they changed or were last sent `AGAIN_S` ago. Does not wait."""
         now_s, before, self._told = time.monotonic(), self._told, {}
         for name, others in callees(nodes).items():
             urls = {other: nodes[other].url for other in others if nodes[other].reachable}

@@ -58,7 +58,7 @@ class FleetState:
         self.slurm = Seen()  #: what Slurm reported last
         self._on_policy = on_policy
         self._files = _stamps(home)
-        self._misread = ""  #: what is wrong with the files since they were read
+        self._misread = ""  #: the error from the last reload of the files, if any
 
     @property
     def urls(self) -> dict[str, str]:
@@ -66,7 +66,7 @@ class FleetState:
 
     @property
     def read_only(self) -> str:
-        """Why this controller changes nothing; empty where it acts."""
+        """Why this controller is read-only; empty if it may act."""
         return "it is read-only" if self._read_only else self.tls_identity.may_only_look
 
     @property
@@ -75,34 +75,34 @@ class FleetState:
         return self.poll.nodes
 
     async def look(self, names: set[str]) -> Mapping[str, Node]:
-        """Asks these nodes and returns them as they are now."""
+        """Poll these nodes now and return them."""
         return await self.poll.look(names)
 
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
-        """All nodes; those that ever answered and `names` were asked just now."""
+        """Poll `names` and every node that has ever answered, then return all nodes."""
         return await self.poll.survey(names)
 
     def refresh(self) -> None:
-        """Takes up at once what changed in the home's files, e.g. a node that was enrolled a moment ago.
+        """Apply changes in the home's files now, e.g. a node that was just enrolled.
 
-        Waits for nobody: such a node is asked, and known to be not asked yet until then.
+        Does not wait: a new node shows as not yet polled until its first poll returns.
         """
         self._reread_files()
         self.poll.keep(self.config.node)
 
     def may_act(self) -> None:
-        """Raises `Refused` where this controller changes nothing."""
+        """Raise `Refused` if this controller is read-only."""
         if why := self.read_only:
             raise Refused("read-only", f"this controller changes nothing: {why}")
 
     def may_begin(self, job: str) -> None:
-        """Raises `Refused` where nothing is done to this job, or `ConfigError`."""
+        """Raise `Refused` or `ConfigError` if no action may start on this job."""
         self.may_act()
         self.refuse_unsound()
         self.refuse_frozen(job)
 
     def refuse_unsound(self) -> None:
-        """Nothing begins on files that cannot be read or on a journal that somebody changed."""
+        """Raise if the config files cannot be read or the journal was altered."""
         if self._misread:
             raise ConfigError(f"{self._misread}: nothing is planned or begun until that is corrected")
         if self.ledger.damage:
@@ -118,18 +118,17 @@ class FleetState:
                 )
 
     async def take_lease(self, user: str) -> None:
-        """Steers for `user` until `lease.drop`. Raises `Refused`."""
+        """Hold the lease for `user` until `lease.drop`. Raises `Refused`."""
         highest = max((node.status.fence for node in self.nodes.values() if node.status), default=0)
         await self.lease.take(user, highest)
 
     def _check_peer(self, url: str, tls: Any) -> None:
-        """Raises `AgentRefused` unless the node that fleet.toml has at `url` is at the other end."""
-        name = next((name for name, its in self.urls.items() if its == url), "")
+        """Raise `AgentRefused` unless the peer is the node that fleet.toml lists at `url`."""
+        name = next((name for name, node_url in self.urls.items() if node_url == url), "")
         self.tls_identity.check(tls, name)
 
     def _reread_files(self) -> None:
-        """Nodes that were enrolled since, another policy, a renewed certificate; unreadable ones again and
-        again."""
+        """Reload fleet.toml, the policy and the certificate if one changed. Retry while any is unreadable."""
         stamps = _stamps(self.home)
         if stamps == self._files:
             return
@@ -140,7 +139,7 @@ class FleetState:
             self.tls_identity.reload()
         except ConfigError as error:
             self._misread = str(error)
-        except (OSError, IdentityError) as error:  # half of a new pair, perhaps
+        except (OSError, IdentityError) as error:  # perhaps only half of a new pair is written yet
             self._misread = f"{self.home.trust / 'operator.crt'} and its key: {error}"
         self._files = [] if self._misread else stamps
         if self._misread not in ("", before):
@@ -148,7 +147,7 @@ class FleetState:
 
 
 def _holder(home: Home) -> str:
-    """The name under which this home's controllers hold leases: the next one takes over from a killed one."""
+    """Return the home's lease holder name. It persists, so a new controller takes over from a killed one."""
     try:
         if name := home.holder_file.read_text(encoding="utf-8").strip():
             return name

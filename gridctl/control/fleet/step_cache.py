@@ -1,4 +1,4 @@
-"""The newest training steps of every rank, as the stream tells them."""
+"""Cache the newest training steps of every rank, from the nodes' streams."""
 
 import asyncio
 from collections import deque
@@ -7,19 +7,19 @@ from collections.abc import Iterable
 from gridagent.wire import StepEntry, StreamRecord
 
 KEPT = 512
-#: So many steps may a rank have told less than another.
+#: Steps by which a rank's reports may lag another's without the rank counting as behind.
 BEHIND = 16
 
 
 class StepLog:
-    """Fed by the followers, read by the watch of a run."""
+    """Fed from the node streams, read by the watch phase of a run."""
 
     def __init__(self) -> None:
         self._steps: dict[tuple[str, int], deque[tuple[int, StepEntry]]] = {}
         self._news = asyncio.Event()
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes a `progress` record; any other is passed over."""
+        """Store a `progress` record; ignore other kinds."""
         v = record.v
         if record.kind != "progress" or "step" not in v:
             return
@@ -32,28 +32,28 @@ class StepLog:
         self._news = asyncio.Event()
 
     async def changed(self) -> None:
-        """Returns after the next step of any rank."""
+        """Wait for the next step of any rank."""
         await self._news.wait()
 
     def before(self, job: str, ranks: Iterable[int], epoch: int, count: int) -> dict[int, list[StepEntry]]:
-        """The last `count` steps of each rank before `epoch`."""
+        """Return the last `count` steps of each rank before generation `epoch`."""
         return {rank: self._of(job, rank, epoch, new=False)[-count:] for rank in ranks}
 
     def after(self, job: str, ranks: Iterable[int], epoch: int) -> dict[int, list[StepEntry]]:
-        """The steps of each rank from `epoch` on."""
+        """Return the steps of each rank from generation `epoch` on."""
         return {rank: self._of(job, rank, epoch, new=True) for rank in ranks}
 
     def newest(self, job: str) -> list[StepEntry]:
-        """What is kept of its lowest rank that is not behind, the oldest first; of an unknown job nothing.
+        """Return the steps of the job's lowest rank that is not behind, oldest first; [] for an unknown job.
 
-        Ranks tell their steps in batches: one that is a little behind has told less, and does not train less.
+        Ranks report steps in batches, so a small lag does not mean that a rank trains more slowly.
         """
-        told = sorted(
-            (rank, [entry for _, entry in kept]) for (its, rank), kept in self._steps.items() if its == job
+        by_rank = sorted(
+            (rank, [entry for _, entry in kept]) for (name, rank), kept in self._steps.items() if name == job
         )
-        furthest = max((entries[-1].step for _, entries in told), default=0)
-        return next((entries for _, entries in told if entries[-1].step >= furthest - BEHIND), [])
+        furthest = max((entries[-1].step for _, entries in by_rank), default=0)
+        return next((entries for _, entries in by_rank if entries[-1].step >= furthest - BEHIND), [])
 
     def _of(self, job: str, rank: int, epoch: int, *, new: bool) -> list[StepEntry]:
         kept = self._steps.get((job, rank), ())
-        return [entry for its_epoch, entry in kept if (its_epoch >= epoch) == new]
+        return [entry for generation, entry in kept if (generation >= epoch) == new]

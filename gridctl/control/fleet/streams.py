@@ -1,4 +1,4 @@
-"""The streams of the nodes that answer, each read for as long as its connection lasts."""
+"""Read the record stream of every reachable node."""
 
 import asyncio
 import contextlib
@@ -12,27 +12,27 @@ from gridctl.errors import Refused
 from gridctl.model.fleet import Node
 from gridctl.ports.agents import AgentError, Agents
 
-#: After a restart so many records of each node are read again: detection gets its memory back, and what
-#: was journaled before is not journaled again.
+#: Records per node to read again after a restart, to rebuild detection's state. What is already in the
+#: journal is not journaled twice.
 REREAD_RECORDS = 20_000
 
-#: A node that tells much at once, on a disk that is slow to take findings, keeps nobody else waiting longer.
+#: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
 TURN_S = 0.05
 
 log = logging.getLogger("gridctl.control")
 
 
 class NodeStreams:
-    """`feed` takes every record once; it may raise `Refused` where the journal cannot be written."""
+    """Passes every record to `feed` once. `feed` may raise `Refused` if the journal cannot be written."""
 
     def __init__(self, agents: Agents, feed: Callable[[StreamRecord], None]) -> None:
         self._agents = agents
         self._feed = feed
-        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: (node, where it is read)
-        self.seqs: dict[str, int] = {}  #: node -> seq of the last record of its stream that was taken
+        self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
+        self.seqs: dict[str, int] = {}  #: node -> seq of the last record received
 
     def keep(self, nodes: Mapping[str, Node]) -> None:
-        """To be called now and then: goes on where a stream ended. A silent node is left to the poll."""
+        """Resume the streams that ended, except those of unreachable nodes. Call periodically."""
         wanted = {(node.name, node.url): node for node in nodes.values()}
         for key in self._tasks.keys() - wanted.keys():
             self._tasks.pop(key).cancel()
@@ -50,14 +50,14 @@ class NodeStreams:
 
     async def _follow(self, name: str, url: str, after: int) -> None:
         loop = asyncio.get_running_loop()
-        turn_s = loop.time()
+        yielded_s = loop.time()
         with contextlib.suppress(AgentError):
             async for record in self._agents.stream(url, after):
-                if loop.time() - turn_s > TURN_S:
+                if loop.time() - yielded_s > TURN_S:
                     await asyncio.sleep(0)
-                    turn_s = loop.time()
+                    yielded_s = loop.time()
                 try:
-                    # The connection says who speaks, not the record.
+                    # Trust the connection for the node's name, not the record.
                     self._feed(msgspec.structs.replace(record, node=name))
                 except Refused as error:
                     log.warning("what %s tells is not written down: %s", name, error)

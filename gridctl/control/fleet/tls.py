@@ -1,4 +1,4 @@
-"""What the controller owes the fleet's trust: peers checked, lists passed on, its own certificate renewed."""
+"""The controller's TLS duties: verify peers, distribute the revocation list, renew its own certificate."""
 
 import asyncio
 import hashlib
@@ -34,13 +34,13 @@ class TlsIdentity:
     def __init__(self, trust: Path) -> None:
         self._trust = trust
         self.context = client_context(trust)
-        self.may_only_look = self._may_only_look()  #: why the nodes take no order from here, else empty
+        self.may_only_look = self._may_only_look()  #: why this certificate is read-only, else empty
         self._tended_s = float("-inf")
-        self._acts_bytes = -1  #: of the file of acts when all of it was taken
-        self._given: dict[str, str] = {}  #: node -> digest of the list that it has from here
+        self._acts_bytes = -1  #: size of the trust log when it was last read to the end
+        self._given: dict[str, str] = {}  #: node -> digest of the revocation list sent to it
 
     def check(self, tls: Any, node: str) -> None:
-        """Raises `AgentRefused` unless an unrevoked `node` ("": any node) is at the other end."""
+        """Raise `AgentRefused` unless the peer is `node` ("" for any node) and is not revoked."""
         try:
             peer = peer_of(tls, self._trust, node=node)
         except IdentityError as error:
@@ -49,7 +49,7 @@ class TlsIdentity:
             raise AgentRefused("forbidden", f"{peer} answered, which is no node")
 
     def flaw(self) -> str:
-        """Why agents may turn this home's own certificate away; they say no word about it. "": nothing."""
+        """Return why agents may reject this home's certificate, or "". They give no reason themselves."""
         try:
             own, now = own_identity(self._trust), time.time()
         except IdentityError as error:
@@ -61,9 +61,9 @@ class TlsIdentity:
         return ""
 
     def acts(self) -> Iterator[dict[str, Any]]:
-        """What was done with the fleet's trust, as audit records; each has a `key` of its own.
+        """Yield the actions on the fleet's trust as audit records, each with a unique `key`.
 
-        None while the file is as it was when somebody took them all: this is asked at every turn.
+        Yields nothing if the file is unchanged since it was last read to the end, as this runs every tick.
         """
         try:
             size = (self._trust / ACTS_FILE).stat().st_size
@@ -71,12 +71,15 @@ class TlsIdentity:
             return
         if size == self._acts_bytes:
             return
-        for number, act in read_acts(self._trust):
-            yield {**msgspec.to_builtins(act), "key": ["trust", number, act.what, act.target, act.t_unix_s]}
+        for number, action in read_acts(self._trust):
+            yield {
+                **msgspec.to_builtins(action),
+                "key": ["trust", number, action.what, action.target, action.t_unix_s],
+            }
         self._acts_bytes = size
 
     def reload(self) -> None:
-        """New connections show the certificate that lies in the folder now."""
+        """Use the certificate that is in the folder now for new connections."""
         self.context.load_cert_chain(self._trust / "operator.crt", self._trust / "operator.key")
         self.may_only_look = self._may_only_look()
 
@@ -85,7 +88,7 @@ class TlsIdentity:
         return "" if own.role == "operator" else f"the certificate in {self._trust} is that of {own}"
 
     async def turn(self, agents: Agents, nodes: Iterable[Node], *, read_only: bool) -> None:
-        """To be called now and then."""
+        """Renew the certificate if due and distribute the revocation list. Call periodically."""
         if time.monotonic() - self._tended_s > TEND_S and (self._trust / "issuer.key").exists():
             self._tended_s = time.monotonic()
             self._tend()
@@ -101,7 +104,7 @@ class TlsIdentity:
             log.warning("the operator's certificate: %s", error)
 
     async def _pass_on(self, agents: Agents, nodes: Iterable[Node]) -> None:
-        """Every node that answers gets the newest revocation list once."""
+        """Send the newest revocation list once to every reachable node."""
         try:
             pem = (self._trust / "crl.pem").read_bytes()
         except OSError:
@@ -121,5 +124,5 @@ class TlsIdentity:
         except AgentRefused as error:
             log.warning("%s did not take the revocation list: %s", node.name, error.text)
         except AgentUnreachable:
-            return  # tried again with the next turn
+            return  # retried at the next tick
         self._given[node.name] = digest

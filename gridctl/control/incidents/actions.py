@@ -1,8 +1,7 @@
-"""What people do to an incident: note, link, ack, assign, close, reopen, merge.
+"""Operator actions on an incident: note, link, ack, assign, close, reopen, merge.
 
-Each is one record of the journal. What is so already is not written again: the same command twice is the same
-as once. Whatever somebody says of an incident, detection goes on: it adds to an open one, and opens another
-where all are closed.
+Each writes one journal record, or none if it changes nothing, so actions are idempotent. They do not affect
+detection, which adds to an open incident and opens a new one if all are closed.
 """
 
 from collections.abc import Callable
@@ -12,7 +11,7 @@ from gridctl.errors import Refused
 from gridctl.journal.state import JournalState
 from gridctl.model.runs import Act, Incident
 
-#: A record is read whole by everybody who reads the journal: what is larger belongs into a file, and a link.
+#: Every reader of the journal reads whole records. Anything larger belongs in a linked file.
 REASON_BYTES_MAX = 65_536
 VALUE_CHARS_MAX = 2_000
 VERDICTS = ("true_fault", "false_alarm", "unknown")
@@ -21,7 +20,7 @@ _Record = tuple[str, dict[str, Any]]
 
 
 def act(ledger: JournalState, name: str, verb: str, its: Act) -> Incident:
-    """The incident as it is then. Raises `Refused`; then nothing was written."""
+    """Apply an action and return the updated incident. Raises `Refused` without writing anything."""
     incident = ledger.incident(name)
     _check(verb, its)
     record = VERBS[verb](ledger, incident, its)
@@ -44,14 +43,14 @@ def _check(verb: str, its: Act) -> None:
 
 
 def _audit(verb: str, incident: Incident, its: Act) -> _Record:
-    said = {"who": its.who, "reason": its.reason, "value": its.value}
-    return "audit", {"what": verb, "incident": incident.id, **said}
+    fields = {"who": its.who, "reason": its.reason, "value": its.value}
+    return "audit", {"what": verb, "incident": incident.id, **fields}
 
 
 def _changed(incident: Incident, its: Act, state: str, **more: str) -> _Record:
     about = {"incident": incident.id, "state": state, "kind": incident.kind, "node": incident.node}
-    said = {"title": incident.title, "who": its.who, "reason": its.reason}
-    return "incident", {**about, "job": incident.job, **said, **more}
+    fields = {"title": incident.title, "who": its.who, "reason": its.reason}
+    return "incident", {**about, "job": incident.job, **fields, **more}
 
 
 def _note(_: JournalState, incident: Incident, its: Act) -> _Record | None:
@@ -80,7 +79,7 @@ def _assign(_: JournalState, incident: Incident, its: Act) -> _Record | None:
 
 
 def _close(ledger: JournalState, incident: Incident, its: Act) -> _Record | None:
-    """Also of one that is closed already: what it was is a person's to say, and often only later."""
+    """Close with a verdict. Works on a closed incident too, since the verdict is often known only later."""
     if its.value not in VERDICTS:
         raise Refused("bad-request", f"{its.value[:40]!a} is no verdict: {', '.join(VERDICTS)}")
     _refuse_unended(ledger, incident)
@@ -99,13 +98,13 @@ def _merge(ledger: JournalState, incident: Incident, its: Act) -> _Record | None
     if incident.merged_into:
         where = f"{incident.id} is a part of {incident.merged_into}"
         raise Refused("not-now", f"{where}: `gridctl incident reopen {incident.id}` ends that")
-    whole: Incident | None = into
-    while whole is not None:
-        if whole.id == incident.id:
+    ancestor: Incident | None = into
+    while ancestor is not None:
+        if ancestor.id == incident.id:
             raise Refused(
                 "bad-request", f"{into.id} is {incident.id} or a part of it: nothing is merged into itself"
             )
-        whole = ledger.incidents.get(whole.merged_into)
+        ancestor = ledger.incidents.get(ancestor.merged_into)
     _refuse_unended(ledger, incident)
     return _changed(incident, its, "closed", merged_into=into.id)
 

@@ -1,4 +1,4 @@
-"""Evidence of a node: asked for, fetched, checked, and written down with who, when and digest."""
+"""Collect a node's evidence: request, fetch and verify it, and journal who took it, when, and its digest."""
 
 import asyncio
 import errno
@@ -14,14 +14,14 @@ from gridctl.model.evidence import Collected, Wanted
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
 from gridctl.ports.archive import ArchiveFile, NotAsTold
 
-#: For the node's part of the work; vendors' tools are slow.
+#: Timeout for collecting on the node; vendor tools are slow.
 DEADLINE_S = 300.0
 
 
 async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
-    """Raises `Refused`. An incident's evidence is taken once: later it is fetched again, as it was taken.
+    """Collect evidence. An incident's is collected once; later calls fetch the same archive again.
 
-    A node that does not answer is named, and not asked again later.
+    Raises `Refused`, e.g. for an unreachable node, which is not retried later.
     """
     if why := fleet.read_only:
         raise Refused("read-only", f"this controller collects nothing: {why}")
@@ -42,42 +42,42 @@ async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
 
 
 async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, incident: str) -> Collected:
-    """One collection, written down before it is asked for and after it has ended. Raises `Refused`."""
-    said = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": wanted.who}
+    """Run one collection, journaling it before and after. Raises `Refused`."""
+    record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": wanted.who}
     text = f"{wanted.who} asks {node} for evidence"
-    fleet.ledger.append("audit", {**said, "state": "asked", "text": text})
+    fleet.ledger.append("audit", {**record, "state": "asked", "text": text})
     file = Path(wanted.folder) / f"{node}-{name}.tar.gz"
     try:
-        told = await _asked(fleet, node, name, incident, wanted.who)
-        await _fetch(fleet, node, told, file)
+        evidence = await _asked(fleet, node, name, incident, wanted.who)
+        await _fetch(fleet, node, evidence, file)
     except Refused as refused:
         text = f"no evidence of {node}: {refused.text}"
-        fleet.ledger.append("audit", {**said, "state": "failed", "code": refused.code, "text": text})
+        fleet.ledger.append("audit", {**record, "state": "failed", "code": refused.code, "text": text})
         raise
-    found = Collected(
+    collected = Collected(
         id=name,
         node=node,
         incident=incident,
         who=wanted.who,
         file=str(file),
-        bytes=told.bytes,
-        sha256=told.sha256,
-        taken_unix_s=told.t_unix_s,
-        items=told.items,
+        bytes=evidence.bytes,
+        sha256=evidence.sha256,
+        taken_unix_s=evidence.t_unix_s,
+        items=evidence.items,
     )
-    facts = {name: getattr(found, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
-    text = f"{wanted.who} took evidence of {node}: {file}, SHA-256 {told.sha256}"
-    fleet.ledger.append("audit", {**said, **facts, "state": "collected", "text": text})
-    return found
+    facts = {name: getattr(collected, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
+    text = f"{wanted.who} took evidence of {node}: {file}, SHA-256 {evidence.sha256}"
+    fleet.ledger.append("audit", {**record, **facts, "state": "collected", "text": text})
+    return collected
 
 
 async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: str) -> Evidence:
-    """What the node has collected. Raises `Refused`."""
-    found = (await fleet.look({node}))[node]
-    if not found.reachable:
+    """Have the node collect evidence and return its description. Raises `Refused`."""
+    polled = (await fleet.look({node}))[node]
+    if not polled.reachable:
         raise Refused(
             "node-unreachable",
-            f"{node} does not answer ({found.error}): nothing was collected, and nobody tries again later;"
+            f"{node} does not answer ({polled.error}): nothing was collected, and nobody tries again later;"
             f" `gridctl collect {node}` once it answers",
         )
     request = OpRequest(
@@ -113,7 +113,7 @@ def _told(node: str, status: OpStatus) -> Evidence:
 
 
 async def _fetch(fleet: FleetState, node: str, told: Evidence, file: Path) -> None:
-    """Raises `Refused`; then there is no such file."""
+    """Download the archive to `file`. Raises `Refused` and leaves no file on failure."""
     try:
         archive = ArchiveFile(file, told)
         try:

@@ -1,4 +1,4 @@
-"""What the nodes tell, followed for ever: steps, phases, and what detection makes of the rest."""
+"""Consume the nodes' records: cache steps, journal handover phases, and run detection on the rest."""
 
 import asyncio
 import contextlib
@@ -26,22 +26,21 @@ from gridctl.runbook.standby import covered
 
 #: States of a rank whose job runs on the node.
 _ON = ("training", "standing")
-#: So long after a plan for a job that stands was refused it is asked for again.
+#: Delay before retrying a refused plan for a stalled job.
 AGAIN_S = 2.0
 
 
 def steady_clock() -> Callable[[], float]:
-    """The wall clock as it is now, which then goes on as time passes, whoever sets the machine's clock.
+    """Return a clock that starts at the current wall time and then advances monotonically.
 
-    Silence is measured with it: a clock that is set forward makes no node silent, and one that is set back
-    hides none.
+    Silence is measured with it, so setting the system clock neither fakes nor hides a silent node.
     """
     offset_s = time.time() - time.monotonic()
     return lambda: offset_s + time.monotonic()
 
 
 def watched(node: Node) -> WatchedNode:
-    """A node as detection knows it; of one that never answered, no more than its rack."""
+    """Return detection's view of a node; only its name and rack if it never answered."""
     if (status := node.status) is None:
         return WatchedNode(name=node.name, rack=node.rack)
     return WatchedNode(
@@ -75,18 +74,18 @@ class IncidentMonitor:
         self._standing = Standing(ledger.deaths)
         self._now_unix_s = steady_clock()
         self._proposals: set[asyncio.Task[None]] = set()
-        self._handovers: dict[str, tuple[str, str]] = {}  #: hand-over -> (incident, run)
-        #: Not journaled yet. A cut has some forty, each worth a flush of the disk, and the job comes first.
-        #: A controller that ends meanwhile reads them again in the nodes' streams.
+        self._handovers: dict[str, tuple[str, str]] = {}  #: handover -> (incident, run)
+        #: Phases not journaled yet. A cutover has about forty, each costs a flush, and the job comes first.
+        #: If the controller exits meanwhile, the next one rereads them from the nodes' streams.
         self._phases: deque[StreamRecord] = deque()
 
     def nodes_changed(self, nodes: Iterable[Node]) -> None:
-        """What detection should know of the fleet. Raises `Refused` if the journal cannot be written."""
+        """Update detection's view of the fleet. Raises `Refused` if the journal cannot be written."""
         nodes = list(nodes)
-        heard = all(node.status for node in nodes)
+        all_reported = all(node.status for node in nodes)
         known, by_name = jobs(nodes), {node.name: node for node in nodes}
-        helped = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
-        found = self._standing.look(known, self._now_unix_s(), heard=heard, covered=helped)
+        with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
+        found = self._standing.look(known, self._now_unix_s(), heard=all_reported, covered=with_standbys)
         self._settle()
         for output in found:
             self._said(output)
@@ -96,16 +95,16 @@ class IncidentMonitor:
                 self._jobs[node.name] = {rank.job for rank in node.status.ranks if rank.state in _ON}
 
     def follow(self, policy: DetectPolicy) -> None:
-        """Judges by another policy from now on; what was found stays."""
+        """Switch to another policy, keeping existing findings."""
         self._watch.follow(policy)
 
     def expect(self, handover: str, incident: str, run: str) -> None:
-        """Phases of this hand-over belong to this incident and run. "": the run is of none."""
+        """Attribute a handover's phases to this incident and run. `handover` is "" if the run has none."""
         if handover:
             self._handovers[handover] = (incident, run)
 
     def feed(self, record: StreamRecord) -> None:
-        """Takes one record. Raises `Refused` if the journal cannot be written."""
+        """Process one record. Raises `Refused` if the journal cannot be written."""
         self._steps.feed(record)
         if record.kind == "phase":
             self._phases.append(record)
@@ -117,25 +116,25 @@ class IncidentMonitor:
             self._note_phases()
 
     def tick(self) -> None:
-        """Lets time pass: silent nodes become blind. Raises `Refused` likewise."""
+        """Advance time, marking silent nodes unmonitored. Raises `Refused` on a journal error."""
         for output in self._watch.tick(self._now_unix_s()):
             self._said(output)
         self._note_phases()
 
     def unheard_s(self, node: str) -> float:
-        """For how long nothing was heard of a node; infinite: nothing ever was."""
+        """Return the seconds since a node's last record; infinity if it never sent one."""
         return self._now_unix_s() - self._watch.heard_unix_s(node)
 
     def verdict(self, node: str) -> str:
-        """What detection thinks of a node."""
+        """Return detection's verdict on a node."""
         return self._watch.verdict(node)
 
     def findings(self, node: str) -> list[Finding]:
-        """What detection knows of a node at present, and of the jobs that stand for want of ranks there."""
+        """Return a node's current findings, including those of jobs stalled by ranks missing there."""
         return self._standing.findings(node) + self._watch.findings(node)
 
     def warnings(self, job: str) -> list[str]:
-        """What whoever brings a job on again that stands should know before."""
+        """Return the warnings to show before a stalled job is recovered."""
         return self._standing.warnings(job)
 
     async def close(self) -> None:
@@ -146,8 +145,7 @@ class IncidentMonitor:
             self._note_phases()
 
     def _settle(self) -> None:
-        """Closes the incidents of deaths whose job goes on or is over; a run that has not ended closes its
-        own."""
+        """Close dead-rank incidents whose job resumed or ended, unless an unfinished run will close them."""
         unended = set(self._ledger.unended())
         for incident in self._ledger.incidents.open():
             if incident.kind not in KINDS or not incident.job:
@@ -159,7 +157,7 @@ class IncidentMonitor:
                 close_incident(self._ledger, incident.id, f"{incident.job}: {fate}")
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
-        """Asks once; for a job that stands until there is a plan: its ranks wait, and a spare may come."""
+        """Propose once; for a stalled job, retry until there is a plan, since a spare may still appear."""
         while not await self._propose(incident, decision):
             if decision.kind != RANK_DIED:
                 return
@@ -191,15 +189,15 @@ class IncidentMonitor:
 
     def _said(self, output: Output) -> None:
         data: dict[str, Any] = msgspec.to_builtins(output)
-        # What is about processes is found anew by each controller, and was said if it stands in the incident.
+        # Every controller rediscovers process findings. They are duplicates only while the incident is open.
         when = output.whose or output.t_unix_s
         key = [data["type"], output.node, output.device, output.kind, output.rule, when]
-        said = tuple(key) in self._ledger.said
-        if said and not output.whose:
+        journaled = tuple(key) in self._ledger.said
+        if journaled and not output.whose:
             return
         known = self._ledger.incidents.open_on(output.node, output.job)
         incident = known or self._incident(output)
-        if not (said and known):
+        if not (journaled and known):
             self._tell(output, {**data, "key": key, "incident": incident.id if incident else ""})
         if isinstance(output, Decision) and incident and output.decision == "swap_now":
             task = asyncio.ensure_future(self._until_proposed(incident, output))
@@ -211,14 +209,14 @@ class IncidentMonitor:
         incident = self._ledger.incidents.get(data["incident"])
         if died:
             data["death"] = msgspec.to_builtins(self._standing.death(output.job), order="sorted")
-        if died and incident and incident.kind == RANK_SILENT:  # what was not known then is known now
+        if died and incident and incident.kind == RANK_SILENT:  # the silent rank is now known to be dead
             self._ledger.append("incident", _opened(incident.id, output))
         self._ledger.append("finding" if isinstance(output, Finding | Verdict) else "decision", data)
 
     def _incident(self, output: Output) -> Incident | None:
-        """A new incident; None for what does not weigh enough."""
-        weighs = SEVERITIES.index(output.severity) >= SEVERITIES.index("warning")
-        if not (isinstance(output, Decision) or (isinstance(output, Finding) and weighs)):
+        """Open and return an incident for a decision or a finding of at least warning severity, else None."""
+        severe = SEVERITIES.index(output.severity) >= SEVERITIES.index("warning")
+        if not (isinstance(output, Decision) or (isinstance(output, Finding) and severe)):
             return None
         name = f"i-{secrets.token_hex(4)}"
         self._ledger.append("incident", _opened(name, output))
@@ -226,7 +224,7 @@ class IncidentMonitor:
 
 
 def _opened(name: str, output: Output) -> dict[str, Any]:
-    """The record of an incident that is open because of this."""
+    """Return the journal record that opens an incident for `output`."""
     node = output.node or "several nodes"
     where = node if output.device == "node" else f"{output.device} of {node}"
     return {

@@ -1,8 +1,7 @@
-"""Tells people what is due, again until they have got it, and writes down what was told.
+"""Send incident notifications, retry until delivered, and journal what was sent.
 
-What was told stands in the journal, so that a new controller goes on where the last one ended. Between a
-message and its record a controller can be killed: then the message is sent once more. PagerDuty and
-Alertmanager know it again by its key; a chat or a mailbox shows it twice.
+A new controller continues from the journal. If one is killed between sending a message and journaling it, the
+message is sent again. PagerDuty and Alertmanager deduplicate it by key; a chat or a mailbox shows it twice.
 """
 
 import asyncio
@@ -25,12 +24,12 @@ from gridctl.notify.config import LABELS, Config, load
 from gridctl.notify.schedule import Notice, Past, Subject, due
 from gridctl.notify.send import NotTold, send
 
-#: Alertmanager forgets what it holds when it is restarted: it is told again that often.
+#: Alertmanager loses its alerts on restart, so they are resent this often.
 REFRESH_S = 60.0
 RETRY_S, RETRY_MAX_S = 5.0, 600.0
-#: Whoever could not be told for so long is not told of this any more.
+#: Drop a notice that could not be delivered for this long.
 GIVE_UP_S = 86400.0
-#: To each receiver: one that hangs keeps no place of another's.
+#: Concurrent sends per receiver, so that a hung receiver does not block the others.
 AT_ONCE = 2
 SILENCE_MAX_S = 92 * 86400.0
 
@@ -38,7 +37,7 @@ log = logging.getLogger("gridctl.control")
 
 
 class Trial(msgspec.Struct):
-    """A notice that was not taken yet."""
+    """Retry state of an undelivered notice."""
 
     since_unix_s: float
     count: int = 0
@@ -47,12 +46,12 @@ class Trial(msgspec.Struct):
 
 
 class Notifier:
-    """One for each controller. A read-only one tells nobody: another controller may."""
+    """One per controller. A read-only controller sends nothing, since another one may be sending."""
 
     def __init__(self, fleet: FleetState) -> None:
         self._fleet = fleet
         self.trials: dict[tuple[str, ...], Trial] = {}  #: notice's key -> why it is late
-        self.misread = ""  #: what is wrong with notify.toml; what was read before stays in force
+        self.misread = ""  #: the error in notify.toml, if any; the previous config stays in force
         self._config = Config()
         self._stamp = -1
         self._refreshed_s = float("-inf")
@@ -64,7 +63,7 @@ class Notifier:
         return self._fleet.ledger.told
 
     async def turn(self) -> None:
-        """Begins to send what is due; waits for nobody."""
+        """Start sending the notices that are due, without waiting for delivery."""
         self._reread()
         if self._fleet.read_only or not self._config.route:
             return
@@ -83,7 +82,7 @@ class Notifier:
             self._begin((), self._refresh(subjects))
 
     def silence(self, wanted: SilenceWanted) -> Silence:
-        """Tells nobody of what fits until then. Raises `Refused`."""
+        """Silence matching notifications until the given time. Raises `Refused`."""
         now_unix_s = time.time()
         if unknown := sorted(set(wanted.match) - set(LABELS)):
             raise Refused("bad-request", f"no label {', '.join(unknown)}; there are {', '.join(LABELS)}")
@@ -105,7 +104,7 @@ class Notifier:
         return silence
 
     def unsilence(self, name: str, who: str, reason: str) -> Silence:
-        """Ends a silence before its time. Raises `Refused`."""
+        """End a silence early. Raises `Refused`."""
         silence = self.past.silences.get(name)
         if silence is None or silence.until_unix_s <= time.time():
             raise Refused(
@@ -117,7 +116,7 @@ class Notifier:
         return silence
 
     def status(self) -> NotifyStatus:
-        """Who is told, of what, and what could not be told yet."""
+        """Return the receivers, what each was notified of, undelivered notices and active silences."""
         self._reread()
         now_unix_s = time.time()
         return NotifyStatus(
@@ -136,7 +135,7 @@ class Notifier:
         return [thread.id for thread in self.past.threads.values() if receiver in thread.told]
 
     async def close(self) -> None:
-        """Lets go of what is being sent; it is sent again by the next controller."""
+        """Cancel sends in progress; the next controller repeats them."""
         for task in self._sending.values():
             task.cancel()
         await asyncio.gather(*self._sending.values(), return_exceptions=True)
@@ -176,20 +175,19 @@ class Notifier:
             self._write(notice, "failed", f"{notice.receiver} is told again and again: {error}")
 
     def _write(self, notice: Notice, state: str, text: str) -> None:
-        told: dict[str, Any] = msgspec.to_builtins(notice)
+        record: dict[str, Any] = msgspec.to_builtins(notice)
         about = {"incident": notice.thread, "state": state, "text": messages.one_line(text)}
-        with contextlib.suppress(Refused):  # no space: it is told again, which is the lesser evil
-            self._fleet.ledger.append("notice", {**told, **about})
+        with contextlib.suppress(Refused):  # disk full: the notice is sent again, the lesser evil
+            self._fleet.ledger.append("notice", {**record, **about})
 
     async def _refresh(self, subjects: dict[str, Subject]) -> None:
-        """Says again to every Alertmanager what holds; nothing of that is written down. One that does not
-        take it is asked in the next round."""
+        """Resend open alerts to every Alertmanager, unjournaled. One that fails waits for the next round."""
         silent: set[str] = set()
         for thread in list(self.past.threads.values()):
-            still = [
+            open_subjects = [
                 subjects[name] for name in thread.incidents if name in subjects and not subjects[name].closed
             ]
-            for name in thread.told.keys() - thread.closed if still else ():
+            for name in thread.told.keys() - thread.closed if open_subjects else ():
                 receiver = self._config.named(name)
                 if receiver and receiver.kind == "alertmanager" and name not in silent:
                     notice = Notice(
@@ -197,19 +195,19 @@ class Notifier:
                         route=thread.route,
                         receiver=name,
                         event="grown",
-                        incidents=[one.id for one in still],
+                        incidents=[subject.id for subject in open_subjects],
                     )
                     try:
-                        await send(receiver, messages.write(notice, still))
+                        await send(receiver, messages.write(notice, open_subjects))
                     except NotTold:
                         silent.add(name)
 
     def _subjects(self) -> dict[str, Subject]:
-        told = {name for thread in self.past.threads.values() for name in thread.incidents}
+        notified = {name for thread in self.past.threads.values() for name in thread.incidents}
         incidents = self._fleet.ledger.incidents
-        chosen = {one.id: one for one in incidents.open()}
-        chosen |= {name: found for name in told if (found := incidents.get(name))}
-        return {name: self._subject(one) for name, one in chosen.items()}
+        chosen = {incident.id: incident for incident in incidents.open()}
+        chosen |= {name: found for name in notified if (found := incidents.get(name))}
+        return {name: self._subject(incident) for name, incident in chosen.items()}
 
     def _subject(self, one: Incident) -> Subject:
         node = self._fleet.nodes.get(one.node)

@@ -1,7 +1,7 @@
-"""What `gridctl.assess` says of the nodes as they are now; what becomes of an incident, in the journal.
+"""Assess the nodes' current risk with `gridctl.assess`, and journal the choice for each incident.
 
-Every figure comes from somewhere: findings and verdict from the sentinel, history from the journal, ranks and
-spares from the last poll, prices and limits from policy.toml.
+Findings and verdicts come from the incident monitor, history from the journal, ranks and spares from the last
+poll, prices and limits from policy.toml.
 """
 
 import time
@@ -31,12 +31,12 @@ from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.spares import choose
 
-#: The owner of cordons that gridctl set itself: they are nobody's wish.
+#: Owner of the cordons that gridctl set itself, which are not an operator's hold.
 OURS = "gridctl"
 
 
 class Assessor:
-    """Answers from the controller's present state; nothing is kept here."""
+    """Computes everything from the controller's current state; caches nothing."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor) -> None:
         self._monitor = monitor
@@ -44,42 +44,42 @@ class Assessor:
         self._weights = weights()
 
     def all(self) -> list[NodeRisk]:
-        """Of every node, by name."""
+        """Return the risk of every node, sorted by name."""
         scene = _Scene(self._fleet, self._monitor, time.time())
         return [self._of(scene, name) for name in sorted(self._fleet.nodes)]
 
     def glance(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
-        """Index, P(fault within 24 h) and what that rests on: as `all`, without the choice, which costs."""
+        """Return each node's index, P(fault within 24 h) and its basis. Skips the costly choice of `all`."""
         scene = _Scene(self._fleet, self._monitor, time.time())
         return {name: self._glance(scene, name) for name in names}
 
     def judged(self, nodes: list[Node]) -> list[Node]:
-        """These nodes with their verdicts and indices."""
+        """Return the nodes with their verdict and risk index filled in."""
         glances, verdict = self.glance(node.name for node in nodes), self._monitor.verdict
         return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=glances[n.name][0]) for n in nodes]
 
     def one(self, node: str) -> NodeRisk:
-        """Raises `Refused` for a node that the fleet has not."""
+        """Return one node's risk. Raises `Refused` for an unknown node."""
         if node not in self._fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
         return self._of(_Scene(self._fleet, self._monitor, time.time()), node)
 
     def forecasts(self, names: Iterable[str]) -> dict[str, Forecast]:
-        """The forecasts of these nodes of the fleet."""
+        """Return the forecasts of these nodes."""
         scene = _Scene(self._fleet, self._monitor, time.time())
         return {name: scene.forecast(name) for name in names}
 
     def turn(self) -> None:
-        """Writes down what changed in the choices about open incidents. Raises `Refused` if it cannot."""
-        open_ones = [i for i in self._fleet.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
-        if open_ones:
+        """Journal changed choices for open incidents. Raises `Refused` on a journal error."""
+        incidents = [i for i in self._fleet.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
+        if incidents:
             scene = _Scene(self._fleet, self._monitor, time.time())
-            for incident in open_ones:
+            for incident in incidents:
                 if incident.node in self._fleet.nodes:
                     self._weigh(scene, incident)
 
     def weigh(self, incident: Incident) -> Choice:
-        """The choice about the node of an incident, journaled if it is another one than before."""
+        """Return the choice for an incident's node, journaling it if it changed."""
         return self._weigh(_Scene(self._fleet, self._monitor, time.time()), incident)
 
     def _weigh(self, scene: "_Scene", incident: Incident) -> Choice:
@@ -104,7 +104,7 @@ class Assessor:
 
 
 class _Scene:
-    """The fleet at one moment: what is the same for all nodes is worked out once."""
+    """A view of the fleet at one moment, which computes the values common to all nodes once."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor, now_unix_s: float) -> None:
         self._monitor = monitor
@@ -117,14 +117,14 @@ class _Scene:
         self._acts = [
             self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
             for plan, state in fleet.ledger.runs.values()
-            if plans[plan].cuts and plans[plan].moves  # a reset leaves no node: nobody was there any more
+            if plans[plan].cuts and plans[plan].moves  # not resets: their node was already empty
         ]
         self._own = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
             i.node
             for i in fleet.ledger.incidents.open()
             if i.decision.get("decision") == "swap_now"
-            and i.decision.get("action") != RECOVER  # which says nothing of the node
+            and i.decision.get("action") != RECOVER  # a dead rank is no verdict on its node
         }
 
     @cached_property
@@ -168,10 +168,10 @@ class _Scene:
         )
 
     def case(self, name: str, about: str = "") -> Case:
-        """The node's case; where jobs stand for want of ranks there, that of job `about` or the first."""
+        """Return the node's case. If jobs are stalled by ranks missing there, use `about` or the first."""
         policy, node = self._fleet.policy, self._nodes[name]
-        findings, stands = self.findings(name, about)
-        job, ranks = self._wanting(stands) if stands else self._ranks(name)
+        findings, stalled = self.findings(name, about)
+        job, ranks = self._wanting(stalled) if stalled else self._ranks(name)
         device = next((f.device for f in findings if f.preempt_job), "")
         there = [rank for rank in ranks if device in {f"gpu:{gpu}" for gpu in rank.gpus}]
         takers, targets = self._spares(node, ranks, there)
@@ -193,7 +193,7 @@ class _Scene:
             recovery_h=recovery_h,
             recovery_basis="policy.toml" if policy.recovery_h else self._base.known.priors.recovery.source,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
-            run=self._run_on(stands) if stands else "",
+            run=self._run_on(stalled) if stalled else "",
             held=_held(node, job.name if job else ""),
             caps=full(policy.caps, self._acts, own, len(self._nodes)),
             armed=policy.auto and not self._fleet.read_only,
@@ -201,18 +201,18 @@ class _Scene:
         )
 
     def findings(self, name: str, about: str = "") -> tuple[list[Finding], str]:
-        """What is known of the node, and which job's standing is among it."""
+        """Return the node's findings and the name of the stalled job that they include, if any."""
         found = self._monitor.findings(name)
-        stands = next((f.job for f in found if f.action == RECOVER and about in ("", f.job)), "")
-        return [f for f in found if f.action != RECOVER or f.job == stands], stands
+        stalled = next((f.job for f in found if f.action == RECOVER and about in ("", f.job)), "")
+        return [f for f in found if f.action != RECOVER or f.job == stalled], stalled
 
     def _wanting(self, name: str) -> tuple[Job | None, list[Rank]]:
-        """A job that stands, and its ranks without a process that anybody knows of: one plan is for all."""
+        """Return a stalled job and all its ranks without a known process; one plan covers them all."""
         job = self._jobs.get(name)
         return job, [rank for rank in job.ranks if rank.state in (*GIVEN_UP, "unknown")] if job else []
 
     def _person(self, node: str, job: Job | None) -> str:
-        """Why gridctl's own newest plan, for the job as it is now to leave the node, needs a person."""
+        """Return why gridctl's newest plan to move the job's generation off the node needs an operator."""
         plan = self._own.get((node, job.name, job.epoch)) if job else None
         return "; ".join(for_a_person(plan, self._fleet.policy.auto_steps_lost_max)) if plan else ""
 
@@ -221,7 +221,7 @@ class _Scene:
         return next((run for run in ledger.unended() if ledger.plans[ledger.runs[run][0]].job == job), "")
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
-        """The largest job that has ranks on the node, and its ranks there, the dead ones too."""
+        """Return the largest job with ranks on the node, and those ranks, including dead ones."""
         here = [
             (self._jobs[job], ranks)
             for job, ranks in self._here.get(name, {}).items()
@@ -230,8 +230,8 @@ class _Scene:
         return max(here, key=lambda pair: (len(pair[0].ranks), pair[0].name), default=(None, []))
 
     def _spares(self, node: Node, ranks: list[Rank], there: list[Rank]) -> tuple[int, list[str]]:
-        """How many of the ranks spares would take (all, those of the device, none), and on which nodes."""
-        if self._is_quiet(node.name):  # nothing moves: which of them would do is not asked, spare by spare
+        """Return how many ranks spares would take (all, the device's, or none) and the spares' nodes."""
+        if self._is_quiet(node.name):  # nothing will move, so skip checking each spare
             return self._parked, []
         for moved in (ranks, there):
             if moved and node.status:
@@ -244,7 +244,7 @@ class _Scene:
         return self.verdict(name) in ("healthy", "blind") and not self._monitor.findings(name)
 
     def _pause_s(self, job: str) -> float:
-        """From the newest plan for the job; before the first one the size of its state is not known."""
+        """Estimate the pause from the job's newest plan; before the first, its state size is unknown."""
         ledger = self._fleet.ledger
         known = next((plan.cost for plan in reversed(ledger.plans.values()) if plan.job == job), None)
         return preflight.pause_s(known.state_bytes if known else 0, ledger.cut_rates())[0]
@@ -269,7 +269,7 @@ def _gpus(job: Job) -> int:
 
 
 def _held(node: Node, job: str) -> str:
-    """Which person's word forbids a move; "" where none does."""
+    """Return the operator's cordon or the freeze that forbids a move, or ""."""
     status = node.status
     if status is None:
         return ""
@@ -280,6 +280,6 @@ def _held(node: Node, job: str) -> str:
 
 
 def _gist(choice: Mapping[str, Any]) -> Any:
-    """What makes a choice another one: not its figures, which move with every sample."""
-    options = [(its["action"], bool(its.get("refused"))) for its in choice.get("alternatives", [])]
+    """Return the parts that identify a choice, leaving out the figures, which change with every sample."""
+    options = [(option["action"], bool(option.get("refused"))) for option in choice.get("alternatives", [])]
     return (*(choice.get(key) for key in ("action", "wanted", "automatic", "cheapest")), options)

@@ -1,1 +1,1 @@
-"""Maintenance and quarantine: what the journal says of them, and who carries them out."""
+"""Carry out maintenances and quarantines."""

@@ -1,4 +1,4 @@
-"""Maintenances: what people ask about them, and whose turn it is. What happens to one node is in node.py."""
+"""Serve `gridctl maintain` requests and schedule the nodes. The work on one node is in node.py."""
 
 import asyncio
 import time
@@ -19,7 +19,7 @@ from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
 from gridctl.runbook.maintenance import Scene
 
-#: Verb -> the states in which it can be asked for, and the one that it leads to.
+#: Verb -> (states in which it is allowed, resulting state).
 _STEERS = {
     "pause": (("scheduled", "running"), "paused"),
     "resume": (("paused",), "scheduled"),
@@ -29,7 +29,7 @@ VERBS = ("list", "show", "plan", "replan", "apply", "done", *_STEERS)
 
 
 class MaintenanceManager:
-    """One for each controller. Raises `Refused`. All that it must remember is in the journal."""
+    """One per controller. All persistent state is in the journal. Its methods raise `Refused`."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class MaintenanceManager:
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
     async def answer(self, verb: str, wish: UpkeepWish) -> Any:
-        """To one of `VERBS`: the maintenance as it is then, or all."""
+        """Handle one of `VERBS` and return the updated maintenance, or all of them for `list`."""
         fleet, gate = self._fleet, wish.gate
         if verb == "list":
             return list(self._all.values())
@@ -56,39 +56,37 @@ class MaintenanceManager:
             await fleet.survey(set())
             terms = self._rest(self._all[wish.id], wish.terms) if verb == "replan" else wish.terms
             return self._plans.write(self._plans.plan(terms, await self._plans.scene(), wish.id), gate.who)
-        its = self._all[wish.id]
+        current = self._all[wish.id]
         if verb != "show":
             fleet.may_act() if verb in ("pause", "cancel") else fleet.may_begin("fleet")
-            gates.check_meant(wish.node or its.id, gate)
+            gates.check_meant(wish.node or current.id, gate)
         if verb == "apply":
-            if gate.digest != its.digest:
-                raise Refused("wrong-digest", f"what was confirmed is not {its.id}: look at it again")
-            self._plans.confirm(its, gate)
+            if gate.digest != current.digest:
+                raise Refused("wrong-digest", f"what was confirmed is not {current.id}: look at it again")
+            self._plans.confirm(current, gate)
         elif verb == "done":
-            await self._done(its, wish)
+            await self._done(current, wish)
         elif verb in _STEERS:
-            if its.state not in _STEERS[verb][0]:
-                raise Refused("not-now", f"{its.id} is {its.state}: there is nothing to {verb}")
-            self._plans.note(its, _STEERS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
-        its = self._all[wish.id]
-        active = (one for one in self._all.values() if one.state in ACTIVE)
-        out = several(visit.node for one in active for visit in one.visits if visit.phase in OUT)
-        return replace(its, visits=[self._shown(its, visit, out) for visit in its.visits])
+            if current.state not in _STEERS[verb][0]:
+                raise Refused("not-now", f"{current.id} is {current.state}: there is nothing to {verb}")
+            self._plans.note(current, _STEERS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
+        current = self._all[wish.id]
+        active = (m for m in self._all.values() if m.state in ACTIVE)
+        out = several(visit.node for m in active for visit in m.visits if visit.phase in OUT)
+        return replace(current, visits=[self._shown(current, visit, out) for visit in current.visits])
 
     async def turn(self) -> None:
-        """Waits for nobody."""
+        """Advance the active maintenances and start node tasks, without waiting for them."""
         self._tasks = {key: task for key, task in self._tasks.items() if not task.done()}
-        for name in [
-            its.id for its in self._all.values() if its.state in ACTIVE and not self._fleet.read_only
-        ]:
+        for name in [m.id for m in self._all.values() if m.state in ACTIVE and not self._fleet.read_only]:
             self._by_the_clock(self._all[name])
-            its = self._all[name]
-            for visit in its.visits:
+            current = self._all[name]
+            for visit in current.visits:
                 if visit.phase in OUT:
-                    self._begin(its, visit)
-            if its.state == "running":
-                self._admit(its)
-            self._end_if_over(its)
+                    self._begin(current, visit)
+            if current.state == "running":
+                self._admit(current)
+            self._end_if_over(current)
 
     async def close(self) -> None:
         for task in self._tasks.values():
@@ -102,7 +100,7 @@ class MaintenanceManager:
 
     async def _done(self, its: Maintenance, wish: UpkeepWish) -> None:
         await self._fleet.look({wish.node})
-        visit = next((one for one in self._all[its.id].visits if one.node == wish.node), None)
+        visit = next((v for v in self._all[its.id].visits if v.node == wish.node), None)
         if visit is None or visit.phase != "working" or visit.work not in ("repair", "replace"):
             raise Refused("not-now", f"{its.id} does not wait for anybody's work on {wish.node}")
         if visit.work == "replace":
@@ -117,33 +115,30 @@ class MaintenanceManager:
         elif its.state == "scheduled" and now_unix_s >= its.start_unix_s:
             scene = Scene(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.ledger.incidents.open())
             known = maintenance.pending(self._all.values()) | {visit.node for visit in its.visits}
-            put_off = sorted(maintenance.deferred(scene, its.terms).values(), key=lambda pair: pair[0])
+            deferred = sorted(maintenance.deferred(scene, its.terms).values(), key=lambda pair: pair[0])
             self._plans.note(
-                its, "running", "its window is open", adopted=[v for _, v in put_off if v.node not in known]
+                its, "running", "its window is open", adopted=[v for _, v in deferred if v.node not in known]
             )
 
     def _admit(self, its: Maintenance) -> None:
-        """One that has had to wait lets the others go first. A node in quarantine counts in no limit."""
-        active = (one for one in self._all.values() if one.state in ACTIVE)
+        """Start waiting nodes within the limits, fewest retries first. Quarantined nodes are exempt."""
+        active = (m for m in self._all.values() if m.state in ACTIVE)
         busy = [
-            (one.terms, v)
-            for one in active
-            for v in one.visits
-            if v.phase in OUT or (one.id, v.node) in self._tasks
+            (m.terms, v) for m in active for v in m.visits if v.phase in OUT or (m.id, v.node) in self._tasks
         ]
         taken, cases = {visit.node for _, visit in busy}, self._fleet.ledger.upkeep.cases
         busy = [(terms, visit) for terms, visit in busy if not (terms.work == "none" and visit.node in cases)]
         limits = [its.terms, *(terms for terms, _ in busy)]
-        room, per_rack = min(t.max_parallel for t in limits) - len(busy), min(t.per_rack for t in limits)
+        slots, per_rack = min(t.max_parallel for t in limits) - len(busy), min(t.per_rack for t in limits)
         racks = Counter(visit.rack for _, visit in busy)
         waiting = [visit for visit in its.visits if visit.phase == "waiting" and visit.node not in taken]
-        for visit in sorted(waiting, key=lambda one: self._visitor(its, one).tries):
-            fits = (room > 0 and racks[visit.rack] < per_rack) or (
+        for visit in sorted(waiting, key=lambda v: self._visitor(its, v).tries):
+            fits = (slots > 0 and racks[visit.rack] < per_rack) or (
                 visit.work == "none" and visit.node in cases
             )
             if fits and self._begin(its, visit):
                 racks[visit.rack] += 1
-                room -= 1
+                slots -= 1
 
     def _end_if_over(self, its: Maintenance) -> None:
         phases = Counter(visit.phase for visit in its.visits)
@@ -158,11 +153,11 @@ class MaintenanceManager:
                 and visitor.why
             ):
                 visitor.go("left", visitor.why)
-        through = all(
+        complete = all(
             visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in its.visits
         )
         why = f"{phases['renewed']} of {len(its.visits)} renewed" + f"; {its.why}" * (its.state != "running")
-        self._plans.note(its, "done" if through else "ended", why)
+        self._plans.note(its, "done" if complete else "ended", why)
 
     def _begin(self, its: Maintenance, visit: Visit) -> bool:
         visitor = self._visitor(its, visit)

@@ -1,11 +1,11 @@
-"""One node's way through a maintenance.
+"""The state machine of one node's maintenance.
 
 waiting -> leaving -> draining -> working -> testing -> returning -> renewed
    |          '----------'           '----------'
    '-> left <- reopening              quarantined, and the maintenance pauses
 
-Each phase looks at what is, and can be begun anew at any point: runs are found again by whose they are,
-operations by their ids. A refusal means "not yet"; the window's end bounds every wait.
+Each phase starts from the observed state and can be restarted at any point: runs are found again by owner,
+operations by id. A refusal means "not yet"; the end of the window bounds every wait.
 """
 
 import asyncio
@@ -45,9 +45,9 @@ from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
 
 _LOOK_S, _AGAIN_S_MAX = 0.2, 30.0
 _RENEW_S, _BESIDE_A_LOAD_S = 3600.0, 450.0
-#: For so long a node may be silent or refuse once its work has begun, and so long its return may take.
+#: How long a node may stay silent or refuse once its work has begun; also the limit for its return.
 _STUCK_S = 1800.0
-#: Refusals of a swap that no waiting mends.
+#: Swap refusals that waiting does not fix.
 _FINAL = (
     "not-possible",
     "no-survivor",
@@ -65,7 +65,7 @@ Next = tuple[str, str]
 
 
 class NodeMaintenance:
-    """`why`: what it waits for; `tries`: how often it has, in this phase."""
+    """`why` is what the node waits for; `tries` counts the retries in this phase."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class NodeMaintenance:
         self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
 
     async def walk(self) -> None:
-        """As far as it gets now. Raises nothing."""
+        """Advance through as many phases as possible now. Never raises."""
         phases = {
             "waiting": self._wait,
             "leaving": self._leave,
@@ -98,26 +98,26 @@ class NodeMaintenance:
         try:
             while (phase := self._visit.phase) in phases:
                 try:
-                    there = self._name in self._fleet.nodes
+                    in_fleet = self._name in self._fleet.nodes
                     following = (
-                        await phases[phase]() if there else ("left", "it is not in the fleet any more")
+                        await phases[phase]() if in_fleet else ("left", "it is not in the fleet any more")
                     )
                 except GridctlError as error:
                     if not (instead := self._given_up(phase, error)):
                         raise
                     following = instead
-                if self._visit.phase == phase:  # else a person has said that the work is done
+                if self._visit.phase == phase:  # otherwise an operator has marked the work as done
                     self.go(*following)
         except Exception as error:
             if not isinstance(error, GridctlError) and str(error) != self.why:
                 log.exception("the visit of %s has failed and is tried again", self._name)
             self.why, self.tries = str(error), self.tries + 1
-            frozen = isinstance(error, Refused) and error.code == "frozen"  # that says nothing of the node
+            frozen = isinstance(error, Refused) and error.code == "frozen"  # not the node's fault
             self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
             self.again_s = time.monotonic() + min(self.tries / 2, _AGAIN_S_MAX)
 
     def go(self, phase: str, why: str) -> None:
-        """Journals the next phase. Raises `Refused`."""
+        """Journal the transition to `phase`. Raises `Refused`."""
         visit = self._found() if phase == "leaving" and self._visit.phase == "waiting" else self._visit
         if phase == "quarantined":
             if visit.work != "evict":
@@ -131,8 +131,8 @@ class NodeMaintenance:
             "incident": visit.incident,
             "state": phase,
         }
-        said = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
-        self._fleet.ledger.append("audit", about | said)
+        details = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
+        self._fleet.ledger.append("audit", about | details)
         self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
 
     # ------------------------------------------------------------------------------------------ phases
@@ -144,8 +144,8 @@ class NodeMaintenance:
         self._check_may_go_on(scene, self._its.terms.visit_s)
         fleet, status = self._fleet, status_of(scene.nodes[self._name])
         gates.check_alone(self._name, "", map(fleet.ledger.run, fleet.ledger.unended()))
-        if stands := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
-            raise _not_yet(f"{stands[0]} stands: spares are for that first")
+        if stalled := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
+            raise _not_yet(f"{stalled[0]} stands: spares are for that first")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
             raise _not_yet("a standby, or a spare that is being taken, is on it")
         for job in self._jobs():
@@ -171,7 +171,7 @@ class NodeMaintenance:
         fleet, scene, visit = self._fleet, await self._scene(), self._visit
         if why := forbids(scene, visit):
             return "reopening", why
-        status, there = await self._status(), scene.slurm.nodes.get(self._name)
+        status, slurm_node = await self._status(), scene.slurm.nodes.get(self._name)
         if not status.cordoned:
             return "left", "somebody has lifted its cordon"
         if self._jobs():
@@ -179,7 +179,7 @@ class NodeMaintenance:
         if visit.work == "evict":
             return "quarantined", f"{fleet.ledger.incident(visit.incident).title} ({visit.incident})"
         self._check_may_go_on(scene, self._its.terms.soak_s)
-        if there and not drains.is_out(there):
+        if slurm_node and not drains.is_out(slurm_node):
             raise _not_yet("Slurm does not show it drained; where somebody has resumed it, that stands")
         for job, why in staying(scene, visit):
             raise _not_yet(f"it drains at job end: job {job.id}, {why}")
@@ -208,9 +208,9 @@ class NodeMaintenance:
                 return "draining", "the work has not begun: all is looked at again"
             if work == "command" or self._visit.renews:
                 ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
-                said = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
+                outcome = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
                 if ran.status or work == "command":
-                    return ("quarantined" if ran.status else "testing"), said
+                    return ("quarantined" if ran.status else "testing"), outcome
             await self._run(Request(runbook="reset", node=self._name))
         failure = await self._follow(self._runs(reset=True))
         return ("quarantined", failure) if failure else ("testing", "it has booted")
@@ -221,8 +221,8 @@ class NodeMaintenance:
             return "left", "somebody has lifted its cordon before its test was over"
         for tier, seconds in acceptance.tiers(soak_s):
             self.why = f"tier {tier}, {seconds:.0f} s"
-            told = await self._order("node.load", {"seconds": seconds}, tier, seconds + _BESIDE_A_LOAD_S)
-            if faults := list(acceptance.faults(report := msgspec.convert(told, LoadReport), status.gpus)):
+            result = await self._order("node.load", {"seconds": seconds}, tier, seconds + _BESIDE_A_LOAD_S)
+            if faults := list(acceptance.faults(report := msgspec.convert(result, LoadReport), status.gpus)):
                 return "quarantined", f"it has failed its test ({tier}): {'; '.join(faults[:8])}"
         seq, until_s = (await self._status()).stream_seq, time.monotonic() + _AGAIN_S_MAX
         while self._followers.seqs.get(self._name, 0) < seq:
@@ -230,7 +230,7 @@ class NodeMaintenance:
                 raise _not_yet("the watchdog has not heard all that it has told")
             await asyncio.sleep(_LOOK_S)
         if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
-            found = [line for its in self._monitor.findings(self._name) for line in its.why[:1]]
+            found = [line for finding in self._monitor.findings(self._name) for line in finding.why[:1]]
             return "quarantined", f"the watchdog finds it {verdict} in its test: {'; '.join(found[:8])}"
         return (
             "returning",
@@ -253,16 +253,18 @@ class NodeMaintenance:
         return "left", visit.why + await self._open()
 
     def _given_up(self, phase: str, error: GridctlError) -> Next | None:
-        """What becomes of it if it cannot wait for this any longer."""
-        code, its = error.code if isinstance(error, Refused) else "", self._its
+        """Return the next phase if the node cannot wait for `error` to clear any longer, else None."""
+        code, maintenance = error.code if isinstance(error, Refused) else "", self._its
         stuck_s = time.monotonic() - self._stuck_s if self._stuck_s else 0.0
         if phase == "waiting":
             return ("left", str(error)) if code in _FINAL else None
         if phase in ("leaving", "draining"):
             return (
-                ("reopening", str(error)) if its.state == "ending" or code in (*_FINAL, "not-owner") else None
+                ("reopening", str(error))
+                if maintenance.state == "ending" or code in (*_FINAL, "not-owner")
+                else None
             )
-        stuck = stuck_s > _STUCK_S or (stuck_s > _AGAIN_S_MAX and its.state == "ending")
+        stuck = stuck_s > _STUCK_S or (stuck_s > _AGAIN_S_MAX and maintenance.state == "ending")
         if phase in ("working", "testing"):
             over = code == "step-failed" or (stuck and code != "not-confirmed")
             return ("quarantined", f"how {phase} has ended is not known: {error}") if over else None
@@ -271,7 +273,7 @@ class NodeMaintenance:
     # ------------------------------------------------------------------------------------------- parts
 
     async def _open(self) -> str:
-        """Lifts our cordon, and parks what it had. Returns what is to be said of that."""
+        """Lift gridctl's cordon and park spares where the node had processes. Returns a note to append."""
         fleet, visit = self._fleet, self._visit
         if (await self._status()).cordon_owner == "gridctl":
             await self._manager.uncordon(
@@ -282,7 +284,9 @@ class NodeMaintenance:
             raise _not_yet("Slurm has not been told yet")
         if why := scene.slurm.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
-        had = [its.gpus for its in status.spares] + [its.gpus for its in at_work(scene.nodes[self._name])]
+        had = [process.gpus for process in status.spares] + [
+            process.gpus for process in at_work(scene.nodes[self._name])
+        ]
         try:
             for number, gpus in enumerate(visit.parks):
                 if gpus in had:
@@ -292,22 +296,24 @@ class NodeMaintenance:
             if holds_again(scene, visit):
                 await self._slurm("hold")
         except Refused as error:
-            if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to call it idle
+            if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to show it idle
                 raise
             return f"; no spare is parked on it: {error}"
         return ""
 
     def _check_may_go_on(self, scene: Scene, needs_s: float) -> None:
-        its = self._its
+        maintenance = self._its
         self._fleet.may_begin("fleet")
-        if its.state != "running" or time.time() + needs_s > its.end_unix_s:
-            raise _not_yet("the window has no time left" if its.state == "running" else its.why)
+        if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
+            raise _not_yet(
+                "the window has no time left" if maintenance.state == "running" else maintenance.why
+            )
         refuse_if_fatal(list(preflight.of_node(scene.nodes[self._name], "", scene.policy)))
-        for why in delays(scene, self._visit, its.terms, time.time(), its.end_unix_s):
-            raise Refused("not-owner", why)  # of a node that is out already: it is given back
+        for why in delays(scene, self._visit, maintenance.terms, time.time(), maintenance.end_unix_s):
+            raise Refused("not-owner", why)  # a node that is already out is returned to service
 
     async def _run(self, request: Request) -> None:
-        """Plans and applies. Its incident is in hand from the start, so nobody is woken for it."""
+        """Plan and apply. The new incident is acknowledged at once, so that nobody is paged."""
         fleet, gate = self._fleet, self._gate
         gates.check_alone(self._name, request.job, map(fleet.ledger.run, fleet.ledger.unended()))
         plan = await self._manager.plan(replace(request, who=gate.who))
@@ -322,8 +328,8 @@ class NodeMaintenance:
         await self._manager.apply(plan.id, replace(gate, digest=plan.digest))
 
     async def _follow(self, runs: list[Run]) -> str:
-        """Until these have ended. Returns how one has failed."""
-        for name in [its.id for its in runs]:
+        """Wait for the runs to end. Returns a description of the first failure, or ""."""
+        for name in [r.id for r in runs]:
             while (run := self._fleet.ledger.run(name)).state not in ENDS:
                 if run.state == "held":
                     self._alarm(run)
@@ -337,12 +343,12 @@ class NodeMaintenance:
         return ""
 
     def _pause(self, why: str) -> None:
-        """What has gone wrong with one node may do so with all."""
+        """Pause the maintenance, since what failed on one node may fail on all."""
         if self._its.state in ("running", "scheduled"):
             self._plans.note(self._its, "paused", f"{self._name}: {why}")
 
     def _alarm(self, run: Run) -> None:
-        """A swap that has gone wrong concerns a job, which nobody has in hand: an incident of its own."""
+        """Pause and open a separate, unacknowledged incident, since a failed swap affects a job."""
         ledger, why = self._fleet.ledger, f"run {run.id} is {run.state}: {run.text}"
         if ("alarm", run.id) not in ledger.said:
             self._pause(why)
@@ -359,7 +365,7 @@ class NodeMaintenance:
 
     def _found(self) -> Visit:
         node = self._fleet.nodes[self._name]
-        seated = [(its.seat, its.gpus) for its in at_work(node)] + [
+        seated = [(rank.seat, rank.gpus) for rank in at_work(node)] + [
             (s.seat, s.gpus) for s in status_of(node).spares
         ]
         return replace(
@@ -369,11 +375,11 @@ class NodeMaintenance:
             hardware=self._quarantine.hardware(self._name),
             parks=[gpus for seat, gpus in seated if not seat.managed],
             allocations=sorted({seat.allocation for seat, _ in seated} - {""}),
-            pooled=any(its.seat.allocation and not its.seat.slot_of for its in status_of(node).spares),
+            pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )
 
     async def _order(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
-        """`once`: names one that is never done twice."""
+        """Run an operation on the node. `once` gives it a fixed id, so that it never runs twice."""
         await self._status()
         self._fleet.may_begin("fleet")
         call = to_node(self._fleet.nodes[self._name], kind, "", args, deadline_s)
@@ -390,8 +396,8 @@ class NodeMaintenance:
         return True
 
     async def _slurm(self, verb: str) -> None:
-        wish = SlurmWish(target=self._name, count=1, incident=self._visit.incident, gate=self._gate)
-        await self._scheduler.answer(verb, wish)
+        request = SlurmWish(target=self._name, count=1, incident=self._visit.incident, gate=self._gate)
+        await self._scheduler.answer(verb, request)
 
     async def _scene(self) -> Scene:
         await self._fleet.look({self._name})
@@ -411,8 +417,8 @@ class NodeMaintenance:
         plans = {run: ledger.plans[plan] for run, (plan, _) in ledger.runs.items()}
         return [
             ledger.run(run)
-            for run, its in plans.items()
-            if (its.who, its.node, its.runbook == "reset") == ours
+            for run, plan in plans.items()
+            if (plan.who, plan.node, plan.runbook == "reset") == ours
         ]
 
     @property
@@ -425,7 +431,7 @@ class NodeMaintenance:
 
     @property
     def _gate(self) -> Gate:
-        """The consent to the whole, for each of its parts."""
+        """The maintenance's confirmation, reused for each of its actions."""
         gate = self._its.gate
         assert gate is not None
         return Gate(who=f"{gate.who}/{self._id}", reason=gate.reason, yes=True)

@@ -1,4 +1,4 @@
-"""Quarantine: who goes in, who is told, the ways out. The journal decides; agents learn it when they can."""
+"""Quarantine nodes, test them and release them. The journal is authoritative; agents catch up."""
 
 import asyncio
 import contextlib
@@ -22,7 +22,7 @@ VERBS = ("list", "add", "return", "release")
 
 
 class QuarantineManager:
-    """One for each controller. Raises `Refused`."""
+    """One per controller. Its methods raise `Refused`."""
 
     def __init__(self, fleet: FleetState, plans: MaintenancePlans, records: QuarantineRecords) -> None:
         self._fleet, self._book = fleet, fleet.ledger.upkeep
@@ -30,7 +30,7 @@ class QuarantineManager:
         self._marking: asyncio.Task[None] | None = None
 
     async def answer(self, verb: str, wish: UpkeepWish) -> Any:
-        """The cases; to `return`, the maintenance that tests the node."""
+        """Handle one of `VERBS` and return all cases; for `return`, the maintenance that tests the node."""
         fleet, name, gate = self._fleet, wish.node, wish.gate
         if verb != "list":
             fleet.may_begin("fleet")
@@ -70,7 +70,7 @@ class QuarantineManager:
             await asyncio.gather(self._marking, return_exceptions=True)
 
     def _offence(self, node: Node) -> str:
-        """Of a repeat offender that its ranks have left. An open one is taken out only under `auto`."""
+        """Return why to quarantine a repeat offender without ranks, or "". Uncordoned nodes need `auto`."""
         ledger, policy = self._fleet.ledger, self._fleet.policy
         faults = ledger.record.faults_since(node.name, time.time() - 30 * DAY_S)
         if len(faults) < policy.quarantine.faults_30d or not ledger.record.given_up(node.name):
@@ -80,12 +80,12 @@ class QuarantineManager:
             return ""
         if any(ledger.run(run).node == node.name for run in ledger.unended()):
             return ""
-        return f"{len(faults)} faults in 30 days ({', '.join(sorted({its for _, its in faults}))})"
+        return f"{len(faults)} faults in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
 
     async def _attempt(self, wish: UpkeepWish) -> Maintenance:
-        """It is counted before it begins: no crash gives another."""
+        """Start an acceptance test. It is counted first, so that a crash does not grant an extra attempt."""
         fleet, name = self._fleet, wish.node
-        made = await self._plans.plan_test(name, wish.terms.soak_s)
+        test = await self._plans.plan_test(name, wish.terms.soak_s)
         if (case := self._book.cases.get(name)) is None:
             raise Refused("not-now", f"{name} was released just now")
         if wish.terms.work == "replace":
@@ -97,12 +97,12 @@ class QuarantineManager:
             )
             raise Refused("not-now", f"{text}, or answer for it (`gridctl quarantine release {name}`)")
         self._records.note(
-            replace(case, attempts=case.attempts + 1, test=made.id),
+            replace(case, attempts=case.attempts + 1, test=test.id),
             "attempt",
             wish.gate.reason,
             wish.gate.who,
         )
-        return self._plans.confirm(self._plans.write(made, wish.gate.who), wish.gate)
+        return self._plans.confirm(self._plans.write(test, wish.gate.who), wish.gate)
 
     async def _mark(self, names: list[str]) -> None:
         for name in names:
@@ -111,7 +111,7 @@ class QuarantineManager:
                 await self._cordon(name, f"quarantine ({case.incidents[0]}): {case.reason}", quarantine=True)
 
     async def _cordon(self, name: str, reason: str, *, quarantine: bool) -> None:
-        """As far as it can be told: a mark is tried again in the next turn, and ends with the cordon."""
+        """Cordon the node, best effort: the mark is retried at the next tick and ends with the cordon."""
         if node := self._fleet.nodes.get(name):
             with contextlib.suppress(GridctlError):
                 self._fleet.may_begin("fleet")

@@ -29,7 +29,7 @@ class MaintenancePlans:
         self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.ledger.upkeep.maintenances
 
     async def scene(self) -> Scene:
-        """With Slurm as it is now: nothing is done to a node while nobody can say who else has it."""
+        """Return the fleet with Slurm's current state. Without it, other users of a node are unknown."""
         fleet, access = self._fleet, self._fleet.config.slurm
         try:
             jobs = await self._scheduler.slurm().jobs() if access else []
@@ -49,13 +49,13 @@ class MaintenancePlans:
         )
 
     async def plan_test(self, name: str, soak_s: float) -> Maintenance:
-        """Of the acceptance test alone, for a node that can take it now."""
+        """Plan a maintenance with only the acceptance test, for a node that can run it now."""
         scene, hours = await self.scene(), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
-        made = self.plan(terms, scene)
-        if why := "ranks train on it" if at_work(scene.nodes[name]) else made.visits[0].why:
+        test = self.plan(terms, scene)
+        if why := "ranks train on it" if at_work(scene.nodes[name]) else test.visits[0].why:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
-        return made
+        return test
 
     def write(self, made: Maintenance, who: str) -> Maintenance:
         nodes = compress(visit.node for visit in made.visits)
@@ -63,7 +63,7 @@ class MaintenancePlans:
         return made
 
     def confirm(self, its: Maintenance, gate: Gate) -> Maintenance:
-        """From now on it needs nobody."""
+        """Confirm and schedule a maintenance, which then runs unattended."""
         if its.state != "planned":
             raise Refused("used-plan", f"{its.id} is {its.state}: `gridctl maintain replan {its.id}`")
         if time.time() + its.terms.visit_s > its.end_unix_s:
@@ -82,12 +82,14 @@ class MaintenancePlans:
         return self._all[its.id]
 
     def note(self, its: Maintenance, state: str, why: str, who: str = POLICY, **more: Any) -> None:
-        """Puts it into another state."""
-        said = {"what": "maintenance", "id": its.id, "state": state, "who": who, "why": why}
-        self._fleet.ledger.append("audit", {**said, "text": f"{its.id}: {why}", **msgspec.to_builtins(more)})
+        """Journal a change of state."""
+        record = {"what": "maintenance", "id": its.id, "state": state, "who": who, "why": why}
+        self._fleet.ledger.append(
+            "audit", {**record, "text": f"{its.id}: {why}", **msgspec.to_builtins(more)}
+        )
 
     def plan(self, terms: Terms, scene: Scene, replaces: str = "") -> Maintenance:
-        others = [its for its in self._all.values() if its.id != replaces]
+        others = [m for m in self._all.values() if m.id != replaces]
         return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, scene, others, replaces)
 
 
@@ -98,17 +100,19 @@ class QuarantineRecords:
         self._fleet, self._book = fleet, fleet.ledger.upkeep
 
     def hardware(self, name: str) -> Hardware:
-        """As it was told last, perhaps to an earlier controller."""
+        """Return the node's hardware as last reported, possibly to an earlier controller."""
         facts, node = self._fleet.ledger.facts.get(name, {}), self._fleet.nodes.get(name)
-        told = {**facts.get("devices", {}), **self._fleet.devices.identities(name)}
-        return hardware_of(node.status.serial if node and node.status else facts.get("serial", ""), told)
+        identities = {**facts.get("devices", {}), **self._fleet.devices.identities(name)}
+        return hardware_of(
+            node.status.serial if node and node.status else facts.get("serial", ""), identities
+        )
 
     def check_replaced(self, name: str, before: Hardware) -> None:
         if why := not_replaced(name, before, self.hardware(name), self._book.cases.values()):
             raise Refused("same-host", why)
 
     def enter(self, name: str, reason: str, who: str) -> None:
-        """One that is in already keeps its ticket, its deadline and its attempts."""
+        """Quarantine a node. One that is already quarantined keeps its ticket, deadline and attempts."""
         now_unix_s = time.time()
         case = self._book.cases.get(name) or Case(
             node=name,
@@ -121,14 +125,14 @@ class QuarantineRecords:
         self.note(replace(case, reason=reason, test=""), "entered", reason, who)
 
     def release(self, name: str, why: str, who: str) -> None:
-        """Its cordon stays."""
+        """Release a node from quarantine. Its cordon stays."""
         if case := self._book.cases.get(name):
             self.note(case, "released", why, who)
             for incident in case.incidents:
                 close_incident(self._fleet.ledger, incident, f"{name} is out of quarantine: {why}")
 
     def ticket(self, kind: str, name: str, what: str) -> str:
-        """An incident, so that notify.toml routes it, escalates it and tells its end."""
+        """Open a ticket as an incident, so that notify.toml routes and escalates it and reports its end."""
         ticket, serial = f"i-{secrets.token_hex(4)}", self.hardware(name).get("chassis", "unknown")
         about = {"incident": ticket, "state": "open", "kind": kind, "node": name, "job": ""}
         self._fleet.ledger.append("incident", {**about, "title": f"{name} (serial {serial}) {what}"})
@@ -136,8 +140,10 @@ class QuarantineRecords:
 
     def note(self, case: Case, state: str, why: str, who: str) -> None:
         about = {"what": "quarantine", "node": case.node, "incident": case.incidents[0], "who": who}
-        kept = None if state == "released" else msgspec.to_builtins(case)
-        self._fleet.ledger.append("audit", {**about, "state": state, "text": f"{state}: {why}", "case": kept})
+        stored = None if state == "released" else msgspec.to_builtins(case)
+        self._fleet.ledger.append(
+            "audit", {**about, "state": state, "text": f"{state}: {why}", "case": stored}
+        )
 
 
 def untouched(its: Maintenance) -> set[str]:

@@ -1,5 +1,7 @@
-"""What gridctl does without a person: plans for decisions; where the site has armed it, it applies them, and
-goes on with its own runs that the end of a controller has interrupted. Else it says who must act."""
+"""Unattended operation: make plans for decisions and, if armed, apply them and resume interrupted runs.
+
+Otherwise journal a note that an operator must act.
+"""
 
 import contextlib
 import time
@@ -20,23 +22,23 @@ from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person
 from gridctl.runbook.standby import covered, to_ask
 
-#: Such a refusal passes by itself: nodes answer, another act ends.
+#: Transient refusals: nodes answer again, or another action ends.
 _PASSING = ("no-lease", "node-unreachable", "not-now", "frozen")
 
 
 class Autopilot:
-    """One for each controller. Never more than one run of it begins for a plan: `apply` sees to that."""
+    """One per controller. `apply` ensures that at most one run starts per plan."""
 
     def __init__(self, fleet: FleetState, assessor: Assessor, runs: RunManager) -> None:
         self._fleet, self._assessor, self._runs = fleet, assessor, runs
-        self._unplanned: dict[str, str] = {}  #: incident -> why there is no plan, as it was said last
-        self._interrupted = set(fleet.ledger.unended())  #: nobody drives them when a controller starts
+        self._unplanned: dict[str, str] = {}  #: incident -> last journaled refusal code
+        self._interrupted = set(fleet.ledger.unended())  #: runs have no driver when a controller starts
 
     # ----------------------------------------------------------------------------------------------
     # Decisions
 
     async def propose(self, incident: Incident, decision: Decision) -> bool:
-        """A plan for a decision to swap; a site that has armed it gets it applied as well. False: not now."""
+        """Plan for a swap decision, and apply the plan if armed. Returns False if that was refused."""
         fleet = self._fleet
         if (taken := await self._take_over(incident, decision)) is not None:
             return taken
@@ -48,12 +50,12 @@ class Autopilot:
         try:
             choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
             devices = [decision.device] if choice.action == "evacuate_device" else []
-            wish = Request(
+            request = Request(
                 node=decision.node, job=decision.job, devices=devices, incident=incident.id, who=PROPOSER
             )
-            plan = open_plan or await self._runs.plan(wish)
-            # The plan has asked all nodes anew: a silent one may be back, a spare may have come, or what
-            # it says needs a person.
+            plan = open_plan or await self._runs.plan(request)
+            # Planning polled all nodes again: a silent one may be back, a spare may have appeared, or the
+            # plan may need an operator.
             if _by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
                 return taken
             choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
@@ -69,23 +71,23 @@ class Autopilot:
         return True
 
     async def _take_over(self, incident: Incident, decision: Decision) -> bool | None:
-        """Whoever has added standbys has armed this. None: they do not serve here."""
+        """Let hot standbys take over; adding them is what arms this. Returns None if they do not apply."""
         fleet = self._fleet
         for job in [] if fleet.read_only else jobs(fleet.nodes.values()):
             missing = covered(job, fleet.nodes) if decision.job in ("", job.name) else []
             if not any(rank.node == decision.node for rank in missing):
                 continue
             silent = [rank.node for rank in missing if rank.state == "unknown"]
-            wish = Request(runbook="fence", node=decision.node, job=job.name, who=PROPOSER)
+            request = Request(runbook="fence", node=decision.node, job=job.name, who=PROPOSER)
             if decision.action == RECOVER:
                 node = silent[0] if silent else decision.node
-                wish = replace(
-                    wish, runbook="recover-rank", node=node, incident=incident.id, assume_dead=bool(silent)
+                request = replace(
+                    request, runbook="recover-rank", node=node, incident=incident.id, assume_dead=bool(silent)
                 )
             elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
                 continue
             try:
-                plan = await self._runs.plan(wish, ask=to_ask(job, fleet.nodes, time.time()))
+                plan = await self._runs.plan(request, ask=to_ask(job, fleet.nodes, time.time()))
                 if plan.cuts and not _by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
@@ -98,14 +100,14 @@ class Autopilot:
         return None
 
     def _no_plan(self, incident: Incident, decision: Decision, error: Refused) -> None:
-        if self._unplanned.get(incident.id) != error.code:  # else it was said
+        if self._unplanned.get(incident.id) != error.code:  # otherwise already journaled
             self._unplanned[incident.id] = error.code
             text = f"no plan for {decision.node}: {error.text}"
             with contextlib.suppress(Refused):
                 self._fleet.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
 
     def _ask(self, plan: Plan, why: list[str]) -> None:
-        """Tells once that nothing happens unless a person applies the plan. Raises `Refused`."""
+        """Journal once that an operator must apply the plan. Raises `Refused`."""
         text = (
             f"a person is needed: plan {plan.id} is not applied by itself, although `auto` is armed:"
             f" {'; '.join(why)}. `gridctl swap apply {plan.id}`; once that has expired, `gridctl swap plan"
@@ -120,17 +122,17 @@ class Autopilot:
             self._fleet.ledger.append("note", note)
 
     # ----------------------------------------------------------------------------------------------
-    # Runs that the end of a controller has interrupted
+    # Runs interrupted by a controller's exit
 
     async def take_up(self) -> None:
-        """Goes on, once, with each of its own runs that nobody drives. Raises `Refused` for the journal.
+        """Resume each of gridctl's own interrupted runs, once. Raises `Refused` on a journal error.
 
-        What was done stands in the journal, and what was on its way is answered from the agents' journals:
-        operation ids are made of the run's and the step's name.
+        Completed steps are in the journal. Calls in flight are answered from the agents' journals, because
+        operation ids are derived from the run and step names.
         """
         for name in sorted(self._interrupted):
             run = self._fleet.ledger.run(name)
-            if run.state != "interrupted":  # it has ended, is held for a person, or somebody was quicker
+            if run.state != "interrupted":  # ended, held for an operator, or already resumed
                 self._interrupted.discard(name)
             elif not self._own(run):
                 self._wait(run, "person", "a person has begun or steered it, and decides how it goes on")
@@ -151,7 +153,7 @@ class Autopilot:
         self._interrupted.discard(run.id)
 
     def _wait(self, run: Run, code: str, why: str) -> None:
-        """Tells once for each reason and step that the run stays as it is."""
+        """Journal that the run is not resumed, once per reason and step."""
         step = next((step.name for step in reversed(run.steps) if step.started_unix_s), "")
         where = f" in step {step}" if step else ""
         text = (
@@ -162,11 +164,11 @@ class Autopilot:
         self._once({"incident": run.incident, "run": run.id, "text": text, "key": key})
 
     def _own(self, run: Run) -> bool:
-        """Whether no person has had a say in it."""
+        """Return whether the run was started by policy and no operator has intervened."""
         return run.who == POLICY and run.id not in self._fleet.ledger.steered
 
     def _hindrance(self, run: Run) -> tuple[str, str] | None:
-        """Why this controller does not go on with its own run, as a word and in words; None where it may."""
+        """Return (code, text) for why this controller may not resume its own run, or None if it may."""
         fleet = self._fleet
         if not (fleet.policy.auto or _by_standbys(fleet.ledger.plan(run.plan))):
             return "disarmed", "`auto` is not armed any more"
@@ -174,16 +176,15 @@ class Autopilot:
             return "read-only", why
         scopes = ("fleet", run.job)
         frozen = {scope for scope in scopes if fleet.ledger.freezes.get(scope, {}).get("what") == "freeze"}
-        told = [node.status for node in fleet.nodes.values() if node.status]
-        frozen |= {scope for status in told for scope in status.frozen if scope in scopes}
+        statuses = [node.status for node in fleet.nodes.values() if node.status]
+        frozen |= {scope for status in statuses for scope in status.frozen if scope in scopes}
         if frozen:
             return "frozen", f"{several(frozen)} is frozen"
         silent = self._silent(run)
         return ("node-unreachable", f"no answer yet from {several(silent)}") if silent else None
 
     def _silent(self, run: Run) -> set[str]:
-        """The nodes that must say what there is before anything is done, and have not. Once the ranks have
-        moved, the one that they have left may well be dead."""
+        """Return the run's unreachable nodes, except the source after the commit: it may well be dead."""
         plan, nodes = self._fleet.ledger.plan(run.plan), self._fleet.nodes
         done = {step.name for step in run.steps if step.state == "done"}
         left = {plan.node} if any(step.commits and step.name in done for step in plan.steps) else set()

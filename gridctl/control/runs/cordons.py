@@ -1,4 +1,4 @@
-"""Lifts the cordon that a hand-over leaves on a node, once a person says that the node is repaired."""
+"""Lift the cordon that a handover leaves on a node, once an operator reports the node repaired."""
 
 import secrets
 
@@ -14,10 +14,10 @@ DEADLINE_S = 15.0
 
 
 async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) -> Node:
-    """The node, open for new work and out of quarantine. Raises `Refused`.
+    """Uncordon a node and return its new state. Raises `Refused`, e.g. while it is in quarantine.
 
-    Only gridctl's own cordon is lifted: the agent refuses (not-owner) for anybody else's.
-    `repaired`: it had a fault, and so counts as more likely to have another.
+    Only gridctl's own cordon is lifted; the agent refuses any other with `not-owner`.
+    `repaired` marks a node that had a fault and so counts as more likely to have another.
     """
     gates.check_meant(name, gate)
     if case := fleet.ledger.upkeep.cases.get(name):
@@ -27,7 +27,7 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     node = await _cordoned(fleet, name)
     gates.check_alone(name, "", fleet.ledger.all_runs())
     op = node.status.running_op if node.status else ""
-    if op.partition(".")[0] in fleet.ledger.upkeep.maintenances:  # as `check_alone`, for what is no run
+    if op.partition(".")[0] in fleet.ledger.upkeep.maintenances:  # like `check_alone`, for maintenances
         raise Refused("busy", f"{op} runs on {name}: wait for its end")
     user = f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user)

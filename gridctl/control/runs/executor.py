@@ -1,4 +1,4 @@
-"""Carries out what the engine says for one run: journal first, then the agents."""
+"""Execute the engine's effects for one run: write the journal first, then call the agents."""
 
 import asyncio
 import time
@@ -37,22 +37,22 @@ from gridctl.runbook.engine.watch import Told, wants
 from gridctl.runbook.registry import CHECKS
 
 RETRY_S = 0.5
-#: An agent's own deadline comes first; only then is its silence a failure of the call.
+#: Added to a call's deadline, so that the agent's own deadline fires before its silence fails the call.
 SLACK_S = 5.0
-#: A timer that comes so late tells of this process: it slept, and what it waits for may be at its door.
+#: A timer this late means that this process was suspended, and the awaited reply may be waiting unread.
 LATE_S = 1.0
-#: After the job's last rank has ended its last steps may still be on their way.
+#: The last steps may still be in transit after the job's last rank has exited.
 LAST_STEPS_S = 3.0
 
 
 class Driver:
-    """One run in hand. `drive` returns when it has ended or is held."""
+    """Drives one run. `drive` returns when the run has ended or is held."""
 
     def __init__(self, fleet: FleetState, run: str, plan: Plan, who: str) -> None:
         _, progress = fleet.ledger.runs.get(run, ("", None))
         state = RunState(checks=CHECKS, run=run, plan=plan)
         self.state = state if progress is None else msgspec.structs.replace(state, progress=progress)
-        self.halted: Halted | None = None  #: why this driver let go of a run that has not ended
+        self.halted: Halted | None = None  #: why this driver abandoned an unfinished run
         self._fleet = fleet
         self._who = who
         self._events: asyncio.Queue[Event] = asyncio.Queue()
@@ -61,11 +61,11 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
 
     def tell(self, event: Event) -> None:
-        """An event from outside: an operator, or a lost lease."""
+        """Queue an event, e.g. an operator's request or a lost lease."""
         self._events.put_nowait(event)
 
     async def drive(self, first: Event) -> None:
-        """Runs the engine until it says `Stop`. Whatever still runs here then is cancelled."""
+        """Run the engine until it emits `Stop`, then cancel all remaining tasks."""
         event = first
         try:
             while not self._take(event):
@@ -78,7 +78,7 @@ class Driver:
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _take(self, event: Event) -> bool:
-        """One turn of the engine. True: stop."""
+        """Advance the engine by one event and start its effects. Returns whether to stop."""
         if isinstance(event, Halted):
             self.halted = event
         self.state, effects = advance(self.state, event)
@@ -87,7 +87,7 @@ class Driver:
                 return True
             try:
                 self._start(effect)
-            except Refused as refused:  # the journal: nothing after this record may happen
+            except Refused as refused:  # journal error: no later effect may run
                 return self._take(Halted(refused.code, refused.text))
         return False
 
@@ -110,7 +110,7 @@ class Driver:
                 self._spawn(self._watch(steps))
 
     def _arm(self, deadline: Deadline, after_s: float) -> None:
-        """Tells of the deadline. If this process slept meanwhile, it first hears what others have said."""
+        """Schedule the deadline event. If the process was suspended, postpone it to read pending replies."""
         loop = asyncio.get_running_loop()
         due_s = loop.time() + after_s
 
@@ -148,7 +148,7 @@ class Driver:
     # Calls
 
     async def _send(self, op: str, call: Call) -> Event:
-        """Makes the call until it was answered or its time is over: the id makes that safe."""
+        """Retry the call until it is answered or times out. The operation id makes retries safe."""
         if call.kind == "evidence.collect":
             return await self._collect(op)
         until_s = time.monotonic() + call.deadline_s + SLACK_S
@@ -156,7 +156,7 @@ class Driver:
             args = await self._resolved(call)
             status = await self._until_answered(op, call, args, until_s)
         except AgentRefused as error:
-            if error.code == "fenced":  # somebody else steers now: neither forward nor back
+            if error.code == "fenced":  # another controller holds the lease: neither continue nor roll back
                 return Halted("fenced", f"{call.node}: {error.text}")
             return OpEnded(op, False, code=error.code, text=f"{call.node}: {error.text}", began=False)
         except AgentUnreachable as error:
@@ -169,7 +169,7 @@ class Driver:
         return OpEnded(op, False, code=code, text=f"{call.kind} on {call.node}: {text}")
 
     async def _collect(self, op: str) -> Event:
-        """Evidence of the plan's incident, as `gridctl collect` takes it: once, fetched, journaled."""
+        """Collect, fetch and journal the evidence of the plan's incident, as `gridctl collect` does."""
         plan, folder = self.state.plan, self._fleet.home.evidence
         wanted = Wanted(target=plan.incident, folder=str(folder), who=self._who)
         try:
@@ -200,8 +200,8 @@ class Driver:
                 if time.monotonic() >= until_s:
                     raise
             except AgentRefused as error:
-                # A node that comes back gets the lease with the next renewal; one that is busy with what is
-                # left of an earlier run will be free.
+                # A returning node gets the lease at the next renewal, and one that is busy with the rest of
+                # an earlier run will become free.
                 if (
                     error.code not in ("starting", "stopping", "no-lease", "busy")
                     or time.monotonic() >= until_s
@@ -210,7 +210,7 @@ class Driver:
             await asyncio.sleep(RETRY_S)
 
     async def _resolved(self, call: Call) -> dict[str, Any]:
-        """The call's arguments without references. Raises `AgentError`."""
+        """Return the call's arguments with references resolved. Raises `AgentError`."""
         plan, launches = self.state.plan, {}
         urls = {member.node: member.url for member in plan.members}
         urls |= {move.origin: move.origin_url for move in plan.moves}
@@ -229,12 +229,12 @@ class Driver:
     # ----------------------------------------------------------------------------------------------
 
     async def _watch(self, steps: int) -> Event:
-        """Waits for so many steps of all ranks in the new epoch, or for the end of the job, or of a rank."""
+        """Wait for `steps` steps of all ranks in the new generation, the job's end, or a rank's death."""
         plan, log, policy = self.state.plan, self._fleet.steps, self._fleet.policy
         ranks = sorted({member.rank for member in plan.members})
         over = False
         lost: list[int] = []
-        while True:  # nodes are left alone until the first step after the cut, or for a second
+        while True:  # do not poll nodes until the first step after the cutover, or for a second
             with_steps = asyncio.create_task(log.changed())
             await asyncio.wait([with_steps], timeout=LAST_STEPS_S if over else 1.0)
             with_steps.cancel()
@@ -242,19 +242,19 @@ class Driver:
             complete = all(len(after[rank]) >= steps for rank in ranks)
             if complete or over or lost:
                 break
-            told = await self._told(plan)
-            over = {rank.state for rank in told.values()} == {"finished"}
-            lost = sorted(number for number, rank in told.items() if rank.state == "lost")
-            heard = {rank: len(after[rank]) for rank in ranks}
-            self.tell(Wanting(wants(plan.members, steps, heard, told)))
+            reports = await self._told(plan)
+            over = {rank.state for rank in reports.values()} == {"finished"}
+            lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
+            received = {rank: len(after[rank]) for rank in ranks}
+            self.tell(Wanting(wants(plan.members, steps, received, reports)))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
         return Watched(before, {rank: after[rank][:steps] for rank in ranks}, [] if complete else lost)
 
     async def _told(self, plan: Plan) -> dict[int, Told]:
-        """What agents say of the new membership's ranks, as far as they answer.
+        """Return the state of the new generation's ranks, from the agents that answer.
 
-        "lost" is the agent's own word: the process is gone. A session that merely reconnects is not. While
-        others stand somebody has died; a new process that did so before its first word is on no list.
+        "lost" means that the agent saw the process exit; a reconnecting session is not lost. If other ranks
+        are blocked, a target that its agent does not list counts as lost: it died before it first reported.
         """
         try:
             nodes = await self._fleet.look({member.node for member in plan.members})
@@ -262,15 +262,15 @@ class Driver:
             return {}
         sessions = {member.session for member in plan.members if member.role != "source"}
         statuses = [node.status for node in nodes.values() if node.reachable and node.status]
-        told = {
+        reports = {
             rank.rank: Told(rank.state, rank.epoch, rank.step)
             for status in statuses
             for rank in status.ranks
             if rank.session in sessions
         }
-        if any(rank.state == "standing" for rank in told.values()):
+        if any(rank.state == "standing" for rank in reports.values()):
             answering = {status.node for status in statuses}
             for member in plan.members:
                 if member.role == "target" and member.node in answering:
-                    told.setdefault(member.rank, Told("lost", plan.epoch_to, -1))
-        return told
+                    reports.setdefault(member.rank, Told("lost", plan.epoch_to, -1))
+        return reports

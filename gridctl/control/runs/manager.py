@@ -48,18 +48,18 @@ class RunManager:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
-        """Raises `Refused` with every blocker. `ask`: only these nodes are asked anew, not all."""
+        """Make a plan, polling only the nodes in `ask` if given. Raises `Refused` with every blocker."""
         self._fleet.refuse_unsound()
         if why := self._fleet.tls_identity.may_only_look:
             raise Refused("forbidden", f"a plan asks the ranks themselves, which is for operators: {why}")
         return await self._planner.plan(request, ask)
 
     def dry_run(self, plan_id: str) -> list[DryCall]:
-        """Every call that the plan would make. Raises `Refused` for an unknown plan."""
+        """Return the calls that the plan would make. Raises `Refused` for an unknown plan."""
         return dry_run(self._ledger.plan(plan_id), self._fleet.urls)
 
     def dry_steer(self, run: str, verb: str) -> list[DryCall]:
-        """Every call that abort, rollback or resume would make now. Raises `Refused` where they would."""
+        """Return the calls that abort, rollback or resume would make now. Raises `Refused` if they would."""
         plan = self._steerable(run, verb)
         state = self._state(run, plan)
         if verb != "resume":
@@ -70,16 +70,16 @@ class RunManager:
         return taken + dry_rest(plan, state.progress, self._fleet.urls, back=verb != "resume")
 
     async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
-        """Starts the run of a plan. Raises `Refused`; then nothing was changed.
+        """Start a plan's run. Raises `Refused` without changing anything.
 
-        `just_made`: the caller has made the plan this moment, on what its nodes have just said.
+        Pass `just_made` if the plan was made just now from a fresh poll, to skip polling again.
         """
         self._fleet.may_act()
         self._fleet.refuse_unsound()
         just_made = just_made and not self._applying.locked()
         async with self._applying:
             plan = self._ledger.plan(plan_id)
-            if used := [run for run, (its, _) in self._ledger.runs.items() if its == plan_id]:
+            if used := [run for run, (applied, _) in self._ledger.runs.items() if applied == plan_id]:
                 raise Refused("used-plan", f"plan {plan_id} was applied as run {used[0]}: make a new plan")
             gates.check_gate(plan, gate)
             gates.check_alone(plan.node, plan.job, self._ledger.all_runs())
@@ -107,15 +107,15 @@ class RunManager:
             return await self._drive(run, plan, Started(gate.who), gate.who)
 
     async def abort(self, run: str, gate: Gate) -> Run:
-        """Turns a run back before its commit. Raises `Refused`."""
+        """Abort a run before its commit. Raises `Refused`."""
         return await self._back(run, gate, "aborted")
 
     async def rollback(self, run: str, gate: Gate) -> Run:
-        """Undoes what a run has done, before its commit. Raises `Refused`."""
+        """Undo a run's steps, before its commit. Raises `Refused`."""
         return await self._back(run, gate, "rolled-back")
 
     async def resume(self, run: str, gate: Gate) -> Run:
-        """Goes on with an interrupted or held run. Raises `Refused`."""
+        """Resume an interrupted or held run. Raises `Refused`."""
         self._fleet.refuse_unsound()
         plan = self._confirmed(run, gate, "resume")
         if run in self._drivers:
@@ -123,7 +123,7 @@ class RunManager:
         return await self._take_up(run, plan, Started(gate.who, accept=True), gate)
 
     async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
-        """Opens a repaired node for new work. Raises `Refused`."""
+        """Uncordon a repaired node. Raises `Refused`."""
         self._fleet.may_act()
         self._fleet.refuse_unsound()
         async with self._applying:
@@ -148,7 +148,7 @@ class RunManager:
         self._ledger.driven.add(run)
         self._monitor.expect(plan.handover, plan.incident, run)
         self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
-        await asyncio.sleep(0)  # the run's first record
+        await asyncio.sleep(0)  # let the run write its first record
         if run not in self._ledger.runs:
             await self._runs[run]
             problem = driver.halted
@@ -177,13 +177,13 @@ class RunManager:
         return found is not None and found.kind == "manual"
 
     def _confirmed(self, run: str, gate: Gate, verb: str) -> Plan:
-        """The plan of a run that somebody means to steer. Raises `Refused`."""
+        """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""
         self._fleet.may_act()
         gates.check_meant(self._ledger.run(run).node, gate)
         return self._steerable(run, verb)
 
     def _steerable(self, run: str, verb: str) -> Plan:
-        """The plan of a run that has not ended. Raises `Refused`."""
+        """Return the plan of an unfinished run. Raises `Refused`."""
         found = self._ledger.run(run)
         if found.state == "done":
             raise done(run, self._ledger.plan(found.plan))
@@ -194,14 +194,14 @@ class RunManager:
     async def _back(self, run: str, gate: Gate, end: str) -> Run:
         plan = self._confirmed(run, gate, "undo")
         driver = self._drivers.get(run)
-        if driver is None:  # what it has done is known from the journal only
+        if driver is None:  # only the journal knows what the run has done
             self._fleet.refuse_unsound()
         check_not_past(self._state(run, plan))
-        asked = BackAsked(gate.who, gate.reason, end)
+        event = BackAsked(gate.who, gate.reason, end)
         if driver is None:
-            return await self._take_up(run, plan, asked, gate)
+            return await self._take_up(run, plan, event, gate)
         self._ledger.append("audit", {**self._audit(run, plan, gate), "what": end})
-        driver.tell(asked)
+        driver.tell(event)
         return self._ledger.run(run)
 
     def _state(self, run: str, plan: Plan) -> RunState:
@@ -209,7 +209,7 @@ class RunManager:
         return driver.state if driver else Driver(self._fleet, run, plan, "").state
 
     async def _take_up(self, run: str, plan: Plan, event: Event, gate: Gate) -> Run:
-        """Takes a run in hand again that nobody drives."""
+        """Start a driver for a run that has none."""
         async with self._applying:
             await self._fleet.look(plan.nodes)
             await self._fleet.take_lease(run)

@@ -1,4 +1,4 @@
-"""Operations of agents that are no step of a run."""
+"""Run agent operations outside the steps of a run."""
 
 import asyncio
 import secrets
@@ -12,7 +12,7 @@ from gridctl.ports.agents import AgentRefused, AgentUnreachable
 
 
 async def operate(fleet: FleetState, call: Call, who: str, run: str = "", name: str = "") -> Any:
-    """The value of one operation. Raises `Refused`: step-failed where it was tried and has failed."""
+    """Run one operation and return its value. Raises `Refused`; `step-failed` if it ran and failed."""
     name = name or f"c-{secrets.token_hex(8)}"
     request = OpRequest(
         name,
@@ -37,7 +37,7 @@ async def operate(fleet: FleetState, call: Call, who: str, run: str = "", name: 
 
 
 async def operate_all(fleet: FleetState, calls: list[Call], who: str, run: str = "") -> list[Any]:
-    """At once. The first failure is raised when all have ended."""
+    """Run operations concurrently. The first failure is raised after all have ended."""
     values = await asyncio.gather(*(operate(fleet, call, who, run) for call in calls), return_exceptions=True)
     for value in values:
         if isinstance(value, BaseException):
@@ -46,7 +46,7 @@ async def operate_all(fleet: FleetState, calls: list[Call], who: str, run: str =
 
 
 async def order(fleet: FleetState, call: Call, who: str, name: str = "") -> Any:
-    """As `operate`, under the lease. One with the `name` of an earlier one is answered and not done again."""
+    """Like `operate`, under the lease. Reusing a `name` returns the earlier result without rerunning."""
     user = f"o-{secrets.token_hex(8)}"
     await fleet.take_lease(user)
     try:

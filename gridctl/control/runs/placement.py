@@ -1,4 +1,4 @@
-"""Nodes in their surroundings, out of what the controller has at hand: a recovery waits for nobody here."""
+"""Node topology and spare candidates. Both come from cached state, so that a recovery never waits here."""
 
 import asyncio
 import contextlib
@@ -26,23 +26,23 @@ Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 
 def placed(fleet: FleetState) -> list[Place]:
-    """Of all nodes, by name."""
+    """Return the place of every node, sorted by name."""
     config, slurm, now_unix_s = fleet.config, fleet.slurm, time.time()
     nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
-    plugged = {name: its.switches[0] for name, its in slurm.nodes.items() if its.switches}
+    plugged = {name: node.switches[0] for name, node in slurm.nodes.items() if node.switches}
     plugged |= {name: switch.name for switch in config.switch for name in expand(switch.nodes)}
     samples = {node.name: fleet.devices.of(node.name) for node in nodes}
     renamed = quarantine.renamed(fleet.ledger.upkeep.cases.values(), fleet.nodes)
     return [
-        replace(its, barred=renamed.get(its.node) or slurm.bar(its.node, now_unix_s))
-        for its in places(nodes, samples, plugged, config.switch, config.zone)
+        replace(place, barred=renamed.get(place.node) or slurm.bar(place.node, now_unix_s))
+        for place in places(nodes, samples, plugged, config.switch, config.zone)
     ]
 
 
 def candidates(
     fleet: FleetState, monitor: IncidentMonitor, assessor: Assessor, names: Iterable[str]
 ) -> dict[str, Candidate]:
-    """Those of these nodes that have ever answered."""
+    """Return a `Candidate` for each of these nodes that has ever answered."""
     forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
     record, now_unix_s, found = fleet.ledger.record, time.time(), {}
     for place in placed(fleet):
@@ -60,21 +60,21 @@ def candidates(
 
 
 async def latencies(fleet: FleetState) -> list[Latency]:
-    """The agents that answer time their neighbours now; the best of a few tries counts."""
-    slo, room = fleet.policy.slo, asyncio.Semaphore(_AT_ONCE)
+    """Have the reachable agents measure the latency to their neighbours; the best of a few probes counts."""
+    slo, slots = fleet.policy.slo, asyncio.Semaphore(_AT_ONCE)
 
     async def measure(node: Node, peer: Node) -> Latency:
         found: list[float] = []
         with contextlib.suppress(AgentError):
-            async with room:
+            async with slots:
                 while len(found) < _PROBES and (
-                    its := await fleet.agents.probe(node.url, peer.name, peer.url)
+                    latency_us := await fleet.agents.probe(node.url, peer.name, peer.url)
                 ):
-                    found.append(its)
+                    found.append(latency_us)
         slo_us = slo.rack_latency_us if node.rack == peer.rack != "" else slo.cross_latency_us
         return Latency(
             node.name, peer.name, min(found, default=None), slo_us, min(found) <= slo_us if found else None
         )
 
-    heard = [node for node in fleet.nodes.values() if node.reachable]
-    return await asyncio.gather(*(measure(*pair) for pair in pairs(heard)))
+    reachable = [node for node in fleet.nodes.values() if node.reachable]
+    return await asyncio.gather(*(measure(*pair) for pair in pairs(reachable)))

@@ -1,4 +1,4 @@
-"""Makes plans: asks the sessions that would leave, then lets the runbook build."""
+"""Make plans: query the sessions that would move, then have the runbook build the plan."""
 
 import asyncio
 import secrets
@@ -47,9 +47,9 @@ class Planner:
         self._fleet, self._monitor, self._assessor, self._candidates = fleet, monitor, assessor, candidates
 
     async def plan(self, request: Request, ask: set[str] | None = None) -> Plan:
-        """A sealed plan, journaled with its incident. Raises `Refused`; then nothing was written.
+        """Return a digested plan, journaled with its incident. Raises `Refused` without writing anything.
 
-        `ask`: only these nodes are asked anew.
+        If `ask` is given, only those nodes are polled again.
         """
         if request.runbook == "reset":
             return await _plan_reset(self._fleet, request)
@@ -58,10 +58,10 @@ class Planner:
             raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
         if request.incident:
             self._fleet.ledger.incident(request.incident)
-        asked = await (
+        polled = await (
             self._fleet.survey({request.node, request.to}) if ask is None else self._fleet.look(ask)
         )
-        nodes = {**self._fleet.nodes, **asked}
+        nodes = {**self._fleet.nodes, **polled}
         try:
             if request.runbook in (*CUTS, "standby-add"):
                 plan = await self._from_best_source(request, nodes)
@@ -73,13 +73,13 @@ class Planner:
             raise Refused(error.code, error.text) from None
         if self._fleet.ledger.incidents.get(plan.incident) is None:
             what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
-            wish = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
-            title = f"{request.who or 'somebody'} wants {wish}"
+            goal = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
+            title = f"{request.who or 'somebody'} wants {goal}"
             _open(self._fleet, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
         return _written(self._fleet, plan)
 
     async def _from_best_source(self, request: Request, nodes: Mapping[str, Node]) -> Plan:
-        """Snapshots are asked for only where nothing that lives has the state."""
+        """Plan from live state, and list snapshots only if no live process has the state."""
         try:
             return await self._plan_cut(request, nodes, None)
         except Refused as error:
@@ -93,15 +93,15 @@ class Planner:
     async def _plan_cut(self, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None) -> Plan:
         left = request.node if request.node in nodes else located(request, nodes)[0].node
         known_nodes = self._candidates(
-            {left, *(name for name, its in nodes.items() if its.status and its.status.spares)}
+            {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}
         )
         selection = select(
             request, nodes, self._fleet.policy, self._fleet.ledger.claims(time.time()), shelves, known_nodes
         )
         node, job = selection.request.node, selection.job.name
-        # A run that is done closes its incident: only one that mends what that is about belongs to it.
-        mends = request.runbook in CUTS and (selection.moves or request.shrink)
-        known = self._fleet.ledger.incidents.open_for(node, job) if mends else None
+        # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
+        fixes = request.runbook in CUTS and (selection.moves or request.shrink)
+        known = self._fleet.ledger.incidents.open_for(node, job) if fixes else None
         incident = request.incident or (known.id if known else _new("i"))
         return build(
             selection,
@@ -134,7 +134,7 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
         members = members_of(job, nodes)
         peer = max(
             job.ranks,
-            key=lambda its: (its.rank != request.rank, its.protection.portion, its.node != request.node),
+            key=lambda r: (r.rank != request.rank, r.protection.portion, r.node != request.node),
         )
         reports = [await _describe(fleet, members[rank]) for rank in (request.rank, peer.rank)]
         job_command = degrade.shares(request, members, *reports)
@@ -149,7 +149,7 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
                 "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
             )
         report = await _describe(fleet, members_of(job, nodes)[0])
-        # A checkpoint starts all ranks anew, so their own counters agree; and a snapshot is better than none.
+        # A checkpoint restarts all ranks, so their own counters agree; and a snapshot is better than none.
         refuse_if_fatal([b for b in report.blockers if begins and b.code != UNREGISTERED_CONTROL])
         if request.runbook == "checkpoint":
             job_command = _checkpointing(fleet, request, job, nodes, report)
@@ -165,7 +165,7 @@ def _checkpointing(
     wanted = Checkpointing(
         secrets.token_hex(8), job.tenant, escrow.public(), request.schedule, hash=report.quick_hash
     )
-    # Another home begins a series of its own: it would remove what the first has pinned.
+    # Another home starts its own series, or it would remove checkpoints that the first has pinned.
     if (before := job.checkpointing) and before.escrow in escrow.generations:
         wanted = msgspec.structs.replace(
             wanted, series=before.series, rewinds=before.rewinds, hash=before.hash
@@ -178,7 +178,7 @@ def _new(letter: str) -> str:
 
 
 async def _plan_reset(fleet: FleetState, request: Request) -> Plan:
-    """Of a GPU or, without one, of the node. Raises `Refused`; then nothing was written."""
+    """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
     incidents, now_unix_s = fleet.ledger.incidents, time.time()
     gates.check_alone(request.node, "", fleet.ledger.all_runs())
     nodes = await fleet.survey({request.node})
@@ -221,7 +221,7 @@ def _open(fleet: FleetState, incident: Incident) -> None:
 
 
 def _written(fleet: FleetState, plan: Plan) -> Plan:
-    # Samples are thinned to hours, and a year's take seconds to read: what costs energy is noted here.
+    # Record power for energy costs now: samples are later thinned to hours, and a year takes seconds to read.
     power_w = fleet.devices.gpu_power_w(plan.nodes)
     about = {"incident": plan.incident, "gpu_power_w": power_w}
     fleet.ledger.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
@@ -229,9 +229,9 @@ def _written(fleet: FleetState, plan: Plan) -> Plan:
 
 
 async def _launch(fleet: FleetState, selection: Selection, move: Move) -> LaunchSpec:
-    """How a rank was started; of a dead one whose node does not know any more, how its deputy was.
+    """Return a rank's launch spec; for a dead rank whose node no longer has it, the donor replica's.
 
-    Raises `AgentRefused`, `AgentUnreachable`.
+    Raises `AgentRefused` or `AgentUnreachable`.
     """
     job = selection.job.name
     if not selection.request.assume_dead or move.origin != selection.request.node:
@@ -245,12 +245,12 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
 
 
 async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
-    """What nodes have of a series, as far as they say."""
+    """Return the snapshots of a series on the nodes that answer."""
 
     async def of(node: Node) -> list[Copy]:
         try:
             status = await _ask(fleet, node.url, "snapshot.list", {"series": series})
-            return [Copy(node.name, its) for its in msgspec.convert(status.value, list[Snapshot])]
+            return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):
             return []
 
@@ -261,7 +261,7 @@ async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> 
 
 
 async def _describe(fleet: FleetState, member: Member) -> SessionReport:
-    """What the session of a rank says of itself. Raises `Refused` rank-silent if it says nothing."""
+    """Return the report of a rank's session. Raises `Refused` (`rank-silent`) if it does not answer."""
     status = await _ask(fleet, member.url, "job.describe", {"session": member.session})
     if status.state != "done":
         raise Refused(
@@ -276,7 +276,7 @@ async def _describe(fleet: FleetState, member: Member) -> SessionReport:
 
 
 async def _ask(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
-    """An operation that only looks."""
+    """Run a read-only operation."""
     name = f"look-{secrets.token_hex(8)}"
     request = OpRequest(
         id=name,

@@ -1,4 +1,4 @@
-"""Changes of Slurm's jobs: one-node jobs that hold spares, and nodes that are taken out of live jobs."""
+"""Change Slurm jobs: submit one-node jobs that hold spares, and remove nodes from running jobs."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -17,21 +17,21 @@ from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL, allocations_in, fears_down, in_use, keeps
 from gridctl.runbook.swap.selection import status_of
 
-#: What will happen in words, and what makes it happen.
+#: A description of a change, and the function that makes it.
 Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
 async def hold(
     fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode], *, candidates: Candidates
 ) -> Change:
-    """Fills the pool up, the soundest idle nodes first. A job whose spare has become a rank is not of it."""
+    """Fill the spare pool, healthiest idle nodes first. A job whose spare became a rank does not count."""
     if not (script := slurm.access.spare_job):
         raise ConfigError("[slurm] of fleet.toml names no spare_job, the file for sbatch (docs/slurm.md)")
     nodes, pool = await fleet.survey(set()), await pool_of(slurm)
-    group = {its.name: nodes[its.name].rack * wish.per_rack for its in among if its.name in nodes}
+    group = {n.name: nodes[n.name].rack * wish.per_rack for n in among if n.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not at_work(nodes[name])}
     held = Counter(group[name] for name in free & pool.keys())
-    idle = {its.name for its in among if its.state.available and not (its.state.running or its.comment)}
+    idle = {n.name for n in among if n.state.available and not (n.state.running or n.comment)}
     known, chosen = candidates((free & idle) - pool.keys()), []
     for name in sorted(known, key=lambda name: (known[name].faults_30d, known[name].p_24h, name)):
         sound = known[name].verdict in ("healthy", "blind") and not known[name].place.barred
@@ -39,7 +39,7 @@ async def hold(
             chosen.append(name)
             held[group[name]] += 1
     short = several(
-        f"{its or 'the pool'} has {held[its]}" for its in {*group.values()} if held[its] < wish.count
+        f"{rack or 'the pool'} has {held[rack]}" for rack in {*group.values()} if held[rack] < wish.count
     )
     lacks = f"no further node is idle and sound: {short} of {wish.count}" if short else ""
     if lacks and not chosen:
@@ -54,8 +54,8 @@ async def hold(
 
 
 async def release(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
-    """The spares are ended by their agents first, which know whether one has just been taken."""
-    names = {its.name for its in among}
+    """Cancel pool jobs. The agents end the spares first, since they know whether one was just taken."""
+    names = {n.name for n in among}
     pool = {name: job for name, job in (await pool_of(slurm)).items() if name in names}
     nodes = await fleet.look(set(pool))
     used = {name: why for name, job in pool.items() if job.nodes and (why := in_use(nodes.get(name), job))}
@@ -74,34 +74,34 @@ async def release(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[
 
 
 async def shrink(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
-    """Out of the allocations whose ranks have left it. It cannot be put back."""
+    """Remove a node from the allocations whose ranks have left it. This cannot be undone."""
     name = (node := _one(among)).name
-    nodes, there = await fleet.survey({name}), await jobs_on(slurm, name)
-    if not there:
+    nodes, node_jobs = await fleet.survey({name}), await jobs_on(slurm, name)
+    if not node_jobs:
         raise Refused("not-now", f"no job of Slurm has {name}")
-    for job in there:
+    for job in node_jobs:
         if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(fleet, job, name):
             raise Refused("not-idle", f"{name} drains at job end: {_called(job)} keeps it, {why}")
 
     async def make() -> None:
-        for job in there:
+        for job in node_jobs:
             await _vacate(fleet, name, job, wish)
             try:
-                await slurm.shrink(job.id, [its for its in job.nodes if its != name])
-            except Refused as refused:  # without slurmdbd 22.05 resizes a job once
-                fears = [why for its in there if (why := await _fears_down(slurm, its))]
+                await slurm.shrink(job.id, [n for n in job.nodes if n != name])
+            except Refused as refused:  # without slurmdbd, Slurm 22.05 resizes a job only once
+                fears = [why for j in node_jobs if (why := await _fears_down(slurm, j))]
                 if why := "".join(fears[:1]) or "its drain is not ours" * (not drains.is_ours(node)):
                     text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
                     raise Refused("not-possible", text) from None
                 await slurm.down(name, node.reason)
                 return
 
-    text = f"{name} leaves {', '.join(map(_called, there))} for good; what else that runs there ends"
+    text = f"{name} leaves {', '.join(map(_called, node_jobs))} for good; what else that runs there ends"
     return f"{text}. Where Slurm will not resize, it is set DOWN if that ends no job", make
 
 
 async def down(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
-    """Only if every job that it would end was named; else it drains."""
+    """Set a node DOWN if every job that this would end was named; otherwise drain it."""
     name = _one(among).name
     if why := drains.objection("down", among[0]):
         raise Refused("not-now", f"{why}; nothing was changed")
@@ -120,13 +120,13 @@ async def down(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[Slu
 
 
 async def pool_of(slurm: Slurm) -> dict[str, SlurmJob]:
-    """Our jobs that hold spares, or wait to, by node."""
+    """Return our running or pending spare jobs, by node."""
     ours = (job for job in await slurm.jobs() if job.live and job.user_id == slurm.user_id)
     return {job.name.removeprefix(POOL): job for job in ours if job.name.startswith(POOL)}
 
 
 async def jobs_on(slurm: Slurm, name: str) -> list[SlurmJob]:
-    """Those that have the node now."""
+    """Return the jobs that are allocated the node now."""
     return [job for job in await slurm.jobs() if job.live and name in job.nodes]
 
 
@@ -144,23 +144,23 @@ async def _vacate(fleet: FleetState, name: str, job: SlurmJob, wish: SlurmWish) 
     for spare in status_of(node).spares:
         if wish.gate and spare.connected and spare.seat.allocation == str(job.id):
             await order(fleet, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
-    for task in status_of(node).supervisors:  # Slurm would kill them, and srun take that for a failure
+    for task in status_of(node).supervisors:  # if Slurm killed them, srun would see a failure
         launcher = task.seat.launcher
         if wish.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
             await order(fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
 
 
 def _needs(fleet: FleetState, job: SlurmJob, name: str) -> str:
-    """Why the job may miss what it has on that node, also a silent one; "": its ranks are elsewhere."""
+    """Return why the job may still need the node, even a silent one; "" if its ranks are elsewhere."""
     moved = {move.allocation for plan in fleet.ledger.plans.values() for move in plan.moves}
     if str(job.id) not in moved | allocations_in(fleet.nodes.values()):
         return "what its tasks there do is not known"
-    for its in jobs(fleet.nodes.values()):
-        if not any(rank.seat.allocation == str(job.id) for rank in its.ranks):
+    for training in jobs(fleet.nodes.values()):
+        if not any(rank.seat.allocation == str(job.id) for rank in training.ranks):
             continue
-        unknown = any((rank.node, rank.state) == (name, "unknown") for rank in its.ranks)
-        if unknown or len(its.ranks) + len(its.absent) < its.world_size:
-            return f"a rank of {its.name} may still train there"
+        unknown = any((rank.node, rank.state) == (name, "unknown") for rank in training.ranks)
+        if unknown or len(training.ranks) + len(training.absent) < training.world_size:
+            return f"a rank of {training.name} may still train there"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""What is asked of Slurm, journaled before and after. And gridctl's cordons are drains there."""
+"""Serve `gridctl slurm` requests, journaling each change before and after, and mirror cordons as drains."""
 
 import asyncio
 import logging
@@ -25,14 +25,14 @@ _OF_JOBS = {"release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
 CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_OF_JOBS)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
-#: So often Slurm is asked about its nodes, and about a cordon that it does not show yet.
+#: Interval for polling Slurm's nodes, and for retrying a cordon that Slurm does not show yet.
 _AGAIN_S = 15.0
 
 log = logging.getLogger("gridctl.control")
 
 
 class SlurmManager:
-    """One for each controller. Slurm is read right before each change; it offers nothing more atomic."""
+    """One per controller. Reads Slurm right before each change, since Slurm offers nothing more atomic."""
 
     def __init__(self, fleet: FleetState, candidates: Candidates) -> None:
         self._fleet, self._one = fleet, asyncio.Lock()
@@ -42,7 +42,7 @@ class SlurmManager:
         self._again_s, self._trouble = 0.0, ""
 
     async def answer(self, verb: str, wish: SlurmWish) -> tuple[Any, str]:
-        """A list, or a change in words; and `Slurm.detour`. Raises `Refused`, `ConfigError`."""
+        """Return a list or a change's description, and `Slurm.detour`. Raises `Refused` or `ConfigError`."""
         slurm = self.slurm()
         try:
             if verb in LISTS:
@@ -53,14 +53,14 @@ class SlurmManager:
             raise Refused("slurm-away", str(error)) from None
 
     async def look(self) -> drains.Seen:
-        """As it is now; nothing without Slurm. Raises `SlurmAway`, `Refused`, `ConfigError`."""
+        """Poll Slurm now, if it is configured. Raises `SlurmAway`, `Refused`, `ConfigError`."""
         if self._fleet.config.slurm is not None:
             slurm = self.slurm()
             self._fleet.slurm = drains.Seen(await slurm.nodes(), await slurm.reservations())
         return self._fleet.slurm
 
     async def turn(self) -> None:
-        """Each cordon is drained once: where a person resumes the node in Slurm, that stands."""
+        """Mirror cordons to Slurm. Each is drained only once, so an operator's resume in Slurm is kept."""
         fleet = self._fleet
         if fleet.config.slurm is None or (self._mirroring and not self._mirroring.done()):
             return
@@ -83,7 +83,7 @@ class SlurmManager:
             await asyncio.gather(self._mirroring, return_exceptions=True)
 
     def slurm(self) -> Slurm:
-        """Raises `ConfigError` where there is none."""
+        """Return a Slurm client. Raises `ConfigError` if Slurm is not configured."""
         if self._fleet.config.slurm is None:
             raise ConfigError(
                 "fleet.toml has no table [slurm]: an empty one uses Slurm's commands (docs/slurm.md)"
@@ -152,15 +152,15 @@ class SlurmManager:
             if node.reachable
         ):
             raise Refused("frozen", "the fleet is frozen: `gridctl thaw` when the reason is gone")
-        said = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
-        ledger.append("audit", {**said, "state": "begun", "text": f"{text} ({gate.reason})"})
+        record = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
+        ledger.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
         try:
             await make()
         except GridctlError as error:
             state = "unknown" if isinstance(error, SlurmAway) else "failed"
-            ledger.append("audit", {**said, "state": state, "text": str(error)})
+            ledger.append("audit", {**record, "state": state, "text": str(error)})
             raise
-        ledger.append("audit", {**said, "state": "done", "text": text})
+        ledger.append("audit", {**record, "state": "done", "text": text})
 
     async def _mirror(self, due: dict[str, bool]) -> None:
         before, self._trouble = self._trouble, ""
@@ -207,16 +207,16 @@ async def _named(slurm: Slurm, hostlist: str) -> list[SlurmNode]:
     except ValueError as error:
         raise Refused("bad-request", str(error)) from None
     known = {node.name: node for node in await slurm.nodes()}
-    if strange := set(names) - set(known):
+    if unknown := set(names) - set(known):
         raise Refused(
-            "unknown-node", f"Slurm has no node {compress(strange)[:200]}: see `gridctl slurm nodes`"
+            "unknown-node", f"Slurm has no node {compress(unknown)[:200]}: see `gridctl slurm nodes`"
         )
     return [known[name] for name in names]
 
 
 def _reserve(slurm: Slurm, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
     start_unix_s = wish.start_unix_s or int(time.time())
-    its = Reservation(
+    reservation = Reservation(
         name=drains.RESERVED + "-".join(filter(None, (wish.incident, secrets.token_hex(3)))),
         nodes=[node.name for node in nodes],
         start_unix_s=start_unix_s,
@@ -224,12 +224,14 @@ def _reserve(slurm: Slurm, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
         flags=["MAINT", "IGNORE_JOBS"],
     )
     when = f"for {wish.minutes} minutes from {time.strftime('%F %R UTC', time.gmtime(start_unix_s))}"
-    named = f" as {its.name}" if wish.gate else ""
-    return f"{compress(its.nodes)}: reserved {when}{named}; jobs that run go on", partial(slurm.reserve, its)
+    named = f" as {reservation.name}" if wish.gate else ""
+    return f"{compress(reservation.nodes)}: reserved {when}{named}; jobs that run go on", partial(
+        slurm.reserve, reservation
+    )
 
 
 async def _unreserve(slurm: Slurm, wish: SlurmWish) -> Change:
-    if wish.target not in [its.name for its in await slurm.reservations()]:
+    if wish.target not in [r.name for r in await slurm.reservations()]:
         raise Refused(
             "unknown-name", f"Slurm has no reservation {wish.target}: see `gridctl slurm reservations`"
         )
@@ -241,9 +243,7 @@ async def _unreserve(slurm: Slurm, wish: SlurmWish) -> Change:
 async def _signal(slurm: Slurm, wish: SlurmWish) -> Change:
     if (name := wish.signal.upper().removeprefix("SIG")) not in _SIGNALS:
         raise Refused("bad-request", f"{wish.signal!a} is none of {', '.join(_SIGNALS)}")
-    job = next(
-        (its for its in await slurm.jobs() if str(its.id) == wish.target and its.state == "RUNNING"), None
-    )
+    job = next((j for j in await slurm.jobs() if str(j.id) == wish.target and j.state == "RUNNING"), None)
     if job is None:
         raise Refused("unknown-job", f"no job {wish.target} runs: see `gridctl slurm jobs`")
     text = (
