@@ -1,5 +1,5 @@
-"""Plan -> gates -> steps -> rollback. Everything here is pure: values and a `now` in, values out.
+"""Plan -> confirmation -> steps -> rollback. Everything here is pure: values and a `now` in, values out.
 
-`engine` decides what is done next in a run, `progress` folds the journal into where a run stands,
-`gates` holds what must be true before a run may start, and every runbook is one file.
+`engine.machine` decides a run's next step, `engine.progress` folds the journal into a run's state, and
+`engine.gates` holds the checks before a run starts. Each runbook is one module, except the `swap` package.
 """

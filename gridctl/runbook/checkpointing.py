@@ -1,4 +1,4 @@
-"""The runbook `checkpoint`: ranks take checkpoints, and are told who keeps copies and fragments. Pure."""
+"""The `checkpoint` runbook: configure the ranks' checkpoints and who stores copies and fragments. Pure."""
 
 import itertools
 from collections import defaultdict
@@ -15,38 +15,38 @@ from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.replication import buddies
 from gridctl.runbook.swap.selection import members_of, status_of
 
-#: By seconds, the clock is looked at about so often in one interval, and after so many steps at most.
+#: With an interval in seconds: clock checks per interval (roughly), and the most steps between two checks.
 _LOOKS, _LOOK_STEPS_MAX = 16, 20
-#: What liberasurecode takes.
+#: liberasurecode's limit.
 _FRAGMENTS_MAX = 32
 
 
 def orders(
     names: Iterable[str], nodes: Mapping[str, Node], wanted: Checkpointing
 ) -> dict[str, Checkpointing]:
-    """Of each node's ranks. A stripe goes round the racks, and comes to the node itself last."""
+    """Return each node's checkpoint settings. A stripe alternates racks and reaches the node itself last."""
     buddy, racks = buddies(names, nodes), defaultdict(list)
     for name in sorted(buddy):
         racks[nodes[name].rack].append(Holder(name, nodes[name].url))
-    ring = [its for row in itertools.zip_longest(*racks.values()) for its in row if its]
+    ring = [holder for row in itertools.zip_longest(*racks.values()) for holder in row if holder]
     schedule = wanted.schedule
     width = schedule.data + schedule.parity
     if not schedule.erasure_each or width > len(ring):
         width = 0
     return {
-        its.node: replace(
+        holder.node: replace(
             wanted,
-            buddy=[Holder(other, nodes[other].url)] if (other := buddy[its.node]) else [],
+            buddy=[Holder(other, nodes[other].url)] if (other := buddy[holder.node]) else [],
             stripe=[ring[(at + 1 + further) % len(ring)] for further in range(width)],
         )
-        for at, its in enumerate(ring)
+        for at, holder in enumerate(ring)
     }
 
 
 def expectations(
     job: str, told: Mapping[str, Checkpointing], nodes: Mapping[str, Node], tried: Schedule
 ) -> list[Call]:
-    """Each node learns whose files come, and shows that it can use the tiers of `tried`."""
+    """Return the calls that give each node its senders and have it test the tiers of `tried`."""
     senders = defaultdict(set)
     for name, order in told.items():
         for holder in (*order.buddy, *order.stripe):
@@ -54,19 +54,22 @@ def expectations(
     about = {"job": job, "schedule": plain(tried)}
     return [
         to_node(
-            nodes[n], "checkpoint.expect", job, {**about, "series": its.series, "senders": sorted(senders[n])}
+            nodes[n],
+            "checkpoint.expect",
+            job,
+            {**about, "series": order.series, "senders": sorted(senders[n])},
         )
-        for n, its in sorted(told.items())
+        for n, order in sorted(told.items())
     ]
 
 
 def steps(
     job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Checkpointing, *, strict: bool
 ) -> list[Step]:
-    """Doing it again does no harm. Not `strict`: a full disk fails checkpoints, and not this run."""
-    told = orders((member.node for member in members), nodes, wanted)
-    expect = expectations(job, told, nodes, wanted.schedule if strict else Schedule())
-    calls = [to_session(m, "job.checkpoint", job, plain(told[m.node]), tolerate=GONE) for m in members]
+    """Return the steps, which are idempotent. Unless `strict`, a full disk fails checkpoints, not the run."""
+    by_node = orders((member.node for member in members), nodes, wanted)
+    expect = expectations(job, by_node, nodes, wanted.schedule if strict else Schedule())
+    calls = [to_session(m, "job.checkpoint", job, plain(by_node[m.node]), tolerate=GONE) for m in members]
     return [
         Step(
             name="vaults",
@@ -78,7 +81,7 @@ def steps(
 
 
 def in_words(schedule: Schedule) -> str:
-    """For a plan, and for `gridctl jobs JOB`."""
+    """Describe a schedule, for a plan and for `gridctl jobs JOB`."""
     if not schedule.every_steps:
         return "none any more"
     tiers = {
@@ -94,7 +97,7 @@ def in_words(schedule: Schedule) -> str:
 def build(
     job: Job, new: Checkpointing, nodes: Mapping[str, Node], report: SessionReport, escrow: str
 ) -> JobCommand:
-    """`report`: of any rank. `escrow`: where its key is. Raises `Refused`."""
+    """Build the job command. `report` is any rank's; `escrow` is the key's path. Raises `Refused`."""
     members, schedule = members_of(job, nodes), new.schedule
     names = {member.node for member in members}
     if schedule.every_s:

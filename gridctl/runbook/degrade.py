@@ -1,4 +1,4 @@
-"""The runbooks `shares` and `power-cap`: between healthy and swapped. Each has its way back. Pure."""
+"""The `shares` and `power-cap` runbooks: reversible alternatives to a swap. Pure."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -14,9 +14,9 @@ from gridctl.runbook.swap.selection import status_of
 
 
 def dealt(counts: Sequence[int], rank: int, speed: float) -> list[int]:
-    """The counts with the shortest step, where `rank` has this share of the others' speed.
+    """Return the micro-batch counts with the shortest step, if `rank` runs at `speed` times the others'.
 
-    Among equals the most even. Ranks that have less than an even share were slow before, and keep theirs.
+    Ties go to the most even split. Ranks below an even share were slow before, and keep their counts.
     """
     even = Portions.even(sum(counts), len(counts)).counts
     takers = [at for at, count in enumerate(counts) if at != rank and count >= even[-1]]
@@ -25,20 +25,20 @@ def dealt(counts: Sequence[int], rank: int, speed: float) -> list[int]:
         return list(counts)
     own = min(
         range(min(even[rank], total - len(takers)), 0, -1),
-        key=lambda its: max(its / speed, math.ceil((total - its) / len(takers))),
+        key=lambda count: max(count / speed, math.ceil((total - count) / len(takers))),
     )
     new = {rank: own, **dict(zip(takers, Portions.even(total - own, len(takers)).counts, strict=True))}
     return [new.get(at, count) for at, count in enumerate(counts)]
 
 
 def lost_share(counts: Sequence[int], rank: int, speed: float) -> float:
-    """Of the throughput of a sound job, if a step is all computing."""
+    """Return the share of a healthy job's throughput that is lost, assuming that a step is all compute."""
     longest = max(count / speed if at == rank else count for at, count in enumerate(counts))
     return 1 - math.ceil(sum(counts) / len(counts)) / longest
 
 
 def shares(request: Request, members: list[Member], own: SessionReport, peer: SessionReport) -> JobCommand:
-    """`own`: of the slow rank; without one (-1) the shares become even again. Raises `Refused`."""
+    """Rebalance micro-batches. `own` is the slow rank's report; rank -1 evens them out. Raises `Refused`."""
     job, rank, now = request.job, request.rank, own.portions
     if not now:
         raise Refused("not-possible", f"the script of {job} does not call session.portion()")
@@ -71,13 +71,11 @@ def shares(request: Request, members: list[Member], own: SessionReport, peer: Se
 
 
 def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> JobCommand:
-    """Without a limit, the GPUs get back what they had before their first cap. Raises `Refused`."""
-    capped, limit_w = {its.device: its for its in status_of(node).power_caps}, request.limit_w
-    uuids = {device: its.uuid for device, its in capped.items()}
+    """Cap the GPUs' power or, without a limit, restore that from before the first cap. Raises `Refused`."""
+    capped, limit_w = {cap.device: cap for cap in status_of(node).power_caps}, request.limit_w
+    uuids = {device: cap.uuid for device, cap in capped.items()}
     if limit_w:
-        uuids = {
-            d: its.about["uuid"] for d, its in samples.items() if d.startswith("gpu:") and "uuid" in its.about
-        }
+        uuids = {d: s.about["uuid"] for d, s in samples.items() if d.startswith("gpu:") and "uuid" in s.about}
     devices = sorted(set(request.devices or uuids))
     if not devices or not set(devices) <= uuids.keys():
         which = ", ".join(sorted(uuids)) or "no GPU"
@@ -103,7 +101,7 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Jo
 
 
 def _cost_of_a_cap(limit_w: float, drawn_w: float) -> str:
-    """Power goes with clock times voltage squared: its cube while the voltage falls too, else in line."""
+    """Estimate the throughput loss. Power is clock x voltage^2: cubic while voltage falls, else linear."""
     if not drawn_w:
         return "expected loss of throughput: unknown, no power is told"
     left = min(1.0, limit_w / drawn_w)

@@ -1,6 +1,6 @@
-"""The runbook `fence`: a job that hangs for a frozen process, or for a node that is cut off, comes to stand.
+"""The `fence` runbook: turn a job that hangs on a frozen process or cut-off node into a stalled one.
 
-It would by itself at its groups' time-out. From there on it is a job that has lost a rank. Pure.
+That would happen anyway at its process groups' timeout. From then on it is a job that has lost a rank. Pure.
 """
 
 from collections.abc import Mapping
@@ -12,32 +12,36 @@ from gridctl.runbook.engine.calls import GONE, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import member_of
 
-#: A job hangs once no step has ended for so many of its usual ones, and for so long.
+#: A job hangs once no step has ended for this many median step times and this many seconds.
 HANGS_STEPS, HANGS_S = 5, 3.0
 
 
 def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
-    """Raises `Refused` unless the job hangs, and would stand."""
+    """Build the job command. Raises `Refused` unless the job hangs and would stall rather than exit."""
     node = nodes[request.node]
-    there = [r for r in job.ranks if r.node == node.name and request.rank in (-1, r.rank)]
-    there = [rank for rank in there if rank.state in ("training", "unknown")]
-    others = [rank for rank in job.ranks if rank not in there and rank.state in ("training", "standing")]
-    if not there or not others:
+    on_node = [r for r in job.ranks if r.node == node.name and request.rank in (-1, r.rank)]
+    on_node = [rank for rank in on_node if rank.state in ("training", "unknown")]
+    others = [rank for rank in job.ranks if rank not in on_node and rank.state in ("training", "standing")]
+    if not on_node or not others:
         raise Refused("nothing-to-move", f"no rank of {job.name} waits for a process on {node.name}")
     if not all(rank.protection.attempts for rank in others):
         raise Refused("not-possible", f"the steps of {job.name} are no attempts: it would end. Requeue it")
     quiet_s = min(_quiet_s(rank, nodes[rank.node]) for rank in others)
     if quiet_s < max(HANGS_S, HANGS_STEPS * max(rank.step_s_median for rank in others)):
         raise Refused("not-now", f"{job.name} has ended a step {quiet_s:.1f} s ago: it does not hang")
-    ranks = ", ".join(str(rank.rank) for rank in there)
+    ranks = ", ".join(str(rank.rank) for rank in on_node)
     if node.reachable:
-        told, kind, text = there, "rank.kill", f"the process of rank {ranks} on {node.name} is killed"
+        targets, kind, text = on_node, "rank.kill", f"the process of rank {ranks} on {node.name} is killed"
     else:
-        told, kind, text = others, "job.interrupt", f"the others stop waiting for rank {ranks} on {node.name}"
-    members = [member_of("survivor", rank.rank, rank, nodes) for rank in told]
+        targets, kind, text = (
+            others,
+            "job.interrupt",
+            f"the others stop waiting for rank {ranks} on {node.name}",
+        )
+    members = [member_of("survivor", rank.rank, rank, nodes) for rank in targets]
     calls = [
         to_session(member, kind, job.name, {"step": rank.step}, tolerate=GONE)
-        for member, rank in zip(members, told, strict=True)
+        for member, rank in zip(members, targets, strict=True)
     ]
     notes = [
         f"{job.name} has ended no step for {quiet_s:.0f} s. That it waits for {node.name} is your word",
@@ -48,5 +52,5 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
 
 
 def _quiet_s(rank: Rank, node: Node) -> float:
-    """By the node's own clock."""
+    """Return the seconds since the rank's last step, by the node's own clock."""
     return node.seen_unix_s + node.skew_s - rank.t_step_unix_s

@@ -1,4 +1,4 @@
-"""Plans of runbooks that tell a job's processes something and move no rank. Pure."""
+"""Plans for runbooks that send a command to a job's processes and move no rank. Pure."""
 
 from collections.abc import Mapping
 
@@ -15,7 +15,7 @@ from gridctl.runbook.swap.selection import refuse_if_fatal
 
 
 class JobCommand(msgspec.Struct, frozen=True, kw_only=True):
-    """What such a runbook has to say."""
+    """The parts of a plan that such a runbook supplies."""
 
     members: list[Member]
     steps: list[Step]
@@ -29,7 +29,7 @@ class JobCommand(msgspec.Struct, frozen=True, kw_only=True):
         ids: tuple[str, str],
         now_unix_s: float,
     ) -> Plan:
-        """Sealed. `ids`: of plan and incident. Raises `Refused` where a node allows no action."""
+        """Return the digested plan. `ids` is (plan, incident). Raises `Refused` if a node forbids actions."""
         for name in sorted({member.node for member in self.members}):
             refuse_if_fatal(list(preflight.of_node(nodes[name], request.job, policy)))
         return seal(

@@ -1,6 +1,6 @@
-"""The plan of a maintenance, and what keeps a node from its visit. Pure.
+"""Plan a maintenance, and determine what forbids or delays the work on a node. Pure.
 
-The plan is a forecast within confirmed limits. When a node's turn comes, the same rules are asked again.
+The plan is a forecast within confirmed limits. The same rules are checked again when each node is due.
 """
 
 import hashlib
@@ -28,7 +28,7 @@ from gridctl.runbook.slurm.allocations import POOL, allocations_in, keeps
 from gridctl.runbook.slurm.drains import Seen
 from gridctl.runbook.swap.launchers import must_stay_up
 
-#: Work that ends all processes of a node, which therefore leaves Slurm's jobs first.
+#: Work that ends all of a node's processes, so the node leaves its Slurm jobs first.
 POWERS_OFF = ("reboot", "repair", "replace")
 _COMMANDS = {"command": "renew", "reboot": "reboot"}
 _PUT_OFF = ("swap_in_window", "reset_after_job")
@@ -61,14 +61,14 @@ class Scene:
 
 
 def forbids(scene: Scene, visit: Visit) -> str:
-    """Why the node is left alone in this maintenance; "": it is not."""
+    """Return why this maintenance must skip the node, or ""."""
     if (node := scene.nodes.get(visit.node)) is None:
         return "it is not in the fleet any more"
     if (status := node.status) is None:
         return ""
     if status.cordon_owner not in ("", "gridctl"):
         return f"{status.cordon_owner} has cordoned it: {status.cordon_reason}"
-    if visit.work == "none":  # a test is what somebody who has drained it wants
+    if visit.work == "none":  # whoever drained the node wants it tested
         return ""
     if visit.work != "evict" and (why := must_stay_up(status)):
         return why
@@ -81,7 +81,7 @@ def forbids(scene: Scene, visit: Visit) -> str:
 
 
 def delays(scene: Scene, visit: Visit, terms: Terms, at_unix_s: float, end_unix_s: float) -> Iterator[str]:
-    """What keeps a visit from beginning then, and may pass."""
+    """Yield the temporary reasons why the work on a node cannot start at `at_unix_s`."""
     node = scene.nodes[visit.node]
     if not node.reachable:
         yield "it does not answer: unknown, not failed"
@@ -106,7 +106,7 @@ def _kept(scene: Scene, visit: Visit, until_unix_s: float) -> list[str]:
 
 
 def staying(scene: Scene, visit: Visit) -> Iterator[tuple[SlurmJob, str]]:
-    """Slurm's jobs that the work waits for, and why."""
+    """Yield the Slurm jobs that the work must wait for, with the reason."""
     for job in scene.jobs_on[visit.node]:
         if job.name == POOL + visit.node or visit.work == "evict":
             continue
@@ -117,7 +117,7 @@ def staying(scene: Scene, visit: Visit) -> Iterator[tuple[SlurmJob, str]]:
 
 
 def holds_again(scene: Scene, visit: Visit) -> bool:
-    """Whether a node that is open again joins the pool: it was of it, or has left a job that goes on."""
+    """Return whether a reopened node joins the spare pool: it was in it, or left a job that still runs."""
     if not (visit.allocations and scene.holds) or scene.jobs_on[visit.node]:
         return False
     training = {rank.job for node in scene.nodes.values() for rank in at_work(node)}
@@ -126,46 +126,46 @@ def holds_again(scene: Scene, visit: Visit) -> bool:
 
 
 def deferred(scene: Scene, terms: Terms) -> dict[str, tuple[float, Visit]]:
-    """What the watchdog has put off: node -> GPU-hours that a visit costs for each that it saves.
+    """Return the watchdog's deferred work: node -> (GPU-hours spent per GPU-hour saved, `Visit`).
 
-    What a reset mends gets a reboot; all else needs hands, and is left to them in quarantine.
+    Faults that a reset fixes get a reboot. All others need manual repair, so the node is quarantined.
     """
     found = {}
-    for its in scene.incidents if terms.deferred else ():
-        node = scene.nodes.get(its.node)
-        if its.choice.get("action") not in _PUT_OFF or node is None or node.status is None:
+    for incident in scene.incidents if terms.deferred else ():
+        node = scene.nodes.get(incident.node)
+        if incident.choice.get("action") not in _PUT_OFF or node is None or node.status is None:
             continue
-        gpu_h = {one["action"]: one["cost"]["gpu_h"] for one in its.choice["alternatives"]}
+        gpu_h = {option["action"]: option["cost"]["gpu_h"] for option in incident.choice["alternatives"]}
         saved_gpu_h = max(0.0, gpu_h.get("watch", 0.0) - gpu_h.get("swap_now", 0.0))
         cost_gpu_h = max(1, node.status.gpus) * terms.visit_s / 3600
-        asked = {one.get("action") for one in its.findings} - {"none", "observe", "", None}
-        mends = asked and asked <= {*OF_A_GPU, REBOOT} and "reboot" in node.status.resets
-        work: Work = "reboot" if mends else "evict"
-        why = f"deferred ({its.title}): {cost_gpu_h:.2g} GPU-h to save {saved_gpu_h:.2g}"
-        visit = Visit(node=node.name, rack=node.rack, work=work, incident=its.id, why=why)
+        actions = {finding.get("action") for finding in incident.findings} - {"none", "observe", "", None}
+        reboot_fixes = actions and actions <= {*OF_A_GPU, REBOOT} and "reboot" in node.status.resets
+        work: Work = "reboot" if reboot_fixes else "evict"
+        why = f"deferred ({incident.title}): {cost_gpu_h:.2g} GPU-h to save {saved_gpu_h:.2g}"
+        visit = Visit(node=node.name, rack=node.rack, work=work, incident=incident.id, why=why)
         found[node.name] = (cost_gpu_h / saved_gpu_h if saved_gpu_h else math.inf, visit)
     return found
 
 
 def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], replaces: str = "") -> Maintenance:
-    """Sealed. `others`: all but the one that it `replaces`. Raises `Refused`."""
+    """Return the digested plan. `others` excludes the maintenance that it `replaces`. Raises `Refused`."""
     start_unix_s, end_unix_s = window(terms.window, scene.now_unix_s)
     if max(start_unix_s, scene.now_unix_s) + terms.visit_s > end_unix_s:
         raise Refused(
             "bad-request", f"a node takes {terms.visit_s / 60:g} min (--takes, --soak): no time is left"
         )
-    sooner = pending(its for its in others if its.start_unix_s < end_unix_s)
-    wanted = {node: its for node, its in deferred(scene, terms).items() if node not in sooner}
+    sooner = pending(m for m in others if m.start_unix_s < end_unix_s)
+    wanted = {node: entry for node, entry in deferred(scene, terms).items() if node not in sooner}
     for node in _named(terms.nodes, scene):
         named = Visit(node=node, rack=scene.nodes[node].rack, work=terms.work)
         cost, visit = wanted.get(node, (math.inf, named))
-        if terms.work in ("repair", "replace"):  # hands mend all; no other work stands in for a deferred one
+        if terms.work in ("repair", "replace"):  # only manual work also covers the deferred work
             visit = replace(visit, work=terms.work)
         wanted[node] = (cost, replace(visit, renews=(visit.work, terms.work) == ("reboot", "command")))
     if not wanted:
         raise Refused("nothing-to-move", "no node is named (--nodes), and the watchdog has put nothing off")
     visits = list(_timed(wanted, terms, scene, max(start_unix_s, scene.now_unix_s), end_unix_s))
-    visits.sort(key=lambda its: its.at_unix_s or math.inf)
+    visits.sort(key=lambda v: v.at_unix_s or math.inf)
     made = Maintenance(
         id=name,
         terms=terms,
@@ -179,20 +179,24 @@ def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], repla
 
 
 def pending(maintenances: Iterable[Maintenance]) -> set[str]:
-    """The nodes that these have taken out, or will."""
-    active = (its for its in maintenances if its.state in ACTIVE)
-    return {visit.node for its in active for visit in its.visits if visit.phase in ("waiting", *OUT)}
+    """Return the nodes that these maintenances have taken out or will take out."""
+    active = (m for m in maintenances if m.state in ACTIVE)
+    return {visit.node for m in active for visit in m.visits if visit.phase in ("waiting", *OUT)}
 
 
 def overlaps(made: Maintenance, others: Iterable[Maintenance]) -> list[str]:
-    """Notes on those at the same time. Raises `Refused` where they share a node."""
+    """Return a note for each maintenance that overlaps in time. Raises `Refused` if one shares a node."""
     notes = []
-    for its in others:
-        if its.state in ACTIVE and its.start_unix_s < made.end_unix_s and made.start_unix_s < its.end_unix_s:
-            if both := pending([its]).intersection(visit.node for visit in made.visits):
-                raise Refused("busy", f"{its.id} has {compress(both)} at that time: replan or cancel that")
+    for other in others:
+        if (
+            other.state in ACTIVE
+            and other.start_unix_s < made.end_unix_s
+            and made.start_unix_s < other.end_unix_s
+        ):
+            if both := pending([other]).intersection(visit.node for visit in made.visits):
+                raise Refused("busy", f"{other.id} has {compress(both)} at that time: replan or cancel that")
             notes.append(
-                f"{its.id} runs at the same time: the nodes of both count against the limits of each"
+                f"{other.id} runs at the same time: the nodes of both count against the limits of each"
             )
     return notes
 
@@ -202,8 +206,8 @@ def _named(hostlist: str, scene: Scene) -> list[str]:
         names = expand(hostlist)
     except ValueError as error:
         raise Refused("bad-request", str(error)) from None
-    if strange := set(names) - scene.nodes.keys():
-        raise Refused("unknown-node", f"the fleet has no node {several(strange)}; `gridctl nodes` lists them")
+    if unknown := set(names) - scene.nodes.keys():
+        raise Refused("unknown-node", f"the fleet has no node {several(unknown)}; `gridctl nodes` lists them")
     return names
 
 
@@ -214,37 +218,40 @@ def _timed(
     start_unix_s: float,
     end_unix_s: float,
 ) -> Iterator[Visit]:
-    parked = [its for its in spares(scene.nodes.values()) if its.state == "parked"]
-    parked = [its for its in parked if not scene.slurm.bar(its.node, start_unix_s)]
-    on, racks, stops = Counter(its.node for its in parked), {its.rack for its in parked}, []
+    parked = [s for s in spares(scene.nodes.values()) if s.state == "parked"]
+    parked = [s for s in parked if not scene.slurm.bar(s.node, start_unix_s)]
+    on, racks, stops = Counter(s.node for s in parked), {s.rack for s in parked}, []
     for cost, visit in wanted.values():
         if why := forbids(scene, visit) or "; ".join(_kept(scene, visit, end_unix_s - terms.visit_s)):
             yield replace(visit, why=why)
         else:
             stops.append(_stop(scene, visit, cost, on[visit.node]))
-    pool = Counter(_kind(scene, its.node) for its in parked)
+    pool = Counter(_kind(scene, s.node) for s in parked)
     for stop, number in rounds(stops, pool, terms.max_parallel, terms.per_rack):
         visit, at_unix_s = wanted[stop.node][1], start_unix_s + (number or 0) * terms.visit_s
-        said = [
+        notes = [
             visit.why,
             *(f"as of now: {why}" for why in delays(scene, visit, terms, at_unix_s, end_unix_s)),
         ]
         if number is None:
-            at_unix_s, said = 0.0, [*said, f"too few spares{' in its rack' * scene.policy.require_same_rack}"]
+            at_unix_s, notes = (
+                0.0,
+                [*notes, f"too few spares{' in its rack' * scene.policy.require_same_rack}"],
+            )
         elif at_unix_s + terms.visit_s > end_unix_s:
-            at_unix_s, said = 0.0, [*said, "no time is left for it"]
+            at_unix_s, notes = 0.0, [*notes, "no time is left for it"]
         elif stop.ranks and stop.rack not in racks:
-            said.append("no spare in its rack now: its ranks may go to another")
+            notes.append("no spare in its rack now: its ranks may go to another")
         if at_unix_s and stop.ranks + stop.spares and not stop.parks:
-            said.append("no spare is parked on it afterwards: jobs have so much less cover")
+            notes.append("no spare is parked on it afterwards: jobs have so much less cover")
         names = sorted({rank.job for rank in at_work(scene.nodes[stop.node])})
-        yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, said)))
+        yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, notes)))
 
 
 def _stop(scene: Scene, visit: Visit, cost: float, parked: int) -> Stop:
     status, jobs = scene.nodes[visit.node].status, scene.jobs_on[visit.node]
     ranks = at_work(scene.nodes[visit.node])
-    seats = [its.seat for its in ranks] + [its.seat for its in (status.spares if status else [])]
+    seats = [p.seat for p in ranks] + [p.seat for p in (status.spares if status else [])]
     freed = visit.work in POWERS_OFF or all(job.name.startswith(POOL) for job in jobs)
     parks = (
         not seat.managed or (seat.slot_of and visit.work not in POWERS_OFF) or (freed and scene.holds)
@@ -272,11 +279,11 @@ def _kind(scene: Scene, name: str) -> Hashable:
 
 
 def _notes(made: Maintenance, scene: Scene) -> Iterator[str]:
-    if late := [its.node for its in made.visits if not its.at_unix_s]:
+    if late := [v.node for v in made.visits if not v.at_unix_s]:
         yield f"{len(late)} of {len(made.visits)} nodes are not expected to be renewed: {several(late)}"
-    if any(its.jobs for its in made.visits):
+    if any(v.jobs for v in made.visits):
         yield "only swaps that are bit-identical are made; the spares that they use cover no fault meanwhile"
-    if any(its.work in POWERS_OFF and scene.jobs_on[its.node] for its in made.visits):
+    if any(v.work in POWERS_OFF and scene.jobs_on[v.node] for v in made.visits):
         yield "a node that its ranks have left is shrunk out of their job in Slurm, for good"
         if scene.holds:
             yield "while that job trains, it then joins the pool of spares, until `gridctl spares release`"

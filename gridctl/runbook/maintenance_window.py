@@ -1,4 +1,4 @@
-"""A maintenance window as people write it, in moments. Times are those of the clock on the wall."""
+"""Parse a maintenance window, given in wall-clock time, into Unix times."""
 
 import re
 from datetime import UTC, date, datetime, time, timedelta
@@ -13,10 +13,10 @@ _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def window(text: str, now_unix_s: float) -> tuple[float, float]:
-    """Begin and end; of a weekday's the first that is not over. Raises `Refused`.
+    """Return start and end; for a weekday, those of the first window that is not over. Raises `Refused`.
 
-    An end that is not after the begin is on the next day. A time that clocks skip is the moment when they do;
-    one that comes twice is taken so that the window is the shorter.
+    An end that is not after the start is on the next day. At a clock change, a skipped time means the moment
+    of the change, and a repeated time is resolved to give the shorter window.
     """
     if found := _FROM_NOW.fullmatch(text):
         return now_unix_s, now_unix_s + int(found[1]) * _UNITS_S[found[2]]

@@ -1,4 +1,4 @@
-"""A machine is known by its serials, not by its name. Pure."""
+"""Identify machines by their serial numbers rather than their names. Pure."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -8,16 +8,18 @@ from gridctl.model.maintenance import Case, Hardware
 
 
 def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Hardware:
-    """As far as it has told."""
-    told = {device: its.get("serial") or its.get("uuid", "") for device, its in identities.items()}
-    return {part: its for part, its in {"chassis": serial, **told}.items() if its}
+    """Return the serials of the chassis and the devices, as far as they were reported."""
+    serials = {
+        device: identity.get("serial") or identity.get("uuid", "") for device, identity in identities.items()
+    }
+    return {part: value for part, value in {"chassis": serial, **serials}.items() if value}
 
 
 def not_replaced(name: str, before: Hardware, now: Hardware, cases: Iterable[Case]) -> str:
-    """Why nobody should believe that hardware was replaced; "": some was. Parts that swap places were not."""
+    """Return why the hardware does not look replaced, or "". Parts that only swap places do not count."""
     if not before.keys() & now.keys():
         return f"{name} tells no serial to compare: write `serial` into its agent.toml, or call it a repair"
-    new = {its for part, its in now.items() if part in before} - set(before.values())
+    new = {serial for part, serial in now.items() if part in before} - set(before.values())
     if not new:
         return f"{name} is the same machine with the same parts ({several(now.values())})"
     for case in cases:
@@ -27,9 +29,9 @@ def not_replaced(name: str, before: Hardware, now: Hardware, cases: Iterable[Cas
 
 
 def renamed(cases: Iterable[Case], nodes: Mapping[str, Node]) -> dict[str, str]:
-    """Nodes that are a machine in quarantine under another name, and that in words.
+    """Return the nodes that are a quarantined machine under another name, each with an explanation.
 
-    A serial that several have which answer is a maker's placeholder, and says nothing.
+    A serial shared by several reachable nodes is a vendor's placeholder and is ignored.
     """
     bearers = defaultdict(list)
     for node in nodes.values():

@@ -1,4 +1,4 @@
-"""The runbook `replicate`: ranks take snapshots, and each node has a buddy that keeps a copy. Pure."""
+"""The `replicate` runbook: ranks take snapshots, and each node has a buddy that keeps a copy. Pure."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,38 +15,38 @@ from gridctl.runbook.swap.selection import members_of
 
 
 def buddies(names: Iterable[str], nodes: Mapping[str, Node]) -> dict[str, str]:
-    """Node -> its buddy among the same nodes; "" where it is alone.
+    """Map each node to its buddy among the same nodes; "" for a single node.
 
-    A ring by rack, turned by the size of the largest rack: each keeps one other's copies, and that of
-    another rack unless one rack has more than half of them.
+    The ring of nodes, sorted by rack, is rotated by the size of the largest rack. Each node stores the copies
+    of one other, which is in another rack unless one rack has more than half of the nodes.
     """
     ring = sorted(set(names), key=lambda name: (nodes[name].rack, name))
     if len(ring) == 1:
         return {ring[0]: ""}
-    turn = max(Counter(nodes[name].rack for name in ring).values()) % len(ring) or 1
-    return {name: ring[(at + turn) % len(ring)] for at, name in enumerate(ring)}
+    shift = max(Counter(nodes[name].rack for name in ring).values()) % len(ring) or 1
+    return {name: ring[(at + shift) % len(ring)] for at, name in enumerate(ring)}
 
 
 def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Replication) -> list[Step]:
-    """Nodes are told whose copies come, then ranks where theirs go. Doing it again does no harm."""
+    """Return the idempotent steps that give nodes their senders, then ranks their buddies."""
     series, cadence = wanted.series, wanted.cadence
     buddy = buddies((member.node for member in members), nodes)
-    ward = {its: name for name, its in buddy.items()}
+    peer_of = {other: name for name, other in buddy.items()}
     tiers = [tier for tier in TIERS if getattr(cadence, f"{tier}_steps")]
     expect = [
         to_node(
             nodes[name],
             "snapshot.expect",
             job,
-            {"series": series, "senders": [ward.get(name, name)], "tiers": tiers},
+            {"series": series, "senders": [peer_of.get(name, name)], "tiers": tiers},
         )
         for name in sorted(buddy)
     ]
 
     def order(member: Member) -> Call:
-        its = buddy[member.node]
-        told = replace(wanted, buddy=its, buddy_url=nodes[its].url if its else "")
-        return to_session(member, "job.replicate", job, plain(told), tolerate=GONE)
+        buddy_node = buddy[member.node]
+        settings = replace(wanted, buddy=buddy_node, buddy_url=nodes[buddy_node].url if buddy_node else "")
+        return to_session(member, "job.replicate", job, plain(settings), tolerate=GONE)
 
     every = f"every rank takes a snapshot each {cadence.memory_steps} steps"
     return [
@@ -58,7 +58,7 @@ def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted
 def build(
     job: Job, cadence: Cadence, nodes: Mapping[str, Node], report: SessionReport, series: str
 ) -> JobCommand:
-    """`report`: of any rank. `series`: for a job that has none yet. Raises `Refused`."""
+    """Build the job command. `report` is any rank's; `series` is for a job without one. Raises `Refused`."""
     members = members_of(job, nodes)
     every = cadence.memory_steps
     if not every and (cadence.disk_steps or cadence.remote_steps):
@@ -71,7 +71,7 @@ def build(
         )
     buddy = buddies((member.node for member in members), nodes)
     size_mb = sum(report.state_bytes.values()) / 1e6
-    near = sum(not its or nodes[its].rack == nodes[name].rack for name, its in buddy.items())
+    near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
         f"a rank that dies without replica or standby costs at most {every} steps",
         f"each rank stops to write and hash {size_mb:.1f} MB each {every} steps, and sends as much; a node"

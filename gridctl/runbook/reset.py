@@ -1,8 +1,8 @@
-"""The runbook `reset`: a GPU of a node that nobody uses is reset, or the node is rebooted. Pure.
+"""The `reset` runbook: reset a GPU of an idle node, or reboot the node. Pure.
 
-There is no way back from it, so evidence comes first: without it, or a person's word why not, the step that
-destroys does not begin (`may_be_reset`, which is asked right before it). The agent carries it out once for
-each run, by the command that its site has written down; the node stays cordoned.
+A reset cannot be undone, so evidence comes first: the destructive step starts only with evidence or an
+operator's waiver (`may_be_reset`, checked right before it). The agent runs the site's configured command once
+per run. The node stays cordoned.
 """
 
 from collections.abc import Iterator, Mapping
@@ -24,9 +24,9 @@ from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.selection import refuse_if_fatal, status_of
 
-#: What the two are called among the actions of findings.
+#: The names of the two among the actions of findings.
 GPU, REBOOT = "drain_and_reset_gpu", "evacuate_and_reboot"
-#: Findings whose action is one of these are dealt with by this runbook.
+#: Finding actions that this runbook handles with a GPU reset.
 OF_A_GPU = (GPU, "evacuate_and_reset_gpu", "reset_gpu_before_reuse", "defer_reset_to_window")
 #: The keys of agent.toml, with an example.
 COMMANDS = {
@@ -37,19 +37,19 @@ COMMANDS = {
 #: A node may take five minutes to collect; then its archive is fetched.
 EVIDENCE_S = 900.0
 COMMAND_S = {"gpu": 180.0, "reboot": 60.0}
-#: Until a GPU tells of itself again, or a node with much memory and many devices has booted.
+#: Time for a GPU to report again, or for a node with much memory and many devices to boot.
 BACK_S = {"gpu": 120.0, "reboot": 1800.0}
-#: A sample is of now if it is no older; where it is not known when a reset ended, only such a one counts.
+#: If the end time of a reset is unknown, only a sample at most this old counts.
 FRESH_S = 5.0
 
-#: Failures of a call that are not the agent's own word.
+#: Failure codes of a call that the agent did not answer.
 NO_WORD = ("node-unreachable", "rank-silent")
-#: As agents say; a process that is merely not connected may come back.
+#: States of a live rank as agents report them; a process that is merely disconnected may come back.
 _LIVES = ("training", "standing", "frozen")
 
 
 def command_for(action: str, node: str, device: str) -> str:
-    """What to type for the action of a finding; "" where this runbook does not do it, or not know the GPU."""
+    """Return the command line for a finding's action; "" if it is no reset or the GPU is unknown."""
     if action in OF_A_GPU and device.startswith("gpu:"):
         return f"gridctl reset plan {node} --gpu {device.removeprefix('gpu:')}"
     return f"gridctl reset plan {node} --reboot" if action == REBOOT else ""
@@ -65,7 +65,7 @@ def build(
     plan_id: str,
     now_unix_s: float,
 ) -> Plan:
-    """The sealed plan. `samples`: what the node's devices have told last. Raises `Refused`."""
+    """Return the digested plan. `samples` are the newest of the node's devices. Raises `Refused`."""
     node = nodes.get(request.node)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
@@ -94,7 +94,7 @@ def build(
 
 
 def in_the_way(node: Node) -> Iterator[Blocker]:
-    """Every process of a job, and every spare, that a reset would take away, as far as agents know them."""
+    """Yield a blocker for every rank and spare, known to the agent, that a reset would kill."""
     status = status_of(node)
     if not status.complete:
         text = f"the agent of {node.name} has just begun: processes that it does not know may be on their way"
@@ -147,7 +147,7 @@ def _kind(devices: list[str]) -> str:
 
 
 def _which(sample: Sample) -> dict[str, str]:
-    """What tells this GPU from all others, as far as its driver has told it."""
+    """Return the GPU's UUID and PCI address, as far as its driver reported them."""
     return {name: sample.about[name] for name in ("uuid", "pci") if name in sample.about}
 
 
@@ -160,8 +160,8 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
 
     kind = _kind(request.devices)
     what = f"{request.devices[0]} of {node.name} is reset" if request.devices else f"{node.name} is rebooted"
-    lets_go = [msgspec.structs.replace(call("run.end", 15.0), tolerate=["node-unreachable"])]
-    yield Step(name="engage", text="the run takes the node", inverse=lets_go)
+    release = [msgspec.structs.replace(call("run.end", 15.0), tolerate=["node-unreachable"])]
+    yield Step(name="engage", text="the run takes the node", inverse=release)
     if not status_of(node).cordoned:
         yield Step(
             name="cordon",
@@ -181,7 +181,7 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
             hasty=True,
         )
     reset = {"boot": status_of(node).boot_id}
-    if request.devices:  # a number may be another GPU's once the agent has begun anew
+    if request.devices:  # after an agent restart the index may refer to another GPU
         reset |= {"device": request.devices[0], **_which(samples[request.devices[0]])}
     yield Step(
         name="reset",
@@ -196,7 +196,7 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
         "it tells of itself again and asks for no recovery" if kind == "gpu" else "it answers in another boot"
     )
     yield Step(name="back", text=back, verify=f"{kind}-back", deadline_s=BACK_S[kind])
-    yield Step(name="end", text="the run lets go of the node", calls=lets_go, deadline_s=30.0)
+    yield Step(name="end", text="the run lets go of the node", calls=release, deadline_s=30.0)
 
 
 def _notes(
@@ -227,7 +227,7 @@ def _notes(
 
 
 def may_be_reset(context: Context) -> Problem | None:
-    """Asked right before what cannot be undone: evidence or a waiver, and still nobody there."""
+    """Check right before the reset that there is evidence or a waiver, and that the node is still idle."""
     plan = context.plan
     if not plan.waiver:
         if context.incident is None:
@@ -258,7 +258,7 @@ def _carried_out(context: Context) -> Problem | None:
 
 
 def _gpu_back(context: Context) -> Problem | None:
-    """The device tells of itself since the reset, and its driver asks for nothing any more."""
+    """Check that the GPU has reported since the reset and that its driver requests no further recovery."""
     device, status = context.plan.devices[0], _answers(context)
     if status is None:
         return _silent(context)
@@ -268,24 +268,26 @@ def _gpu_back(context: Context) -> Problem | None:
     sample = context.samples.get(device)
     if sample is None or sample.t_unix_s <= since_unix_s:
         return _not_back(f"{device} of {status.node} has told nothing since")
-    asked_of = _reset_call(context.plan).args
-    if any(asked_of.get(name, known) != known for name, known in _which(sample).items()):
+    requested = _reset_call(context.plan).args
+    if any(requested.get(name, known) != known for name, known in _which(sample).items()):
         return _not_back(f"{device} of {status.node} is another GPU now")
     values = sample.values
     if values.get("lost"):
         return _not_back(f"{device} of {status.node} is lost")
     if all(value is None for name, value in values.items() if name != "lost"):
         return _not_back(f"{device} of {status.node} tells no value: its driver does not answer")
-    asked = _recovery(sample)
-    if asked is None:
+    recovery = _recovery(sample)
+    if recovery is None:
         return _not_back(f"whether the driver asks for a recovery of {device} is not told")
-    return _not_back(f"the driver still asks for recovery action {asked:g} of {device}") if asked else None
+    return (
+        _not_back(f"the driver still asks for recovery action {recovery:g} of {device}") if recovery else None
+    )
 
 
 def _recovery(sample: Sample) -> float | None:
-    """What the driver asks for, 0 also where it has no word for that; None: it does not say."""
-    asked = sample.values.get("recovery_action", 0.0)
-    return float(asked) if isinstance(asked, int | float) else None
+    """Return the driver's requested recovery action: 0 also if it has no such field, None if unreported."""
+    action = sample.values.get("recovery_action", 0.0)
+    return float(action) if isinstance(action, int | float) else None
 
 
 def _reboot_back(context: Context) -> Problem | None:
@@ -297,9 +299,12 @@ def _reboot_back(context: Context) -> Problem | None:
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:
-    """What became of a reset whose report was lost, as `checks.settled`: "committed" for one that took place,
-    "outcome-unknown" where only a person can go on, "node-unreachable" where the agent may know more, None
-    while it may yet be seen."""
+    """Infer the outcome of a reset whose report was lost, like `checks.settled`.
+
+    Returns:
+        A problem with code "committed" if it took place, "reset-failed" if it did not, "outcome-unknown" if
+        an operator must decide, or "node-unreachable" if the agent may know more; None while undecided.
+    """
     plan, failure = context.plan, context.failure
     why = failure.text if failure else "nothing is known of it"
     if plan.devices:
@@ -340,7 +345,7 @@ def _answers(context: Context) -> NodeStatus | None:
 
 
 def _boot_before(plan: Plan) -> str:
-    """The boot in which the reset is to take place, as its call says."""
+    """Return the boot id in which the plan's reset call is meant to run."""
     return str(_reset_call(plan).args["boot"])
 
 

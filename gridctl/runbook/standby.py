@@ -1,6 +1,6 @@
-"""Hot standbys: which ranks have one, and the runbook `standby-drop`. Pure.
+"""Hot standbys: which ranks have one, and the `standby-drop` runbook. Pure.
 
-`standby-add` is the first half of a swap by a shadow: see `swap/steps.py`.
+`standby-add` is the first half of a swap through a hot standby: see `swap/steps.py`.
 """
 
 from collections.abc import Mapping
@@ -13,48 +13,53 @@ from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import member_of
 from gridctl.runbook.swap.spares import standbys_of
 
-#: For so long it counts that a rank was said to stand or to be lost: that ends only by somebody's act.
+#: How long a report of a blocked or lost rank counts as current: that state ends only through an action.
 _JUST_S = 0.25
 
 
 def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
-    """The ranks that a job misses, if each of them has a standby; else none."""
+    """Return a job's missing ranks if every one of them has a standby, else []."""
     missing = [rank for rank in job.ranks if rank.state in ("lost", "unknown")]
     return missing if missing and len(standbys_of(missing, nodes)) == len(missing) else []
 
 
 def to_ask(job: Job, nodes: Mapping[str, Node], now_unix_s: float) -> set[str]:
-    """The nodes that must answer anew before standbys take over: theirs, and the job's unless they have
-    just told that it stands."""
-    its = [nodes[rank.node] for rank in job.ranks]
-    told = {node.name for node in its if node.reachable and 0 <= now_unix_s - node.seen_unix_s < _JUST_S}
-    stale = {node.name for node in its} - (told if job.state == "standing" else set())
+    """Return the nodes to poll before a takeover: the standbys', and the job's unless just seen stalled."""
+    job_nodes = [nodes[rank.node] for rank in job.ranks]
+    fresh = {
+        node.name for node in job_nodes if node.reachable and 0 <= now_unix_s - node.seen_unix_s < _JUST_S
+    }
+    stale = {node.name for node in job_nodes} - (fresh if job.state == "standing" else set())
     return stale | {spare.node for spare in standbys_of(job.ranks, nodes).values()}
 
 
 def callees(nodes: Mapping[str, Node]) -> dict[str, set[str]]:
-    """Node -> those that it calls when a standby takes over.
+    """Map each node to the nodes that it calls when a standby takes over.
 
     The dead rank's buddy coordinates (`swap/selection.py`): all members call it, and it calls the standby.
     """
-    following = [(spare, its) for spare in spares(nodes.values()) if (its := spare.following) and its.standby]
+    following = [
+        (spare, follow) for spare in spares(nodes.values()) if (follow := spare.following) and follow.standby
+    ]
     known = {job.name: job for job in jobs(nodes.values())} if following else {}
     found: dict[str, set[str]] = {}
-    for spare, its in following:
-        ranks = {rank.rank: rank for rank in known[its.job].ranks} if its.job in known else {}
-        if its.rank in ranks and (chair := ranks.get(ranks[its.rank].protection.buddy)):
-            for node in {spare.node, *(rank.node for rank in ranks.values() if rank.rank != its.rank)}:
-                found.setdefault(node, set()).add(chair.node)
-            found.setdefault(chair.node, set()).add(spare.node)
+    for spare, follow in following:
+        ranks = {rank.rank: rank for rank in known[follow.job].ranks} if follow.job in known else {}
+        if follow.rank in ranks and (coordinator := ranks.get(ranks[follow.rank].protection.buddy)):
+            for node in {spare.node, *(rank.node for rank in ranks.values() if rank.rank != follow.rank)}:
+                found.setdefault(node, set()).add(coordinator.node)
+            found.setdefault(coordinator.node, set()).add(spare.node)
     return found
 
 
 def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
-    """Also one whose job is over. Raises `Refused`."""
+    """Build the command that drops a rank's standby, even if its job has ended. Raises `Refused`."""
     found = [
-        (spare, its)
+        (spare, follow)
         for spare in spares(nodes.values())
-        if (its := spare.following) and its.standby and (its.job, its.rank) == (request.job, request.rank)
+        if (follow := spare.following)
+        and follow.standby
+        and (follow.job, follow.rank) == (request.job, request.rank)
     ]
     if not found:
         raise Refused(
@@ -63,9 +68,13 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
     members = [member_of("target", request.rank, spare, nodes) for spare, _ in found]
     retire = [
         to_session(
-            member, "handover.retire", its.job, {"handover": its.handover, "reason": "dropped"}, tolerate=GONE
+            member,
+            "handover.retire",
+            follow.job,
+            {"handover": follow.handover, "reason": "dropped"},
+            tolerate=GONE,
         )
-        for member, (_, its) in zip(members, found, strict=True)
+        for member, (_, follow) in zip(members, found, strict=True)
     ]
     park = [
         to_node(nodes[s.node], "spare.park", "", {"count": 1, "gpus": s.gpus}, 60.0)

@@ -1,4 +1,4 @@
-"""Calls of a plan to a process or to its node, and refusals of theirs that a plan may put up with."""
+"""Build a plan's calls to a process or its node, and list the refusals that a plan may tolerate."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -7,17 +7,16 @@ from gridagent.wire import Member
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Call
 
-#: The process is not there any more: then there is nothing to undo or to release.
+#: The process no longer exists, so there is nothing to undo or release.
 GONE = ["not-found"]
-#: It may end before it has answered, or never have heard of the hand-over; what was prepared also ends
-#: by itself (`ttl_s`).
+#: The process may exit before it answers, or not know the handover. Prepared state also expires (`ttl_s`).
 ENDING = [*GONE, "op-failed"]
-#: A node that is left may well die. Its old process is fenced by its epoch and never trains again.
+#: The source node may well die. Its old process is fenced by its generation and never trains again.
 LEFT = [*ENDING, "node-unreachable"]
 
 
 def to_node(node: Node, kind: str, job: str, args: dict[str, Any], deadline_s: float = 30.0) -> Call:
-    """One that the agent carries out."""
+    """Return a call that the node's agent executes."""
     return Call(node=node.name, url=node.url, kind=kind, job=job, args=args, deadline_s=deadline_s)
 
 
@@ -29,7 +28,7 @@ def to_session(
     deadline_s: float = 30.0,
     tolerate: Sequence[str] = (),
 ) -> Call:
-    """One that is about a process."""
+    """Return a call addressed to one session."""
     return Call(
         node=member.node,
         url=member.url,

@@ -19,7 +19,7 @@ OWNER = "gridctl"
 
 @dataclass(frozen=True)
 class Problem:
-    """Why a check does not hold. `final`: it will not hold a moment later either."""
+    """Why a check fails. If `final`, retrying will not help."""
 
     code: str
     text: str
@@ -28,16 +28,16 @@ class Problem:
 
 @dataclass(frozen=True)
 class Context:
-    """What a check may look at."""
+    """The inputs of a check."""
 
     plan: Plan
     step: Step
-    values: Sequence[Any]  #: of the step's calls, in their order
-    nodes: Mapping[str, Node]  #: those of the plan, asked after the calls
-    samples: Mapping[str, Sample] = field(default_factory=dict)  #: of the node's devices, the newest
+    values: Sequence[Any]  #: results of the step's calls, in order
+    nodes: Mapping[str, Node]  #: the plan's nodes, polled after the calls
+    samples: Mapping[str, Sample] = field(default_factory=dict)  #: newest samples of the node's devices
     incident: Incident | None = None  #: of the plan
-    done: Mapping[str, Sequence[Any]] = field(default_factory=dict)  #: earlier steps -> the values of theirs
-    failure: OpEnded | None = None  #: of a call that brought no report
+    done: Mapping[str, Sequence[Any]] = field(default_factory=dict)  #: earlier step -> its results
+    failure: OpEnded | None = None  #: a call that returned no report
 
 
 Check = Callable[[Context], Problem | None]
@@ -48,7 +48,7 @@ def _nothing(context: Context) -> Problem | None:
 
 
 def _reports_hold(context: Context) -> Problem | None:
-    """The sessions still say what they said when the plan was made."""
+    """Check that the sessions still report what they did when the plan was made."""
     for move, value in zip(context.plan.moves, context.values, strict=True):
         try:
             report = msgspec.convert(value, SessionReport)
@@ -56,7 +56,7 @@ def _reports_hold(context: Context) -> Problem | None:
             return Problem("version-skew", f"a session's report is not understood: {error}")
         if report.role != "rank":
             continue
-        report = msgspec.structs.replace(report, rank=move.rank)  # a deputy speaks for another rank
+        report = msgspec.structs.replace(report, rank=move.rank)  # a donor replica reports for another rank
         if fatal := [blocker for blocker in report.blockers if blocker.fatal]:
             return Problem("not-possible", f"rank {report.rank}: {fatal[0].text}")
         if new := _unconfirmed(context.plan, report):
@@ -87,7 +87,7 @@ def _cordoned(context: Context) -> Problem | None:
 
 
 def _warm(context: Context) -> Problem | None:
-    """Every spare has become the rank that it was made for."""
+    """Check that every spare has warmed up as its intended rank."""
     moves = {move.target.session: move for move in context.plan.moves}
     for call, value in zip(context.step.calls, context.values, strict=True):
         move = moves[call.args["session"]]
@@ -118,11 +118,11 @@ def _warm(context: Context) -> Problem | None:
 
 
 def _hot(context: Context) -> Problem | None:
-    """Every spare that was to follow does."""
+    """Check that every planned hot standby is still following its rank."""
     hot = {
-        its.session
-        for its in spares(context.nodes.values())
-        if its.following and its.following.state == "hot"
+        spare.session
+        for spare in spares(context.nodes.values())
+        if spare.following and spare.following.state == "hot"
     }
     for move in context.plan.moves:
         if move.source.state_from == "shadow" and move.target.session not in hot:
@@ -133,7 +133,7 @@ def _hot(context: Context) -> Problem | None:
 
 
 def _script(plan: Plan, report: SessionReport, node: str) -> str:
-    """That the spare ran another script than the source runs: it would train something else."""
+    """Return an error text if the spare ran a different script than the source, else ""."""
     here, there = plan.relied_on.get(f"rank {report.rank} fact script", ""), report.facts.get("script", "")
     if not here or not there or here == there:
         return ""
@@ -144,25 +144,25 @@ def _script(plan: Plan, report: SessionReport, node: str) -> str:
 
 
 def _numerics(plan: Plan, report: SessionReport) -> str:
-    """What decides numerics and is different from the source, and was not said in the plan."""
-    said = {blocker.code for blocker in plan.blockers}
+    """Return the facts affecting numerics that differ from the source's and that the plan did not list."""
+    declared = {blocker.code for blocker in plan.blockers}
     here = of_report(report)
     there = {key: value for key, value in plan.relied_on.items() if " fact " in key and key in here}
     return "; ".join(
         line
         for key, value in there.items()
-        if f"{key.rpartition(' ')[2]}-differs" not in said
+        if f"{key.rpartition(' ')[2]}-differs" not in declared
         for line in changes({key: value}, here)
     )
 
 
 def _rehearsed(report: SessionReport) -> str:
-    """What only a spare can try, once it is warm: that its loaders, opened anew, go on alike."""
+    """Return the blockers that only a warm spare can find: reopened data loaders that do not resume alike."""
     return "; ".join(blocker.text for blocker in report.blockers if blocker.code == "loader-reopened")
 
 
 def _joined(context: Context) -> Problem | None:
-    """Turn the run back if source and spare differ, unless the plan was confirmed as not bit-identical."""
+    """Roll the run back if source and spare differ, unless the plan was confirmed as not bit-identical."""
     differs = identity.merged(context.values).differs
     if not differs or context.plan.identity == "no":
         return None
@@ -174,7 +174,7 @@ def _joined(context: Context) -> Problem | None:
 
 
 def _all_training(context: Context) -> Problem | None:
-    """Asked right before the pause: nobody is cut into a job that is not whole, or does not wait for it."""
+    """Check right before the pause that all old members are training or, for a recovery, blocked."""
     wanted = "standing" if context.plan.standing else "training"
     for member in context.plan.members:
         if member.role == "target":
@@ -213,7 +213,7 @@ def _committed(context: Context) -> Problem | None:
 
 
 def _released(context: Context) -> Problem | None:
-    """The old processes are gone, or their node is: unknown there, but fenced by their epoch."""
+    """Check that the old processes are gone. On an unreachable node they are fenced by their generation."""
     for move in context.plan.moves:
         rank = _find(context, move.holder) if move.holder else None
         if rank and rank.state in ("training", "frozen"):
@@ -233,17 +233,19 @@ CHECKS: dict[str, Check] = {
     "committed": _committed,
     "released": _released,
 }
-#: These look at what the step's calls have answered, and at no node.
+#: These checks use only the results of the step's calls and need no poll.
 OF_ANSWERS = frozenset({"joined", "committed"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:
-    """How a cut ended whose report was lost, read off the ranks: a problem of code "committed",
-    "target-lost", "cut-aborted" or "job-lost"; None while nobody can say.
+    """Infer from the ranks' states how a cutover ended whose report was lost.
 
-    That the old members train in the old epoch proves nothing before every deadline of the cut has
-    passed (`final`); that a target trains, that the epoch of a return is reached, or that nobody lives
-    any more of those who train, proves it at once.
+    Old members training in the old generation prove nothing until every deadline of the cutover has passed
+    (`final`). Conclusive at once: the targets train, the generation of a return is reached, or all old
+    members are dead.
+
+    Returns:
+        A problem with code "committed", "target-lost", "cut-aborted" or "job-lost"; None while unknown.
     """
     plan = context.plan
     survivors = [_find(context, m.session) for m in plan.members if m.role == "survivor"]
@@ -274,7 +276,7 @@ def settled(context: Context, *, final: bool) -> Problem | None:
 
 
 def _lost(context: Context, session: str) -> bool:
-    """Whether its agent, asked just now, is sure that the process has ended."""
+    """Return whether the session's agent has just confirmed that its process exited."""
     nodes = [node.status for node in context.nodes.values() if node.reachable and node.status]
     return any((r.session, r.state) == (session, "lost") for status in nodes for r in status.ranks)
 
@@ -284,7 +286,7 @@ def _trains(rank: Rank | None, epoch: int) -> bool:
 
 
 def _goes_on(rank: Rank | None, epoch: int, standing: bool) -> bool:
-    """It has returned to the job. Where ranks are without a process it tries the step, and stands again."""
+    """Return whether the rank has rejoined the job. With dead ranks it retries the step and blocks again."""
     return _trains(rank, epoch) or (
         standing and rank is not None and rank.epoch == epoch and rank.state == "standing"
     )

@@ -9,19 +9,19 @@ from gridctl.model.plans import Plan
 
 
 class Claims(msgspec.Struct, frozen=True):
-    """Whose plans have chosen spares: a run's is gone, an open plan's may still be had, but by one only."""
+    """Claims on spares. A run's spare is taken; an open plan's goes to whichever plan is applied first."""
 
-    runs: Mapping[str, Plan] = {}  #: a run that has not ended -> its plan
-    plans: Sequence[Plan] = ()  #: such as could still be applied
+    runs: Mapping[str, Plan] = {}  #: unfinished run -> its plan
+    plans: Sequence[Plan] = ()  #: plans that could still be applied
 
     def taken(self, spare: Spare) -> str:
-        """The run that has the spare; "" for none."""
+        """Describe the run that has taken the spare, or return ""."""
         return next(
             (_of(f"run {run}", plan) for run, plan in self.runs.items() if _moves_to(plan, spare)), ""
         )
 
     def wanted(self, spare: Spare, job: str) -> str:
-        """Who else counts on the spare, or for now on its node, as a plan for `job` says; "": nobody."""
+        """Describe another job's plan that chose the spare, or a run that uses its node, or return ""."""
         for plan in self.plans:
             if plan.job != job and _moves_to(plan, spare):
                 return f"{_of(f'plan {plan.id}', plan)} has chosen it too: whichever is applied first has it"
@@ -31,7 +31,7 @@ class Claims(msgspec.Struct, frozen=True):
         return ""
 
     def notes(self, chosen: Iterable[Spare], job: str) -> list[str]:
-        """What a plan for `job` says where no spare was left that nobody else counts on."""
+        """Return a plan's notes on chosen spares that others also claim because no free one was left."""
         wanted = {f"the spare on {spare.node}": self.wanted(spare, job) for spare in chosen}
         return [f"no other spare is left than {which}, and {why}" for which, why in wanted.items() if why]
 

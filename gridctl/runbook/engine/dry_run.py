@@ -1,4 +1,4 @@
-"""What a plan would do, call by call, without doing any of it. Pure."""
+"""List the calls that a plan would make, without making them. Pure."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -16,9 +16,9 @@ HIDDEN = "(hidden)"
 
 
 def dry_run(plan: Plan, urls: Mapping[str, str]) -> list[DryCall]:
-    """Every call that applying `plan` would make, then every call that undoing it would make.
+    """Return the calls that applying `plan` would make, then those that undoing it would make.
 
-    `urls` holds all agents of the fleet: the lease is asked of each of them.
+    `urls` holds all agents of the fleet, since the lease is requested from each.
     """
     shown = leases(urls)
     for step in plan.steps:
@@ -29,7 +29,7 @@ def dry_run(plan: Plan, urls: Mapping[str, str]) -> list[DryCall]:
 
 
 def dry_rest(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool) -> list[DryCall]:
-    """Every call that is left of a run: forward to its end, or `back`, as far as no call fails."""
+    """Return a run's remaining calls, forward or `back`, assuming that none fails."""
     shown: list[DryCall] = []
     if back or progress.undoing:
         for step in reversed(plan.steps):
@@ -46,7 +46,7 @@ def dry_rest(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: b
 
 
 def leases(urls: Mapping[str, str]) -> list[DryCall]:
-    """What taking the lease calls."""
+    """Return the calls that take the lease."""
     return [
         DryCall(step="lease", when="do", method="POST", url=f"{url}/v1/lease", kind="", args={"ttl_s": "..."})
         for _, url in sorted(urls.items())
@@ -68,7 +68,7 @@ def _back(step: Step, urls: Mapping[str, str]) -> Iterator[DryCall]:
 
 
 def redacted(value: Any, name: str = "") -> Any:
-    """The value without anything that stands under the name of a secret."""
+    """Return the value with everything hidden whose key looks like a secret's name."""
     if name and _SECRET.search(name.upper()):
         return HIDDEN
     if isinstance(value, Mapping):
@@ -84,7 +84,7 @@ def _calls(step: str, when: str, call: Call, urls: Mapping[str, str]) -> Iterato
         yield DryCall(
             step=step, when=when, method="GET", url=f"{urls.get(launch['node'], '')}/v1/launch?{query}"
         )
-    if call.kind == "evidence.collect":  # asked before whether the node answers
+    if call.kind == "evidence.collect":  # the node is polled first
         yield DryCall(step=step, when=when, method="GET", url=f"{call.url}/v1/status")
     yield DryCall(
         step=step,
@@ -94,7 +94,7 @@ def _calls(step: str, when: str, call: Call, urls: Mapping[str, str]) -> Iterato
         kind=call.kind,
         args=redacted(_readable(call.args)),
     )
-    if call.kind == "evidence.collect":  # which the controller fetches, too
+    if call.kind == "evidence.collect":  # the controller then fetches the archive
         yield DryCall(step=step, when=when, method="GET", url=f"{call.url}/v1/evidence/ID")
 
 

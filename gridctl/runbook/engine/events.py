@@ -1,4 +1,4 @@
-"""What a run is told (events) and what it wants (effects), both as data."""
+"""The engine's inputs (events) and outputs (effects), as data."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,8 +12,10 @@ from gridctl.runbook.engine.watch import Entries
 
 @dataclass(frozen=True)
 class Started:
-    """A driver takes the run in hand: for the first time, or again after it was interrupted or held.
-    `accept`: a person has seen why the run was held in its watch and goes on."""
+    """A driver starts the run, or resumes an interrupted or held one.
+
+    `accept`: an operator has seen why the run was held in its watch, and continues anyway.
+    """
 
     who: str
     accept: bool = False
@@ -21,7 +23,7 @@ class Started:
 
 @dataclass(frozen=True)
 class Observed:
-    """The nodes of the plan, asked just now; what the devices of its node have told last; its incident."""
+    """A fresh poll of the plan's nodes, with the newest device samples of its node and its incident."""
 
     nodes: Mapping[str, Node]
     samples: Mapping[str, Sample] = field(default_factory=dict)
@@ -30,7 +32,7 @@ class Observed:
 
 @dataclass(frozen=True)
 class OpEnded:
-    """An operation ended, or its deadline has. `began` False: the agent refused it at the door."""
+    """An operation ended or timed out. `began` is False if the agent refused it before starting it."""
 
     op: str
     ok: bool
@@ -51,14 +53,14 @@ class Watched:
 
 @dataclass(frozen=True)
 class Wanting:
-    """What a watch still waits for, so that its end can say so."""
+    """What a watch still waits for, to be reported if it times out."""
 
     text: str
 
 
 @dataclass(frozen=True)
 class Deadline:
-    """The time for `token` (from `Arm`) is over."""
+    """The deadline for `token` (from `Arm`) has passed."""
 
     token: str
 
@@ -74,7 +76,7 @@ class BackAsked:
 
 @dataclass(frozen=True)
 class Halted:
-    """This driver cannot go on: the journal cannot be written, or the lease is lost."""
+    """This driver must stop: the journal cannot be written, or the lease is lost."""
 
     code: str
     text: str
@@ -85,7 +87,7 @@ Event = Started | Observed | OpEnded | Watched | Wanting | Deadline | BackAsked 
 
 @dataclass(frozen=True)
 class Record:
-    """Must be on the disk before any later effect of the same list starts."""
+    """A journal record. It must be on disk before any later effect of the same list starts."""
 
     kind: str
     data: dict[str, Any]
@@ -93,7 +95,7 @@ class Record:
 
 @dataclass(frozen=True)
 class Send:
-    """Carry out `call` under the id `op` (idempotent: the agent answers a second time from its journal)."""
+    """Make `call` under the id `op`. Idempotent: the agent answers a repeat from its journal."""
 
     op: str
     call: Call
@@ -101,21 +103,21 @@ class Send:
 
 @dataclass(frozen=True)
 class Observe:
-    """Ask the nodes of the plan for their status after this many seconds."""
+    """Poll the plan's nodes after `after_s` seconds."""
 
     after_s: float = 0.0
 
 
 @dataclass(frozen=True)
 class Watch:
-    """Wait until every rank has finished so many steps in the new epoch, or all have ended."""
+    """Wait until every rank has finished `steps` steps in the new generation, or all have ended."""
 
     steps: int
 
 
 @dataclass(frozen=True)
 class Arm:
-    """A deadline; it takes the place of the one before."""
+    """Set a deadline, replacing the previous one."""
 
     token: str
     after_s: float
@@ -123,7 +125,7 @@ class Arm:
 
 @dataclass(frozen=True)
 class Drop:
-    """Nobody waits for the calls in flight any more."""
+    """Stop waiting for the calls in flight."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
-"""The rule that evidence comes before what destroys it, and what is known of an incident's evidence. Pure.
+"""Require an incident's evidence to be collected before an action destroys it. Pure.
 
-The step that resets or reboots a node asks `missing` before it does: `gridctl.runbook.reset`.
+`gridctl.runbook.reset` calls `missing` before it resets or reboots a node.
 """
 
 from collections.abc import Mapping
@@ -9,7 +9,7 @@ from typing import Any
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine.checks import Problem
 
-#: What an action on a node takes away for good, by the actions of findings. Others take nothing away.
+#: A finding's action -> the evidence that it destroys. Other actions destroy none.
 LOST_BY: Mapping[str, str] = {
     "collect_stacks_then_restart": "the stacks of the ranks and what their flight recorders have",
     "restart_app": "the stacks of the ranks and what their flight recorders have",
@@ -27,7 +27,7 @@ LOST_BY: Mapping[str, str] = {
 
 
 def missing(incident: Incident, action: str) -> Problem | None:
-    """Why this action has to wait on the incident's node: it destroys what nobody has taken yet."""
+    """Return a problem if the action would destroy evidence that has not been collected yet."""
     if action not in LOST_BY or taken(incident):
         return None
     return Problem(
@@ -38,11 +38,11 @@ def missing(incident: Incident, action: str) -> Problem | None:
 
 
 def taken(incident: Incident) -> bool:
-    """Whether evidence of the incident's own node was fetched since it began."""
+    """Return whether evidence of the incident's own node was fetched since it opened."""
     return newest(incident) is not None
 
 
 def newest(incident: Incident) -> dict[str, Any] | None:
-    """The last evidence of the incident's own node that was fetched since it began, as its audit tells it."""
-    its = [e for e in incident.evidence if e["node"] == incident.node and e["state"] == "collected"]
-    return its[-1] if its else None
+    """Return the audit record of the newest evidence fetched from the incident's own node, or None."""
+    collected = [e for e in incident.evidence if e["node"] == incident.node and e["state"] == "collected"]
+    return collected[-1] if collected else None

@@ -1,4 +1,4 @@
-"""What must be true before a plan is run: it is the one that was shown, it is fresh, somebody means it."""
+"""Checks before a plan runs: it is the plan that was shown, it is fresh, and it was confirmed."""
 
 import hashlib
 from collections.abc import Iterable, Mapping
@@ -12,14 +12,14 @@ from gridctl.model.runs import Run
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.claims import Claims
 
-#: A time service may set a clock back by so much while a plan is looked at.
+#: How far a time service may set the clock back while a plan is reviewed.
 CLOCK_SLACK_S = 5.0
-#: What a site has accepted by its policy (`require_same_driver = false`), also where nobody looks.
+#: Blockers that a site accepts by policy (`require_same_driver = false`), even in unattended runs.
 ACCEPTED = ("driver-differs",)
 
 
 def digest(plan: Plan) -> str:
-    """SHA-256 over the plan's JSON without its digest, keys in order."""
+    """Return the SHA-256 of the plan's JSON without its digest, with sorted keys."""
     fields = msgspec.to_builtins(msgspec.structs.replace(plan, digest=""), order="deterministic")
     if not plan.unverified:
         del fields["unverified"]  # plans that were journaled before this field existed keep their digests
@@ -27,12 +27,12 @@ def digest(plan: Plan) -> str:
 
 
 def seal(plan: Plan) -> Plan:
-    """The plan with its digest."""
+    """Return the plan with its digest set."""
     return msgspec.structs.replace(plan, digest=digest(plan))
 
 
 def check_gate(plan: Plan, gate: Gate) -> None:
-    """Raises `Refused` unless this very plan was confirmed, with a reason."""
+    """Raise `Refused` unless exactly this plan was confirmed, with a reason."""
     if digest(plan) != plan.digest or gate.digest != plan.digest:
         raise Refused(
             "wrong-digest",
@@ -43,11 +43,11 @@ def check_gate(plan: Plan, gate: Gate) -> None:
 
 
 def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
-    """Why nobody but a person may apply this plan: what keeps it from being proven bit-identical.
+    """Return why only an operator may apply this plan: what keeps it from being proven bit-identical.
 
-    A live swap may go on where the site has accepted the difference; a dead rank's state is not to be had
-    a second time. What is merely unverified holds back a live swap, since the job trains on meanwhile, but
-    not a recovery: the alternative to that is losing the job.
+    Differences that the site has accepted are allowed in a live swap, but not in a recovery, since a dead
+    rank's state cannot be had again. Unverified items hold back a live swap, since the job keeps training,
+    but not a recovery, whose alternative is losing the job.
     """
     accepted = () if plan.standing else ACCEPTED
     why = [blocker.text for blocker in plan.blockers if blocker.code not in accepted]
@@ -59,7 +59,7 @@ def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
 
 
 def check_meant(name: str, gate: Gate) -> None:
-    """Raises `Refused` unless `name` was typed, or --yes given, and a reason with either."""
+    """Raise `Refused` unless a reason was given and either `name` was typed or --yes passed."""
     if not gate.reason.strip():
         raise Refused("not-confirmed", "a reason is needed (--reason): it stands in the journal")
     if not gate.yes and gate.typed != name:
@@ -67,7 +67,7 @@ def check_meant(name: str, gate: Gate) -> None:
 
 
 def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> None:
-    """Raises `Refused`: expired-plan, or stale-plan with every fact that is another one now."""
+    """Raise `Refused` if the plan has expired (`expired-plan`) or any of its facts changed (`stale-plan`)."""
     if now_unix_s < plan.created_unix_s - CLOCK_SLACK_S:
         raise Refused(
             "expired-plan",
@@ -94,7 +94,7 @@ def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> Non
 
 
 def check_silent(plan: Plan, nodes: Mapping[str, Node]) -> None:
-    """Raises `Refused` stale-plan if a node that was taken for dead answers again."""
+    """Raise `Refused` (`stale-plan`) if a node that was assumed dead answers again."""
     if plan.assume_dead and nodes[plan.node].reachable:
         raise Refused(
             "stale-plan",
@@ -104,9 +104,9 @@ def check_silent(plan: Plan, nodes: Mapping[str, Node]) -> None:
 
 
 def check_unsteered(holder: str, nodes: Iterable[Node]) -> None:
-    """Raises `Refused` while another controller than `holder` steers one of these nodes.
+    """Raise `Refused` if a controller other than `holder` holds the lease on one of these nodes.
 
-    The lease would say so too, but later: what the other one changes makes a plan stale first.
+    Taking the lease would fail too, but by then the other's changes would have failed the plan as stale.
     """
     for node in nodes:
         status = node.status
@@ -120,7 +120,7 @@ def check_unsteered(holder: str, nodes: Iterable[Node]) -> None:
 
 
 def check_alone(node: str, job: str, runs: Iterable[Run]) -> None:
-    """Raises `Refused` while another run touches the same node or job."""
+    """Raise `Refused` while another run touches the same node or job."""
     for run in runs:
         same = run.node == node or (job and run.job == job)
         if same and run.state in ("running", "interrupted", "held"):
@@ -133,8 +133,7 @@ def check_alone(node: str, job: str, runs: Iterable[Run]) -> None:
 
 
 def check_nodes(plan: Plan, claims: Claims) -> None:
-    """Raises `Refused` while an unended run uses a spare of this plan, or another of its nodes: an agent
-    serves one run at a time."""
+    """Raise `Refused` if an unfinished run uses a spare or node of this plan: an agent serves one run."""
     wanted = {plan.node, *plan.nodes}
     for run, other in claims.runs.items():
         taken = {other.node, *other.nodes}

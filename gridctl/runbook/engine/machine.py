@@ -1,10 +1,10 @@
 """The engine of all runbooks: `advance(state, event) -> (state, effects)`, pure.
 
-A run goes forward step by step: precheck, calls, verification. Before the step that commits, any
-failure turns it back: the inverses of what was started run in reverse order. After it, or where
-undoing fails, the run is held for a person. The journal records come out as effects of their own,
-always before the effects that they announce, so a fold over any prefix of the journal is a state
-from which `Started` goes on; operation ids derive from run and step, so nothing is done twice.
+A run executes step by step: precheck, calls, verification. Before the commit step, any failure rolls it
+back: the inverses of the started steps run in reverse order. After the commit, or if undoing fails, the run
+is held for an operator. Journal records are effects too, and always precede the effects that they announce,
+so `Started` can resume from a fold over any prefix of the journal. Operation ids derive from run and step,
+so nothing is done twice.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -37,7 +37,7 @@ from gridctl.runbook.engine.events import (
 from gridctl.runbook.engine.progress import Progress, fold
 from gridctl.runbook.engine.watch import judge
 
-#: A run that ends with one of these left as it is has not reached what it was for.
+#: A run has failed if one of its steps was given up with one of these codes.
 MISSED = ("job-lost", "not-back")
 RECHECK_S = 0.5
 UNDO_DEADLINE_S = 60.0
@@ -47,11 +47,11 @@ class Checks(msgspec.Struct, frozen=True):
     """What the engine calls to judge a step."""
 
     by_name: Mapping[str, checks.Check]  #: the prechecks and verifications that plans name
-    settled: Mapping[str, Callable[..., Problem | None]]  #: by runbook: what became of a lost commit
+    settled: Mapping[str, Callable[..., Problem | None]]  #: by runbook: infers an unreported commit's outcome
 
 
 class RunState(msgspec.Struct, frozen=True, kw_only=True):
-    """A run in some driver's hand: what the journal says, and what is outstanding."""
+    """The state of a run in a driver: its journaled progress and what is outstanding."""
 
     run: str
     plan: Plan
@@ -66,14 +66,14 @@ class RunState(msgspec.Struct, frozen=True, kw_only=True):
     notes: tuple[str, ...] = ()  #: failures that the plan tolerates
     problem: Problem | None = None  #: why the verification does not hold yet
     back: BackAsked | None = None
-    accepted: str = ""  #: who goes on although the outcome of the step that commits is not known
+    accepted: str = ""  #: who continues although the commit step's outcome is unknown
 
 
 Advance = tuple[RunState, list[Effect]]
 
 
 def advance(state: RunState, event: Event) -> Advance:
-    """What follows from `event`. An event that does not fit the stage is late or a repeat: ignored."""
+    """Return the next state and its effects, ignoring late or repeated events that do not fit the stage."""
     match event:
         case Started():
             return _started(state, event)
@@ -95,12 +95,12 @@ def advance(state: RunState, event: Event) -> Advance:
 
 
 def committed(state: RunState) -> bool:
-    """The point of no return is behind this run."""
+    """Return whether the run is past its point of no return."""
     return any(step.commits and step.name in state.progress.done for step in state.plan.steps)
 
 
 def cutting(state: RunState) -> bool:
-    """The step that commits was started and its outcome is not written down."""
+    """Return whether the commit step has started and its outcome is not journaled yet."""
     return (
         any(
             step.commits and step.name in state.progress.started and step.name not in state.progress.done
@@ -111,14 +111,14 @@ def cutting(state: RunState) -> bool:
 
 
 def operations(state: RunState, name: str) -> dict[str, Call]:
-    """The operation ids of a step in its present direction, each with its call."""
+    """Return a step's calls in the run's current direction, by operation id."""
     step = _step(state.plan, name)
     if state.progress.undoing:
         prefix, calls = f"{state.run}.{name}.undo{state.progress.attempt}", step.inverse
     else:
         prefix, calls = f"{state.run}.{name}", step.calls
         if (fails := state.progress.fails.get(name)) and committed(state):
-            prefix = f"{prefix}.again{fails}"  # a person resumed it: the old id would only tell the old end
+            prefix = f"{prefix}.again{fails}"  # resumed by an operator: the old id would replay the failure
     needless = state.progress.needless
     return {f"{prefix}.{index}": call for index, call in enumerate(calls) if not needless(call)}
 
@@ -159,7 +159,7 @@ def _back_asked(state: RunState, event: BackAsked) -> Advance:
         return state, []
     if state.stage == "precheck" or _step(state.plan, state.step).hasty:
         return _then([Drop()], _turn_back(state, "aborted", _asked(event), event.end))
-    return _put(state, back=event), []  # the step in hand ends by its deadline; then back
+    return _put(state, back=event), []  # let the running step end, by its deadline; then roll back
 
 
 def _op_ended(state: RunState, event: OpEnded) -> Advance:
@@ -235,7 +235,7 @@ def _wanting(state: RunState, event: Wanting) -> RunState:
 
 def _deadline(state: RunState) -> Advance:
     step = _step(state.plan, state.step)
-    if state.stage == "settle":  # whatever still ran has ended by now: one last, final look
+    if state.stage == "settle":  # everything in flight has ended by now: poll one final time
         return _put(state, problem=Problem("outcome-unknown", _unknown(state))), [Observe()]
     if state.stage in ("calls", "undo") and state.pending:
         silent = {
@@ -257,7 +257,9 @@ def _enter(state: RunState) -> Advance:
         return _turn_back(state, "aborted", _asked(state.back), state.back.end)
     step = _next_step(state)
     if step is None:
-        code = next((its.code for its in state.progress.steps.values() if its.code in MISSED), "")
+        code = next(
+            (step_run.code for step_run in state.progress.steps.values() if step_run.code in MISSED), ""
+        )
         state, effects = _record_run(state, "failed" if code else "done", code=code, text=_left(state))
         return _put(state, stage="stopped"), [*effects, Stop()]
     state = _fresh(state, step.name)
@@ -297,7 +299,7 @@ def _complete(state: RunState, values: Sequence[Any], text: str = "", code: str 
 
 
 def _settle(state: RunState, step: Step) -> Advance:
-    """The call that commits brought no report: its outcome is read off the ranks themselves."""
+    """Start inferring the outcome from the ranks' states, since the commit call returned no report."""
     state = _put(state, stage="settle")
     return state, [Arm(_token(state), step.deadline_s), Observe()]
 
@@ -307,7 +309,7 @@ def _settled(state: RunState, verdict: Problem | None) -> Advance:
         return _hold(state, state.problem) if state.problem else (state, [Observe(2 * RECHECK_S)])
     if verdict.code == "committed":
         return _complete(state, [None], verdict.text)
-    if verdict.code == "outcome-unknown" and state.accepted:  # what is seen from here on decides
+    if verdict.code == "outcome-unknown" and state.accepted:  # the later steps' checks decide
         return _complete(state, [None], f"accepted by {state.accepted}: {verdict.text}")
     if verdict.code in ("outcome-unknown", "node-unreachable"):
         return _hold(state, verdict)
@@ -320,17 +322,17 @@ def _fail(state: RunState, problem: Problem) -> Advance:
     state, effects = _record_step(state, "failed", **failed)
     if committed(state) and problem.code == "job-lost":
         return _then(effects, _let_go(state, problem))
-    if committed(state) and state.progress.fails[state.step] > 1:  # it will not get better: go on without
+    if committed(state) and state.progress.fails[state.step] > 1:  # failed again: skip the step
         return _then(effects, _complete(state, [], f"left as it is: {problem.text}", problem.code))
     if committed(state):
         return _then(effects, _hold(state, problem))
-    if state.back:  # the step's own failure stands at the step; why the run ends is that a person said so
+    if state.back:  # the step records its own failure; the run ends because an operator asked
         return _then(effects, _turn_back(state, "aborted", _asked(state.back), state.back.end))
     return _then(effects, _turn_back(state, problem.code, problem.text, "aborted"))
 
 
 def _let_go(state: RunState, problem: Problem) -> Advance:
-    """What this run has moved is dead. It touches no old process, which a recovery may need, and lets go."""
+    """Skip all but the last step. The moved ranks are dead, and a recovery may need the old processes."""
     effects: list[Effect] = []
     for step in state.plan.steps[:-1]:
         if step.name not in state.progress.done:
@@ -365,7 +367,7 @@ def _undo_next(state: RunState) -> Advance:
         if progress.stays(step, state.plan):
             continue
         if any(call.undoes and call.undoes[0] in progress.leftover for call in inverse):
-            continue  # whether there is anything to be undone is not known yet
+            continue  # not known yet whether there is anything to undo
         state = _put(_fresh(state, name), stage="undo")
         state, effects = _record_step(state, "undoing", attempt=progress.attempt)
         sends = [Send(op, call) for op, call in operations(state, name).items()]
@@ -416,7 +418,7 @@ def _record_step(state: RunState, what: str, **more: Any) -> tuple[RunState, lis
 
 
 def _record(state: RunState, kind: str, data: dict[str, Any]) -> tuple[RunState, list[Effect]]:
-    # The clock is not asked here: the times of a run are those of its records (`progress.view`).
+    # No clock here: a run's times are those of its journal records (`progress.view`).
     progress = fold(state.progress, kind, data, 0.0)
     return _put(state, progress=progress), [Record(kind, data)]
 
@@ -455,7 +457,7 @@ def _values(state: RunState, step: Step) -> list[Any]:
 
 
 def _idle(state: RunState) -> list[int]:
-    """The calls of the step in hand that are known to have had no effect, by index."""
+    """Return the indices of the current step's calls that are known to have had no effect."""
     return sorted(int(op.rpartition(".")[2]) for op in state.idle)
 
 
@@ -469,7 +471,7 @@ def _asked(event: BackAsked) -> str:
 
 
 def _left(state: RunState) -> str:
-    """What is to be said of a run that was done although something had failed."""
+    """Describe the steps that failed in a run that still reached its end."""
     steps = state.progress.steps.values()
     return "; ".join(f"{step.name}: {step.error}" for step in steps if state.progress.fails.get(step.name))
 

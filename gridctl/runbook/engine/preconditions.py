@@ -1,6 +1,6 @@
-"""What a plan relies on, as a flat table of facts, and what has changed in it since.
+"""The facts that a plan relies on, as a flat table, and how they have changed since.
 
-The fence is not in it: that another controller acts is noticed by the agents, who refuse the older one.
+The lease's fence is not among them: if another controller acts, the agents refuse the older one.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,7 +10,7 @@ from gridctl.model.fleet import Node, ranks_of, spares
 
 
 def of_nodes(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[str, str]:
-    """Sessions, epochs and states of all members, and what their nodes allow."""
+    """Return the session, generation and state of each member, and the facts of their nodes."""
     facts: dict[str, str] = {}
     for member in members:
         facts |= of_node(member.node, nodes)
@@ -21,7 +21,7 @@ def of_nodes(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[str, 
 
 
 def of_node(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
-    """Which machine it is, in which boot, and what it allows."""
+    """Return a node's identity and boot id, and its cordon, quarantine, attestation and freezes."""
     node = nodes.get(name)
     if node is None or node.status is None or not node.reachable:
         return {f"node {name}": "no answer"}
@@ -36,7 +36,7 @@ def of_node(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
 
 
 def of_report(report: SessionReport) -> dict[str, str]:
-    """What a rank says of itself and what must stay so until the boundary."""
+    """Return the facts in a rank's report that must not change before the boundary."""
     facts = {f"rank {report.rank} fact {key}": value for key, value in sorted(report.facts.items())}
     return {
         **facts,
@@ -47,7 +47,7 @@ def of_report(report: SessionReport) -> dict[str, str]:
 
 
 def changes(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
-    """One line for every fact of `before` that is another one in `now`."""
+    """Return one line for every fact of `before` that differs in `now`."""
     return [
         f"{key}: was {value or 'none'}, is {now.get(key, '') or 'none'}"
         for key, value in before.items()

@@ -1,4 +1,4 @@
-"""Where a run stands, as the journal tells it: a fold over its `run` and `step` records."""
+"""Fold a run's `run` and `step` journal records into its progress."""
 
 from typing import Any
 
@@ -10,7 +10,7 @@ from gridctl.runbook.engine import identity
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):
-    """The durable half of a run's state. `fold` over the journal gives it back after any crash."""
+    """The durable part of a run's state. Folding the journal restores it after any crash."""
 
     state: str = "running"  #: running, held, or one of ENDS
     undoing: bool = False
@@ -21,7 +21,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
     started: tuple[str, ...] = ()
     done: dict[str, list[Any]] = {}  #: step -> the values of its calls
     undone: frozenset[str] = frozenset()
-    #: step -> its calls, by index, that never had an effect: the agent refused them, or to undo them
+    #: step -> indices of its calls that had no effect: the agent refused them, or their undo
     idle: dict[str, frozenset[int]] = {}
     leftover: dict[str, str] = {}  #: step -> why this attempt could not undo it
     failed: str = ""  #: the step at which the run was stopped
@@ -36,11 +36,11 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
         return self.state in ENDS
 
     def needless(self, call: Call) -> bool:
-        """Whether what this call would undo never took place."""
+        """Return whether the call that this one would undo had no effect."""
         return bool(call.undoes) and call.undoes[1] in self.idle.get(call.undoes[0], ())
 
     def stays(self, step: Step, plan: Plan) -> bool:
-        """Whether a step is not undone, since the one after which it stays may have had an effect."""
+        """Return whether a step must not be undone because its `stays_after` step may have had an effect."""
         later = next((other for other in plan.steps if other.name == step.stays_after), None)
         if later is None or later.name not in self.started:
             return False
@@ -48,7 +48,7 @@ class Progress(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def fold(progress: Progress, kind: str, data: dict[str, Any], t_unix_s: float) -> Progress:
-    """The next progress after one journal record of this run."""
+    """Return the progress after one more journal record of this run."""
     if kind == "run":
         return _run(progress, data, t_unix_s)
     if kind == "step":
@@ -118,7 +118,7 @@ def _view(steps: dict[str, StepRun], data: dict[str, Any], t_unix_s: float) -> d
 
 
 def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
-    """The run as a face shows it."""
+    """Return the run as clients show it."""
     interrupted = progress.state == "running" and not driven
     steps = []
     for step in plan.steps:
@@ -146,5 +146,5 @@ def _identity(plan: Plan, progress: Progress) -> dict[str, Any]:
     if not plan.cuts or not any(step.commits and step.name in progress.done for step in plan.steps):
         return {}
     found = identity.of_run(plan, progress.done.get("join", []))
-    word = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
-    return {"identity": word, **msgspec.structs.asdict(found)}
+    verdict = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
+    return {"identity": verdict, **msgspec.structs.asdict(found)}

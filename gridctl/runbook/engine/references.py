@@ -12,7 +12,7 @@ _canonical = msgspec.json.Encoder(order="deterministic").encode
 
 
 class Other(msgspec.Struct, frozen=True, kw_only=True):
-    """What a rank has of its own in how it is started: all else is as with any other rank of its job."""
+    """The launch fields that differ between the ranks of a job."""
 
     rank: int
     local_rank: int
@@ -20,23 +20,23 @@ class Other(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def launch_reference(node: str, spec: LaunchSpec, other: Other | None = None) -> dict[str, Any]:
-    """Stands for `spec`, which its node's agent tells again when the call is made, or for that of `other`."""
-    told = {"node": node, "job": spec.job, "rank": spec.rank, "sha256": launch_digest(spec)}
-    return {"$launch": told | ({"as": msgspec.to_builtins(other)} if other else {})}
+    """Return a reference to `spec`, refetched from `node` at call time and adapted to `other` if given."""
+    reference = {"node": node, "job": spec.job, "rank": spec.rank, "sha256": launch_digest(spec)}
+    return {"$launch": reference | ({"as": msgspec.to_builtins(other)} if other else {})}
 
 
 def result_reference(step: str, index: int = 0) -> dict[str, Any]:
-    """Stands for the value of an earlier call."""
+    """Return a reference to the result of an earlier call."""
     return {"$result": [step, index]}
 
 
 def launch_digest(spec: LaunchSpec) -> str:
-    """SHA-256 over the spec's JSON, keys in order."""
+    """Return the SHA-256 of the spec's JSON, with sorted keys."""
     return hashlib.sha256(_canonical(spec)).hexdigest()
 
 
 def launches_in(value: Any) -> Iterator[dict[str, Any]]:
-    """All launch references in some arguments."""
+    """Yield all launch references in a call's arguments."""
     if isinstance(value, Mapping):
         if "$launch" in value:
             yield value["$launch"]
@@ -49,7 +49,7 @@ def launches_in(value: Any) -> Iterator[dict[str, Any]]:
 
 
 def resolve(value: Any, results: Mapping[str, list[Any]], launches: Mapping[str, Any]) -> Any:
-    """`value` with every reference replaced. `launches`: sha256 -> launch spec as a dict."""
+    """Return `value` with every reference replaced. `launches` maps a sha256 to a launch spec as a dict."""
     if isinstance(value, Mapping):
         if "$result" in value:
             step, index = value["$result"]
@@ -64,7 +64,7 @@ def resolve(value: Any, results: Mapping[str, list[Any]], launches: Mapping[str,
 
 
 def _started_as(launch: Mapping[str, Any], other: Mapping[str, Any]) -> dict[str, Any]:
-    """The launch of another rank out of that of one: `LaunchSpec` as a dict."""
+    """Derive another rank's launch from this one. Both are a `LaunchSpec` as a dict."""
     env, rank, local_rank = launch["env"], other["rank"], other["local_rank"]
     own = {"RANK": rank, "ROLE_RANK": rank}
     by_slurm = env.get("SLURM_PROCID") == str(launch["rank"]) and "TORCHELASTIC_RUN_ID" not in env

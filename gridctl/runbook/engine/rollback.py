@@ -1,4 +1,4 @@
-"""Whether there is a way back from a run, and what to do where there is none. Pure."""
+"""Decide whether a run can be rolled back, and explain what to do if not. Pure."""
 
 from gridctl.errors import Refused
 from gridctl.model.plans import Plan
@@ -6,7 +6,7 @@ from gridctl.runbook.engine.machine import RunState, committed, cutting
 
 
 def check_not_past(state: RunState) -> None:
-    """Raises `Refused` where a run has come too far to be undone."""
+    """Raise `Refused` if a run has gone too far to be undone."""
     run, resume = state.run, f"`gridctl run resume {state.run}`"
     moved = state.plan.cuts
     if committed(state):
@@ -25,7 +25,7 @@ def check_not_past(state: RunState) -> None:
 
 
 def done(run: str, plan: Plan) -> Refused:
-    """Why a run that is done is neither undone nor resumed."""
+    """Return the refusal for undoing or resuming a run that is done."""
     if plan.runbook == "reset":
         return Refused("boundary-past", f"run {run} is done, and a reset has no way back")
     if not (plan.cuts and plan.moves):

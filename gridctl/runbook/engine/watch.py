@@ -1,7 +1,7 @@
-"""The watch after a swap: are the job's steps what they were before? Pure.
+"""The watch after a swap: compare the job's steps with those before it (the band). Pure.
 
-The pause itself lies in the first step after the boundary, so step times are held against the band by
-their median. A slower median is told but does not hold the run: it is a finding about the node.
+The first step after the boundary includes the pause, so step times are compared by their median. A slower
+median is reported but does not hold the run: it is a finding about the node.
 """
 
 import math
@@ -32,34 +32,34 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Told(NamedTuple):
-    """What an agent says of a rank of the new membership, from what it heard of the process itself."""
+    """An agent's report on a rank of the new generation, from what the process itself sent."""
 
     state: str
     epoch: int
-    step: int  #: the newest that has ended
+    step: int  #: the newest finished step
 
 
 def wants(members: Iterable[Member], steps: int, heard: Mapping[int, int], told: Mapping[int, Told]) -> str:
-    """What a watch of so many steps still lacks: a job that stands and records that do not come look alike
-    from afar. `heard`: rank -> its steps of the new epoch in the stream.
+    """Describe what a watch of `steps` steps still lacks, to distinguish a stalled job from missing records.
+
+    `heard` maps a rank to the number of its steps of the new generation that the stream delivered.
     """
     nodes = {member.rank: member.node for member in members if member.role != "source"}
     texts = []
     for rank in sorted(rank for rank, count in heard.items() if count < steps):
         seen = told.get(rank)
-        says = f"{seen.state}, epoch {seen.epoch}, step {seen.step}" if seen else "nothing of it"
+        status = f"{seen.state}, epoch {seen.epoch}, step {seen.step}" if seen else "nothing of it"
         texts.append(
-            f"rank {rank} on {nodes[rank]}: {heard[rank]} of {steps} steps came, its agent says {says}"
+            f"rank {rank} on {nodes[rank]}: {heard[rank]} of {steps} steps came, its agent says {status}"
         )
     return "; ".join(texts)
 
 
 def judge(before: Entries, after: Entries) -> Verdict:
-    """Losses must be finite, gradient norms at most 4 x the band's largest.
+    """Check that losses are finite and gradient norms at most 4 x the band's largest.
 
-    JSON has no NaN and no infinity: they arrive as None. Where the band has a value in every step, None
-    is one of them; where the band has none either, the script does not report it (or a grad scaler
-    skips steps), and nothing is said.
+    JSON has no NaN or infinity; they arrive as None. If the band has a value in every step, None counts as
+    not finite. Otherwise the script does not report the value (or a grad scaler skips steps): no problem.
     """
     old = [entry for entries in before.values() for entry in entries]
     new = [entry for entries in after.values() for entry in entries]

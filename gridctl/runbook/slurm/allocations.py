@@ -1,4 +1,4 @@
-"""What becomes of Slurm's jobs when a node is taken from them. Pure. As found with 22.05 (docs/slurm.md)."""
+"""What happens to Slurm jobs that lose a node, as observed with Slurm 22.05 (docs/slurm.md). Pure."""
 
 import shlex
 from collections.abc import Iterable, Iterator
@@ -7,19 +7,21 @@ from gridctl.model.fleet import Node
 from gridctl.model.slurm import SlurmJob
 from gridctl.runbook.swap.launchers import must_stay_up
 
-#: What the names of our one-node jobs begin with; the node's follows.
+#: Name prefix of our one-node jobs, followed by the node's name.
 POOL = "gridctl-spare-"
 _LIVES = ("training", "standing", "frozen")
 
 
 def allocations_in(nodes: Iterable[Node]) -> set[str]:
-    """Slurm's jobs in which ranks or spares of ours run, or have."""
-    told = [node.status for node in nodes if node.status]
-    return {its.seat.allocation for status in told for some in (status.ranks, status.spares) for its in some}
+    """Return the Slurm jobs in which our ranks or spares run or have run."""
+    statuses = [node.status for node in nodes if node.status]
+    return {
+        p.seat.allocation for status in statuses for group in (status.ranks, status.spares) for p in group
+    }
 
 
 def in_use(node: Node | None, job: SlurmJob) -> str:
-    """What of this allocation works on the node, or may; "": nothing that its agent knows of."""
+    """Return what of this allocation is or may be running on the node; "" if its agent knows of nothing."""
     if node is None or not (node.reachable and node.status and node.status.complete):
         return "no agent tells what works there"
     for rank in node.status.ranks:
@@ -28,21 +30,21 @@ def in_use(node: Node | None, job: SlurmJob) -> str:
     for spare in node.status.spares:
         if spare.state not in ("parked", "spent") and spare.seat.allocation == str(job.id):
             return f"a spare is {spare.state} there"
-    supervised = any(its.seat.allocation == str(job.id) for its in node.status.supervisors)
+    supervised = any(task.seat.allocation == str(job.id) for task in node.status.supervisors)
     return must_stay_up(node.status) if supervised else ""
 
 
 def keeps(job: SlurmJob, name: str) -> str:
-    """Why the job cannot be without that node, whatever its flags; "": it can."""
+    """Return why the job cannot lose that node whatever its flags, or ""."""
     if job.nodes == [name]:
         return "it has no other node"
     return "its script runs there" if job.batch_host == name else ""
 
 
 def fears_down(script: str) -> str:
-    """Why a job with this script, or its steps, would end when one of its nodes is DOWN; "": no reason.
+    """Return why a job with this script, or its steps, would end if one of its nodes is set DOWN, or "".
 
-    Slurm tells --no-kill nowhere else. What was given on sbatch's command line is not seen.
+    Slurm shows --no-kill only in the script. Options on sbatch's command line are not visible.
     """
     lines = [line.strip() for line in script.replace("\\\n", " ").split("\n")]
     head = next((at for at, line in enumerate(lines) if line and line[0] != "#"), len(lines))
@@ -57,14 +59,14 @@ def fears_down(script: str) -> str:
 
 
 def _sruns(line: str) -> Iterator[list[str]]:
-    """The options of each, as far as they are surely its own and not its program's."""
+    """Yield the options of each srun in the line, as far as they are certainly srun's, not its program's."""
     words = shlex.split(line, comments=True) if "srun" in line else []
     for at, word in enumerate(words):
         if "srun" in word:
             rest = [*words[at + 1 :], ""] if word.endswith("srun") else [""]
-            yield rest[: next(n for n, its in enumerate(rest) if not (its[:1] == "-" or its.isdecimal()))]
+            yield rest[: next(n for n, arg in enumerate(rest) if not (arg[:1] == "-" or arg.isdecimal()))]
 
 
 def _no_kill(options: list[str]) -> bool:
-    said = {word for word in options if word.startswith(("-k", "--no-k"))}
-    return bool(said) and said <= {"-k", "--no-kill"}
+    flags = {word for word in options if word.startswith(("-k", "--no-k"))}
+    return bool(flags) and flags <= {"-k", "--no-kill"}

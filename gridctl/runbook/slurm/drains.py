@@ -1,7 +1,7 @@
-"""Whose a drain in Slurm is, and what gridctl may do to a node there. Pure.
+"""Decide who owns a Slurm drain, and what gridctl may do to a node in Slurm. Pure.
 
-A node has one reason. Who writes over somebody's makes that drain his own, and lifts it later
-(github.com/mej/nhc issue 134). So a reason is replaced, or a node resumed, only if all of it is ours.
+A node has a single reason. Overwriting someone else's takes over their drain and later lifts it
+(github.com/mej/nhc issue 134). So a reason is replaced, or a node resumed, only if the reason is all ours.
 """
 
 import re
@@ -11,35 +11,35 @@ from collections.abc import Iterable
 
 from gridctl.model.slurm import Reservation, SlurmNode
 
-#: What our reservations' names begin with.
+#: Name prefix of our reservations.
 RESERVED = "gridctl-"
 _OURS = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
-#: Slurm's own, which it takes back by itself.
+#: Slurm's own reasons, which it clears by itself.
 _NOBODYS = ("", "Not responding")
 _OF_A_CORDON = "gridctl: cordoned"
 _SOON_S = 3600.0
 
 
 def reason_of(who: str, why: str, incident: str) -> str:
-    """For sinfo -R. It ends in a check, so that words which somebody adds make it theirs."""
+    """Return the reason for sinfo -R. It ends in a checksum, so an edited reason no longer counts as ours."""
     text = f"gridctl: {why[:160]} [{who[:64]} {incident or '-'}"
     text = "".join(letter if letter.isprintable() and letter != '"' else " " for letter in text)
     return f"{text} {_check(text)}]"
 
 
 def is_ours(node: SlurmNode) -> bool:
-    """Slurm itself appends how far a reboot has come."""
+    """Return whether the node's reason is ours, ignoring the reboot progress that Slurm appends."""
     found = _OURS.fullmatch(node.reason)
     return found is not None and _check(found[1]) == found[2]
 
 
 def is_out(node: SlurmNode) -> bool:
-    """Does it take no new job until somebody says so?"""
+    """Return whether the node takes no new jobs until it is resumed."""
     return node.state.base == "DOWN" or bool({"DRAIN", "FAIL"} & set(node.state.flags))
 
 
 def objection(verb: str, node: SlurmNode) -> str:
-    """Why gridctl does not drain, resume or reboot it; "": it does."""
+    """Return why gridctl may not drain, resume or reboot the node, or ""."""
     if not is_ours(node) and node.reason not in (("",) if verb == "resume" else _NOBODYS):
         return (
             f"{node.name} has a reason of {node.reason_by or 'somebody'}, who alone lifts it: {node.reason}"
@@ -56,35 +56,38 @@ def objection(verb: str, node: SlurmNode) -> str:
 
 
 class Seen:
-    """What Slurm has said of its nodes at one time."""
+    """Slurm's nodes and reservations at one point in time."""
 
     def __init__(self, nodes: Iterable[SlurmNode] = (), reservations: Iterable[Reservation] = ()) -> None:
         self.nodes = {node.name: node for node in nodes}
         self._reserved = defaultdict(list)
-        for its in reservations:
-            for name in [] if its.name.startswith(RESERVED) else its.nodes:
-                self._reserved[name].append(its)
+        for reservation in reservations:
+            for name in [] if reservation.name.startswith(RESERVED) else reservation.nodes:
+                self._reserved[name].append(reservation)
 
     def taken(self, name: str) -> str:
-        """Somebody's word on a node, for which it is left alone; "": there is none."""
+        """Return why the node must be left alone, e.g. someone's drain or comment, or ""."""
         if (node := self.nodes.get(name)) is None:
             return ""
         by_hand = is_ours(node) and not node.reason.startswith(_OF_A_CORDON)
         return objection("work", node) or f"somebody has taken {name} out: {node.reason}" * by_hand
 
     def reserved(self, name: str, from_unix_s: float, until_unix_s: float) -> Reservation | None:
-        """Somebody else's that has the node at some moment of that time."""
+        """Return someone else's reservation of the node that overlaps this period, or None."""
         found = self._reserved.get(name, [])
         return next((r for r in found if r.start_unix_s <= until_unix_s and r.end_unix_s > from_unix_s), None)
 
     def bar(self, name: str, now_unix_s: float) -> str:
-        """Why no rank should move there. Any other reservation may well be the job's own."""
+        """Return why no rank should move there, or "". Non-MAINT reservations may well be the job's own."""
         node = self.nodes.get(name)
-        if node and is_out(node) and not node.reason.startswith(_OF_A_CORDON):  # the agent knows better
+        if node and is_out(node) and not node.reason.startswith(_OF_A_CORDON):  # cordons: trust the agent
             return f"{name} is out in Slurm: {node.reason or 'no reason'}"
-        for its in self._reserved.get(name, []):
-            if "MAINT" in its.flags and its.start_unix_s - _SOON_S <= now_unix_s < its.end_unix_s:
-                return f"{name} is in the maintenance {its.name} of Slurm"
+        for reservation in self._reserved.get(name, []):
+            if (
+                "MAINT" in reservation.flags
+                and reservation.start_unix_s - _SOON_S <= now_unix_s < reservation.end_unix_s
+            ):
+                return f"{name} is in the maintenance {reservation.name} of Slurm"
         return ""
 
 

@@ -1,4 +1,4 @@
-"""What a plan costs, before anybody confirms it. Pure."""
+"""Estimate a plan's cost before it is confirmed. Pure."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,9 +13,9 @@ from gridctl.runbook.swap.selection import Selection
 
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
-#: While a job stands no more than DDP needs to find its buckets: every other is waited for by all.
+#: In a stalled job, only as many as DDP needs to find its buckets: all ranks wait for each extra step.
 WARMUP_STEPS_STANDING = 2
-#: Two durable records, five rounds of messages, a gathering over the new groups.
+#: Two durable records, five rounds of messages, and a gather over the new groups.
 SWITCH_S = 0.1
 
 
@@ -26,15 +26,19 @@ def price(
     rates: Sequence[tuple[int, float]],
     forecasts: Mapping[str, Forecast],
 ) -> Cost:
-    """Pause, preparation, and acting now against waiting. `forecasts`: by node; one that is missing gets the
-    base rate. `rates`: (bytes, milliseconds) of earlier cuts."""
+    """Estimate the pause, the preparation time, and the cost of acting now versus waiting.
+
+    Args:
+        rates: (bytes, milliseconds) of earlier cutovers.
+        forecasts: by node; a missing node gets the base rate.
+    """
     state_bytes = sum(sum(report.state_bytes.values()) for report in reports)
     pause_s, why = preflight.pause_s(state_bytes, rates)
     pairs = list(zip(selection.moves, reports, strict=False))
     if not selection.way.back and all(move.source.state_from for move, _ in pairs):
         pause_s, why = SWITCH_S, "no state moves in the cut"
     following = [r for move, r in pairs if move.source.state_from == "shadow" and move in selection.to_parked]
-    # Gradients are as large as parameters; all but the optimizer's state goes along.
+    # Gradients are as large as parameters; everything but the optimizer state is sent each step.
     step_bytes = sum(size for r in following for part, size in r.state_bytes.items() if part != "optimizer")
     step_s = max((report.step_s_median for report in reports), default=0.0)
     ranks = selection.job.ranks
@@ -83,12 +87,12 @@ def _lines(weighed: Comparison, window_h: float) -> list[str]:
 
 
 def _chances(selection: Selection, hours: float, forecasts: Mapping[str, Forecast]) -> dict[str, Any]:
-    """What the forecasts of the node that is left and of the first target say, as far as there are any."""
+    """Return the fault probabilities of the source node and the first target, if they have forecasts."""
     chances: dict[str, Any] = {}
-    if leaves := forecasts.get(selection.request.node):
-        chances |= {"p_fault": leaves.p(hours), "p_fault_basis": leaves.basis}
+    if source := forecasts.get(selection.request.node):
+        chances |= {"p_fault": source.p(hours), "p_fault_basis": source.basis}
         if hours == DAY_H:
-            chances["p_fault_range"] = leaves.p_24h_range
-    if selection.moves and (takes := forecasts.get(selection.moves[0].target.node)):
-        chances |= {"p_after": takes.p(hours), "p_after_basis": takes.basis}
+            chances["p_fault_range"] = source.p_24h_range
+    if selection.moves and (target := forecasts.get(selection.moves[0].target.node)):
+        chances |= {"p_after": target.p(hours), "p_after_basis": target.basis}
     return chances

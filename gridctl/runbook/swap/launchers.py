@@ -44,7 +44,7 @@ def launcher_notes(job: Job, status: NodeStatus) -> Iterator[str]:
             f" {status.node} up. A job that outlives any node: {_launch_line(job, launcher)}"
         )
     elif any(
-        (its := rank.seat.launcher) and its.name == "torchrun" and not its.rendezvous
+        (starter := rank.seat.launcher) and starter.name == "torchrun" and not starter.rendezvous
         for rank in job.ranks
         if rank.node == status.node
     ):
@@ -56,16 +56,18 @@ def launcher_notes(job: Job, status: NodeStatus) -> Iterator[str]:
 
 def must_stay_up(status: NodeStatus) -> str:
     """Return why a reboot of the node would end a job, also one with no rank there; "" if it would not."""
-    jobs = (its.job for its in status.supervisors if _c10d_host(status, its.job))
+    jobs = (task.job for task in status.supervisors if _c10d_host(status, task.job))
     return next((_store_text(status, job) for job in jobs), "")
 
 
 def _c10d_host(status: NodeStatus, job: str) -> Launcher | None:
     """Return the job's torchrun on this node if it serves the store that all the others keep reading."""
-    seats = [its.seat for its in status.supervisors if its.job == job]
-    seats += [its.seat for its in status.ranks if its.job == job and its.state != "finished"]
+    seats = [task.seat for task in status.supervisors if task.job == job]
+    seats += [rank.seat for rank in status.ranks if rank.job == job and rank.state != "finished"]
     launchers = (seat.launcher for seat in seats if seat.launcher)
-    return next((its for its in launchers if its.rendezvous == "c10d" and its.serves_store), None)
+    return next(
+        (launcher for launcher in launchers if launcher.rendezvous == "c10d" and launcher.serves_store), None
+    )
 
 
 def _store_text(status: NodeStatus, job: str) -> str:

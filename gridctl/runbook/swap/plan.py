@@ -1,10 +1,10 @@
-"""The runbook `hot-swap`: ranks of a node, or of some of its devices, move to warm spares at one boundary.
+"""The `hot-swap` runbook: move the ranks of a node, or of some of its devices, to warm spares at a boundary.
 
 `evacuate-device`, `recover-rank`, `recover-node` and `rollback-to-checkpoint` are the same transaction with
 other members and sources; `standby-add` ends before it.
 
-Pure. `selection.select` says which ranks go where; then the controller asks their sessions; `build`
-makes the plan out of their answers.
+Pure. `selection.select` decides which ranks go where, the controller then queries their sessions, and `build`
+makes the plan from their reports.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -43,12 +43,21 @@ def build(
     forecasts: Mapping[str, Forecast] | None = None,
     warnings: Sequence[str] = (),
 ) -> Plan:
-    """The sealed plan. `reports` are those of the selection's speakers, `launches` those of the ranks that go
-    to parked spares; `ids` are those of plan, hand-over and incident; `warnings` are the plan's first notes.
-    Raises `Refused` where a session says that it cannot be moved."""
+    """Return the digested plan.
+
+    Args:
+        reports: the reports of `selection.speakers`.
+        launches: the launch specs of the ranks that go to parked spares.
+        ids: the ids of plan, handover and incident.
+        warnings: the plan's first notes.
+
+    Raises:
+        Refused: a session reports that it cannot be moved.
+    """
     plan_id, handover, incident = ids
     reports = [
-        _about(its, report, selection) for its, report in zip(selection.speakers, reports, strict=True)
+        _about(speaker, report, selection)
+        for speaker, report in zip(selection.speakers, reports, strict=True)
     ]
     selection = selection.shadowed() if _by_shadow(selection, reports, policy) else selection
     request, job = selection.request, selection.job
@@ -99,7 +108,7 @@ def _further_notes(selection: Selection, reports: Sequence[SessionReport]) -> li
 
 
 def _about(speaker: Member, report: SessionReport, selection: Selection) -> SessionReport:
-    """What a deputy says of itself, as far as it holds for the rank that it speaks for."""
+    """Adapt a donor replica's report to the rank that it reports for, dropping what does not apply."""
     pairs = zip(selection.moves, selection.spares, strict=True)
     spare = next((spare for move, spare in pairs if move.dead and move.rank == speaker.rank), None)
     needless: tuple[str, ...] = ()
@@ -110,7 +119,7 @@ def _about(speaker: Member, report: SessionReport, selection: Selection) -> Sess
     return msgspec.structs.replace(
         report,
         rank=speaker.rank,
-        inventory="" if spare and speaker.state_from else report.inventory,  # its shard may be another
+        inventory="" if spare and speaker.state_from else report.inventory,  # its shard may differ
         blockers=[blocker for blocker in report.blockers if blocker.code not in needless],
     )
 
@@ -130,7 +139,7 @@ def _blockers(
     to_come = iter(launches)
     for spare, report in zip(selection.spares, reports, strict=False):
         yield from preflight.of_reports(report, spare.facts, spare.node)
-        if not spare.following:  # else it has run the script, and its own plan has said all this
+        if not spare.following:  # a standby has run the script, and its own plan checked all this
             launch = next(to_come)
             yield from preflight.of_launch(report, launch)
             yield from preflight.of_environment(report, launch, spare)
@@ -171,7 +180,7 @@ def _has_died(move: Move, selection: Selection) -> str:
 
 
 def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str]:
-    """What a person takes upon himself."""
+    """Yield the risks that the operator accepts by confirming."""
     name, job = selection.request.node, selection.job
     if selection.request.assume_dead:
         yield (

@@ -1,4 +1,4 @@
-"""What stands in the way of a swap, said before anybody confirms it. Pure.
+"""Find what blocks a swap before it is confirmed. Pure.
 
 A fatal `Blocker` makes the swap impossible; one that is not fatal makes it not bit-identical.
 """
@@ -14,12 +14,12 @@ Rates = Iterable[tuple[int, float]]
 
 
 def fatal(code: str, text: str) -> Blocker:
-    """A blocker that makes the swap impossible."""
+    """Return a blocker that makes the swap impossible."""
     return Blocker(code=code, text=text, fatal=True)
 
 
 def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
-    """What forbids any action on a node that takes part, whatever its role."""
+    """Yield what forbids any action on a participating node, whatever its role."""
     status = node.status
     if not node.reachable or status is None:
         why = node.error or "no answer yet"
@@ -43,7 +43,7 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
         )
     if scope := next((scope for scope in status.frozen if scope in ("fleet", job)), ""):
         what = "the fleet" if scope == "fleet" else f"job {scope}"
-        by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""  # an older agent does not say
+        by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""  # older agents omit it
         yield fatal("frozen", f"{what} is frozen on {node.name}{by}: `gridctl thaw` when the reason is gone")
     if policy.require_attestation and status.attestation != "attested":
         yield fatal(
@@ -54,14 +54,14 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
 
 
 def of_job(job: Job) -> Iterator[Blocker]:
-    """What forbids a swap in a job: every rank must be known and at work, or wait where others stand."""
+    """Yield what forbids a swap in a job. Every rank must be known and, unless the job stalls, training."""
     if job.absent:
         yield fatal("shrunk", f"{job.name} has shrunk: requeue it from its next checkpoint to make it whole")
         return
     if job.state == "resuming":
         yield fatal("not-now", f"{job.name} does not train yet: `gridctl checkpoint restore {job.name}`")
         return
-    stands = any(rank.state == "standing" for rank in job.ranks)
+    stalled = any(rank.state == "standing" for rank in job.ranks)
     present = {rank.rank for rank in job.ranks}
     for missing in sorted(set(range(job.world_size)) - present):
         yield fatal(
@@ -76,9 +76,9 @@ def of_job(job: Job) -> Iterator[Blocker]:
                 f"rank {rank.rank} of {job.name} is on {rank.node}, which does not answer (or has just begun"
                 " to, and waits for its processes): it is unknown, not failed",
             )
-        elif stands and rank.state in ("standing", *GIVEN_UP):
+        elif stalled and rank.state in ("standing", *GIVEN_UP):
             continue
-        elif stands and rank.state == "training":
+        elif stalled and rank.state == "training":
             yield fatal(
                 "rank-silent",
                 f"rank {rank.rank} of {job.name} on {rank.node} (process {rank.pid}) has not come to stand"
@@ -95,7 +95,7 @@ def of_job(job: Job) -> Iterator[Blocker]:
 
 
 def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Policy) -> Iterator[Blocker]:
-    """What forbids giving a rank with `gpus` devices of the source's node to this spare."""
+    """Yield what forbids moving a rank with `gpus` devices from the source node to this spare."""
     status = node.status
     if status is None or not node.reachable:
         yield fatal("node-unreachable", f"the spare's node {node.name} does not answer: unknown, not failed")
@@ -130,14 +130,14 @@ def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Po
 
 
 def of_seat(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
-    """Whose the spare is, and whether both have a whole GPU. `mig`: a driver says that one has not."""
+    """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
     if spare.seat.slot_of not in ("", rank.job):
         yield fatal(
             "spare-barred", f"the spare on {spare.node} is of {spare.seat.slot_of}, and ends with that"
         )
-    ours, its = (seat.fraction or "a whole one" for seat in (rank.seat, spare.seat))
-    if ours != its:
-        text = f"of its GPU rank {rank.rank} has {ours}, the spare on {spare.node} {its}"
+    ours, theirs = (seat.fraction or "a whole one" for seat in (rank.seat, spare.seat))
+    if ours != theirs:
+        text = f"of its GPU rank {rank.rank} has {ours}, the spare on {spare.node} {theirs}"
         yield fatal("spare-size", f"{text}: park one alike")
     elif rank.seat.fraction or mig:
         text = (
@@ -173,14 +173,14 @@ def _alike(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Bl
 
 
 #: Facts that the training script sets: a spare shares them only once it has run the script. They are
-#: compared when it is warm (`checks`), and a difference turns the run back before anything was paused.
+#: compared when it is warm (`checks`), and a difference rolls the run back before anything is paused.
 SET_BY_SCRIPT = frozenset(
     {"threads", "interop_threads", "mkldnn", "deterministic", "matmul_precision", "default_dtype", "script"}
 )
 
 
 def of_reports(source: SessionReport, facts: Mapping[str, str], spare_node: str) -> Iterator[Blocker]:
-    """The source's own blockers, and every fact that decides numerics and differs at the spare."""
+    """Yield the source's own blockers, and one for each fact affecting numerics that differs at the spare."""
     yield from source.blockers
     yield from _agent_code(source, facts.get("agent_code", ""), spare_node)
     for key, here in sorted(source.facts.items()):
@@ -195,7 +195,7 @@ def of_reports(source: SessionReport, facts: Mapping[str, str], spare_node: str)
 
 
 def of_launch(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
-    """That a spare cannot run the rank's command line."""
+    """Yield a blocker if a spare cannot run the rank's command line."""
     if launch.argv and not script_of(launch.argv):
         started = " ".join(launch.argv[:2])
         yield fatal(
@@ -207,8 +207,7 @@ def of_launch(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
 
 
 def of_environment(source: SessionReport, launch: LaunchSpec, spare: Spare) -> Iterator[Blocker]:
-    """The variables that the script would find otherwise at the spare. `source` tells of the job's process,
-    `launch` has what goes along."""
+    """Yield a blocker if the spare's environment differs from the rank's beyond what `launch` passes on."""
     here, there = source.environment, spare.environment
     script = f"the script of rank {source.rank} would run on {spare.node}"
     if here is None or there is None:
@@ -233,7 +232,7 @@ def of_environment(source: SessionReport, launch: LaunchSpec, spare: Spare) -> I
 
 
 def _agent_code(source: SessionReport, there: str, spare_node: str) -> Iterator[Blocker]:
-    """Not a matter of numerics: two processes whose gridagent.train differs may not understand each other."""
+    """Yield a fatal blocker if gridagent.train differs: the two may not speak the same protocol."""
     if (here := source.facts.get("agent_code", "")) != there:
         yield fatal(
             "agent-code-differs",
@@ -249,9 +248,9 @@ COMMAND_CHARS_MAX = 120
 
 
 def pause_s(state_bytes: int, rates: Rates) -> tuple[float, str]:
-    """Estimate of the pause for moving so much state, and what it rests on.
+    """Return the estimated pause for moving `state_bytes`, and the estimate's basis.
 
-    `rates`: (bytes, milliseconds) of earlier cuts of this fleet.
+    `rates` holds (bytes, milliseconds) of this fleet's earlier cutovers.
     """
     measured = [(size, ms) for size, ms in rates if size > 0 and ms > 0]
     if measured:
@@ -263,5 +262,5 @@ def pause_s(state_bytes: int, rates: Rates) -> tuple[float, str]:
     )
 
 
-#: Sealing, sending and hashing on one ordinary core; a fleet's own cuts replace it.
+#: Encrypting, sending and hashing on one ordinary core. A fleet's own measured cutovers replace it.
 ASSUMED_BYTES_PER_S = 0.5e9

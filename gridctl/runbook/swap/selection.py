@@ -1,4 +1,4 @@
-"""Who takes part in a swap: ranks, spares and chair, or everything that stands in the way. Pure."""
+"""Select a swap's ranks, spares and coordinator, or report everything that blocks it. Pure."""
 
 from collections.abc import Iterator, Mapping
 
@@ -19,12 +19,12 @@ from gridctl.runbook.swap.preflight import fatal
 from gridctl.runbook.swap.sources import Shelves, Way, going_back, has_all, keeper, without_loss
 from gridctl.runbook.swap.spares import NOBODY, Chosen, choose, standbys_of
 
-#: States of a rank whose job goes on, or waits to.
+#: States of a rank whose job is running or stalled.
 GOING = ("training", "standing")
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
-    """Who takes part."""
+    """The participants of a swap."""
 
     request: Request
     job: Job
@@ -39,18 +39,18 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def speakers(self) -> list[Member]:
-        """Those that are asked what their state is made of: one for each move, where there are any."""
+        """The members whose state is described for the plan: one per move, if there are moves."""
         adopters = [member for member in self.members if member.adopts >= 0]
         return [move.source for move in self.moves] or adopters or [self.chair]
 
     @property
     def to_parked(self) -> list[Move]:
-        """The moves whose targets are no standbys."""
+        """The moves whose targets are not standbys."""
         return [move for move, spare in zip(self.moves, self.spares, strict=True) if not spare.following]
 
     @property
     def runbook(self) -> str:
-        """What a swap is, by what it moves."""
+        """The runbook's name, derived from what the swap moves."""
         if self.request.runbook != "hot-swap":
             return self.request.runbook
         if any(move.dead for move in self.moves):
@@ -58,29 +58,29 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         return "evacuate-device" if self.request.devices else "hot-swap"
 
     def shadowed(self) -> "Selection":
-        """The same with spares that follow their ranks before the cut."""
+        """Return a copy in which the spares follow their ranks as hot standbys before the cutover."""
         members = [replace(m, state_from="shadow") if m.role == "source" else m for m in self.members]
         moves = [replace(move, source=replace(move.source, state_from="shadow")) for move in self.moves]
         return replace(self, members=members, moves=moves)
 
     @property
     def standing(self) -> bool:
-        """Training stands in a spoilt step: a rank has no process any more, or a connection broke."""
+        """Whether the job is stalled in an aborted step, because a rank died or a connection broke."""
         return self.job.state == "standing"
 
     @property
     def processes(self) -> list[Member]:
-        """The members without those that a deputy speaks for: one for every process that takes part."""
+        """One member per participating process: omits dead ranks, which a donor replica represents."""
         dead = {move.rank for move in self.moves if move.dead}
         return [member for member in self.members if not (member.role == "source" and member.rank in dead)]
 
     def deputy(self, move: Move) -> Member:
-        """The survivor that speaks for a dead rank, as itself."""
+        """Return the donor replica of a dead rank, as a surviving member with its own rank."""
         return next(m for m in self.members if (m.role, m.session) == ("survivor", move.source.session))
 
 
 def located(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
-    """The request with node and job, where it names only one of them, and that job. Raises `Refused`."""
+    """Fill in the request's missing node or job, and return it with the job. Raises `Refused`."""
     for name in filter(None, (request.node, request.to)):
         if name not in nodes:
             raise Refused("unknown-node", f"the fleet has no node {name}; it has {several(nodes)}")
@@ -107,9 +107,9 @@ def select(
     shelves: Shelves | None = None,
     known: Mapping[str, Candidate] | None = None,
 ) -> Selection:
-    """Chooses ranks, spares and chair. Raises `Refused` with everything that stands in the way.
+    """Choose ranks, spares and coordinator. Raises `Refused` with all blockers.
 
-    With `shelves` all go back to a snapshot; without, what needs one is refused as state-lost.
+    With `shelves`, all ranks roll back to a snapshot. Without, a swap that needs one raises `state-lost`.
     """
     request = request if request.node in nodes else located(request, nodes)[0]
     nodes = _taken_for_dead(request, nodes) if request.assume_dead else nodes
@@ -137,7 +137,7 @@ def select(
             _unproven(rank, job) for rank in dead if not _is_known(rank, job, takers[rank.rank], way)
         ]
     involved = {member.node for move in moves for member in (move.source, move.target)}
-    # A deputy whose target has the state has nothing to send, and in the chair no channel to make to it.
+    # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
     idle = {move.source.session for move in moves if move.source.state_from}
     members = sorted(survivors + [move.source for move in moves], key=lambda member: member.rank)
     return Selection(
@@ -147,7 +147,7 @@ def select(
         spares=chosen.spares,
         ranking=chosen.ranking,
         members=members + [move.target for move in moves],
-        chair=min(survivors, key=lambda its: (its.session not in idle, its.node in involved, its.rank)),
+        chair=min(survivors, key=lambda m: (m.session not in idle, m.node in involved, m.rank)),
         blockers=blockers,
         notes=[*claims.notes(chosen.spares, job.name), *launcher_notes(job, status_of(source))],
         way=way,
@@ -163,22 +163,22 @@ def _takers(
     claims: Claims,
     known: Mapping[str, Candidate],
 ) -> Chosen:
-    """With all that differs at them, or why there are none."""
+    """Return the chosen spares with their differences from the source, or why there are none."""
     if not leaving or request.shrink:
         return Chosen()
     source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
     chosen = choose(leaving, source, nodes, policy, request.to, claims, beside=beside, known=known)
     if chosen.blockers:
         return Chosen([], [*chosen.blockers, *_or_shrink(job)])
-    split = {(name, gpu) for name, its in known.items() for gpu in its.place.mig_gpus}
+    split = {(name, gpu) for name, candidate in known.items() for gpu in candidate.place.mig_gpus}
     differ: list[Blocker] = []
     for rank, spare in zip(leaving, chosen.spares, strict=True):
         differ += preflight.of_spare(
             status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
         )
-        mig = any((its.node, gpu) in split for its in (rank, spare) for gpu in its.gpus)
+        mig = any((process.node, gpu) in split for process in (rank, spare) for gpu in process.gpus)
         differ += preflight.of_seat(rank, spare, mig=mig)
-    return replace(chosen, blockers=[its for its in differ if not its.fatal or its.code == "spare-size"])
+    return replace(chosen, blockers=[b for b in differ if not b.fatal or b.code == "spare-size"])
 
 
 def _of_job(
@@ -235,10 +235,10 @@ def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
 
 
 def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str, Node]:
-    """The nodes as they are if nothing lives on the one that is to be left. Raises `Refused`.
+    """Return the nodes with all ranks on the request's node marked lost. Raises `Refused`.
 
-    Safe where its job stands: the others have dropped the groups of their epoch, no step of it is done
-    without them, and none of the next one with a process that is no member of the hand-over
+    Safe while the job is stalled: the other ranks have dropped their generation's process groups, no step of
+    it can finish without them, and the next generation excludes processes that are not in the handover
     (`train/handover/recovery.py`).
     """
     source = nodes[request.node]
@@ -262,16 +262,16 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
 
 
 def _stand_for(source: Node, nodes: Mapping[str, Node]) -> list[str]:
-    """The jobs that stand and have a rank on a node, as far as is known."""
+    """Return the stalled jobs that are known to have a rank on the node."""
     standing = [job for job in jobs(nodes.values()) if job.state == "standing"]
     return [job.name for job in standing if any(rank.node == source.name for rank in job.ranks)]
 
 
 def _offer(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
-    """What else can be done about a silent node for which a job stands."""
-    if source.reachable or not (stand := _stand_for(source, nodes)):
+    """Return a blocker that suggests --assume-dead if a job is stalled on this unreachable node."""
+    if source.reachable or not (stalled := _stand_for(source, nodes)):
         return []
-    text = f"{', '.join(stand)} stands meanwhile. Where you know that {source.name} is dead:"
+    text = f"{', '.join(stalled)} stands meanwhile. Where you know that {source.name} is dead:"
     return [
         fatal("job-stands", f"{text} `gridctl swap plan {source.name} --assume-dead`, which says its risk")
     ]
@@ -280,7 +280,7 @@ def _offer(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
 def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
     found = {job.name: job for job in jobs(nodes.values())}
     here = {r.job for r in ranks_of(source) if r.job in found and r.state != "finished"}
-    # A job of which nothing is left but the dead is over, whatever else of it is remembered here.
+    # A job with only dead ranks left is over, whatever else is remembered of it.
     live = sorted(name for name in here if any(r.state in (*GOING, "unknown") for r in found[name].ranks))
     if request.job and request.job not in live:
         raise Refused(
@@ -315,9 +315,9 @@ def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
 
 
 def _of_standing(source: Node, job: Job) -> list[Rank]:
-    """All ranks without a process: the job goes on once each of them has a new one.
+    """Return the ranks to replace in a stalled job: all dead ones, since each needs a new process.
 
-    Where none has died a connection broke: then whoever is on the node that is to be left.
+    If none has died, a connection broke; then return the ranks on the source node.
     """
     dead = [rank for rank in job.ranks if rank.state in GIVEN_UP]
     if dead and not any(rank.node == source.name for rank in dead):
@@ -331,7 +331,7 @@ def _of_standing(source: Node, job: Job) -> list[Rank]:
 
 
 def _is_known(rank: Rank, job: Job, spare: Spare, way: Way) -> bool:
-    """Can what takes a dead rank's place be compared with what that rank had?"""
+    """Return whether the state that replaces a dead rank's can be verified against what that rank had."""
     if way.live[rank.rank] == "standby" and has_all(spare, job):
         return True
     return rank.mark.partition(" ")[0] == str(job.step) and not rank.protection.sharded
@@ -354,8 +354,8 @@ def _unproven(rank: Rank, job: Job) -> Blocker:
 
 def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node]) -> Move:
     speaker, mark = rank, ""
-    if rank.state in GIVEN_UP:  # where the target has the state, any survivor can speak for the rank
-        speaker = keeper(rank, job) or next(its for its in job.ranks if its.state == "standing")
+    if rank.state in GIVEN_UP:  # if the target has the state, any survivor can represent the rank
+        speaker = keeper(rank, job) or next(r for r in job.ranks if r.state == "standing")
         mark = rank.mark
     follows = spare.following is not None and way.live.get(rank.rank) != "replica"
     state_from = "snapshot" if way.back else "shadow" if follows else ""
@@ -373,23 +373,23 @@ def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node
 
 
 def member_of(role: str, rank: int, holder: Rank | Spare, nodes: Mapping[str, Node]) -> Member:
-    """A process as a plan names it."""
+    """Return a rank's or spare's process as a plan member."""
     return Member(role=role, rank=rank, node=holder.node, url=nodes[holder.node].url, session=holder.session)
 
 
 def members_of(job: Job, nodes: Mapping[str, Node]) -> list[Member]:
-    """All of a job, where nobody moves."""
+    """Return all ranks of a job as survivors, for a plan that moves none."""
     return [member_of("survivor", rank.rank, rank, nodes) for rank in job.ranks]
 
 
 def status_of(node: Node) -> NodeStatus:
-    """The status of a node that the pre-flight has found reachable."""
+    """Return the status of a node that the preflight found reachable."""
     assert node.status is not None
     return node.status
 
 
 def refuse_if_fatal(blockers: list[Blocker]) -> None:
-    """Raises `Refused` with the first fatal blocker's code and all blockers."""
+    """If any blocker is fatal, raise `Refused` with the first one's code and all blockers."""
     for blocker in blockers:
         if blocker.fatal:
             raise Refused(blocker.code, blocker.text, tuple(blockers))

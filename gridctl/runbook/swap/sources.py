@@ -1,7 +1,7 @@
-"""Where a dead rank's state comes from, and how many steps that costs. Pure.
+"""Choose where a dead rank's state comes from, and count the steps that this loses. Pure.
 
-In this order: a hot standby, a live replica (DDP, HSDP), a snapshot in a node's memory, on its disk, in the
-remote store. With the first two no step is lost; with a snapshot all ranks go back to its step.
+In order of preference: a hot standby, a live replica (DDP, HSDP), a snapshot in a node's memory, on its disk,
+in the remote store. The first two lose no step; with a snapshot all ranks roll back to its step.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,33 +25,33 @@ class Copy(msgspec.Struct, frozen=True):
 
 
 class Shelves(msgspec.Struct, frozen=True):
-    """What the nodes have of a job's snapshots, and why these are asked for."""
+    """A job's snapshots on the nodes, and why they are needed."""
 
     copies: Sequence[Copy]
     because: str
 
 
 class Way(msgspec.Struct, frozen=True, kw_only=True):
-    """What was chosen."""
+    """The chosen sources of state."""
 
     live: dict[int, str] = {}  #: dead rank -> one of `LIVE`
-    back: dict[int, Copy] = {}  #: every rank -> what it goes back to; else none
+    back: dict[int, Copy] = {}  #: rank -> its snapshot, for all ranks; empty without a rollback
     steps_lost: int = 0
     sources: list[Source] = []
 
 
 def keeper(rank: Rank, job: Job) -> Rank | None:
-    """The living rank that has its small state: random states, buffers, loader."""
-    return next((its for its in job.ranks if its.ward == rank.rank and its.state == "standing"), None)
+    """Return the rank's live buddy, which holds its small state: random states, buffers, loader."""
+    return next((r for r in job.ranks if r.ward == rank.rank and r.state == "standing"), None)
 
 
 def has_all(standby: Spare | None, job: Job) -> bool:
-    """Is it known to have what its rank had where the job stands?"""
+    """Return whether the standby is known to have its rank's state at the step where the job stalled."""
     return standby is not None and standby.following is not None and standby.following.step >= job.step
 
 
 def without_loss(request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]) -> Way:
-    """Raises `Refused` state-lost where a rank has neither standby nor replica, or none is wanted."""
+    """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
     if request.runbook == ROLLBACK or request.source in TIERS or request.step >= 0:
         raise Refused("state-lost", "a snapshot is asked for")
     live, sources = {}, []
@@ -73,13 +73,13 @@ def without_loss(request: Request, job: Job, dead: Sequence[Rank], standbys: Map
 
 
 def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelves) -> Way:
-    """The newest step of which every rank has a snapshot, or the one that is asked for. Raises `Refused`."""
-    # While a job trains, what is in memory is gone before anybody has read a plan.
+    """Choose the requested step, or the newest of which every rank has a snapshot. Raises `Refused`."""
+    # While a job trains, snapshots in memory are replaced before anyone has read the plan.
     order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
     homes = {rank.rank: rank.node for rank in job.ranks}
     copies = sorted(
-        (its for its in shelves.copies if _is_past(its.snapshot, job)),
-        key=lambda its: (order.index(its.snapshot.tier), its.node != homes.get(its.snapshot.rank), its.node),
+        (c for c in shelves.copies if _is_past(c.snapshot, job)),
+        key=lambda c: (order.index(c.snapshot.tier), c.node != homes.get(c.snapshot.rank), c.node),
     )
     needy = {rank.rank for rank in dead or job.ranks}
     by_tier = {
@@ -89,20 +89,20 @@ def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelve
     offered = [] if request.source in LIVE else by_tier.get(request.source, _whole(copies, job))
     if job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
-    back = next((its for its in offered if request.step in (-1, _step(its))), None)
+    back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
     if back is None:
         raise Refused("state-lost", f"{shelves.because}; {_none(request, job, offered)}")
     used = {back[rank].snapshot.tier for rank in needy}
     sources = [Source(" or ".join(LIVE), False, None, shelves.because)]
     for tier, sets in by_tier.items():
         best = back if tier in used else next(iter(sets), None)
-        told = f"has steps {_steps(sets)}" if sets else "has no step of all ranks"
-        sources.append(Source(tier, tier in used, _lost(job, best) if best else None, told))
+        text = f"has steps {_steps(sets)}" if sets else "has no step of all ranks"
+        sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
     return Way(back=back, steps_lost=_lost(job, back), sources=sources)
 
 
 def _is_past(snapshot: Snapshot, job: Job) -> bool:
-    """Not of steps that were rolled back, perhaps because they had diverged."""
+    """Return whether the snapshot is not of a step that was rolled back, perhaps for having diverged."""
     rewinds = [*(job.replication.rewinds if job.replication else []), [job.epoch - 1, job.step]]
     return not any(snapshot.epoch <= epoch and snapshot.step > step for epoch, step in rewinds)
 
@@ -111,26 +111,26 @@ def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:
     if standby is None or standby.following is None:
         return "it has no standby"
     following = standby.following
-    # One that is still hot has not heard of the death: it is at this step, or within the one before.
+    # A standby that is still hot has not noticed the death: it is at this step or within the previous one.
     if has_all(standby, job) or following.state == "hot":
         return ""
     if (
         following.step == job.step - 1
-        and (its := keeper(rank, job))
-        and (following.tail or not its.protection.sharded)
+        and (buddy := keeper(rank, job))
+        and (following.tail or not buddy.protection.sharded)
     ):
         return ""
     return f"its standby on {standby.node} has step {following.step} and cannot come to step {job.step}"
 
 
 def _no_replica(rank: Rank, job: Job) -> str:
-    its = keeper(rank, job)
-    if its is None:
+    buddy = keeper(rank, job)
+    if buddy is None:
         return (
             "no living rank keeps its loader's position, random state and buffers (its keeper died too, or no"
             " step was finished since one of them came)"
         )
-    return "no other rank has its shard" if its.protection.sharded else ""
+    return "no other rank has its shard" if buddy.protection.sharded else ""
 
 
 def _not_needed(job: Job) -> Iterator[Source]:
@@ -142,7 +142,7 @@ def _not_needed(job: Job) -> Iterator[Source]:
 
 
 def _whole(copies: Sequence[Copy], job: Job) -> list[dict[int, Copy]]:
-    """For each boundary that all ranks have, the newest first: rank -> its first copy."""
+    """Return {rank: first copy} for each boundary of which all ranks have a snapshot, newest first."""
     sets: dict[tuple[int, int], dict[int, Copy]] = {}
     for copy in copies:
         sets.setdefault((copy.snapshot.epoch, copy.snapshot.step), {}).setdefault(copy.snapshot.rank, copy)
@@ -154,12 +154,12 @@ def _step(back: Mapping[int, Copy]) -> int:
 
 
 def _lost(job: Job, back: Mapping[int, Copy]) -> int:
-    """Of a job that trains, agents tell the last step that has ended."""
+    """Return the steps lost by a rollback. While a job trains, agents report its last finished step."""
     return max(0, job.step + (job.state != "standing") - _step(back))
 
 
 def _steps(sets: Sequence[Mapping[int, Copy]]) -> str:
-    return ", ".join(str(_step(its)) for its in sets[:_STEPS_NAMED])
+    return ", ".join(str(_step(copies)) for copies in sets[:_STEPS_NAMED])
 
 
 def _none(request: Request, job: Job, offered: Sequence[Mapping[int, Copy]]) -> str:

@@ -1,4 +1,4 @@
-"""Which spares take the ranks. Pure."""
+"""Choose the spares that take the ranks. Pure."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
@@ -14,12 +14,12 @@ from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap.preflight import fatal, of_node, of_seat, of_spare
 
 NOBODY = Claims()
-#: Of so many nodes a plan says how they rank.
+#: Number of nodes in the ranking that a plan shows.
 RANKED_MAX = 5
 
 
 class Chosen(msgspec.Struct, frozen=True):
-    """One spare for every rank, in their order; or none, and why not."""
+    """One spare per rank, in the ranks' order; or none, with the blockers."""
 
     spares: list[Spare] = []
     blockers: list[Blocker] = []
@@ -27,15 +27,15 @@ class Chosen(msgspec.Struct, frozen=True):
 
 
 def standbys_of(ranks: Iterable[Rank], nodes: Mapping[str, Node]) -> dict[int, Spare]:
-    """Rank -> the standby of its process. One that has lost a rank which trains on is none."""
+    """Map each rank to its standby, except a standby that lost track of a rank that is still training."""
     by_session = {rank.session: rank for rank in ranks}
     found: list[tuple[bool, int, int, Spare]] = []
     for spare in spares(nodes.values()):
-        its = spare.following
-        rank = by_session.get(its.leader) if its and spare.state == "standby" else None
-        if its and rank and (its.state == "hot" or rank.state != "training"):
-            found.append((its.state == "hot", its.step, rank.rank, spare))
-    return {rank: spare for _, _, rank, spare in sorted(found, key=lambda its: its[:2])}
+        following = spare.following
+        rank = by_session.get(following.leader) if following and spare.state == "standby" else None
+        if following and rank and (following.state == "hot" or rank.state != "training"):
+            found.append((following.state == "hot", following.step, rank.rank, spare))
+    return {rank: spare for _, _, rank, spare in sorted(found, key=lambda entry: entry[:2])}
 
 
 def choose(
@@ -49,18 +49,20 @@ def choose(
     beside: bool = False,
     known: Mapping[str, Candidate] | None = None,
 ) -> Chosen:
-    """A rank's own standby comes first.
+    """Choose a spare for each rank, preferring the rank's own standby.
 
-    `beside`: one on another device of the node itself will do. `known`: more of nodes than they tell.
+    Args:
+        beside: also accept a spare on another device of the source node.
+        known: what is known about nodes beyond their own status.
     """
-    told = known or {}
+    candidates = known or {}
 
     def objections(spare: Spare) -> list[Blocker]:
         found = [*_claimed(spare, claims), *_objections(ranks, source, spare, nodes[spare.node], policy)]
-        # A job that stands is better off there than nowhere, and who names the node has seen the reason.
+        # A barred node is better than none for a stalled job, and whoever passes --to has seen the reason.
         if (
-            spare.node in told
-            and (why := told[spare.node].place.barred)
+            spare.node in candidates
+            and (why := candidates[spare.node].place.barred)
             and not to
             and ranks[0].state == "training"
         ):
@@ -69,10 +71,12 @@ def choose(
         return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
 
     own = {
-        n: its for n, its in standbys_of(ranks, nodes).items() if to in ("", its.node) and not objections(its)
+        n: standby
+        for n, standby in standbys_of(ranks, nodes).items()
+        if to in ("", standby.node) and not objections(standby)
     }
     rest = [rank for rank in ranks if rank.rank not in own]
-    found = _parked(rest, source, nodes, objections, to, claims, told) if rest else Chosen()
+    found = _parked(rest, source, nodes, objections, to, claims, candidates) if rest else Chosen()
     if found.blockers:
         return found
     parked = iter(found.spares)
@@ -89,7 +93,7 @@ def _parked(
     claims: Claims,
     known: Mapping[str, Candidate],
 ) -> Chosen:
-    """Such as nobody else has chosen, if there are enough; in the order of `gridctl.assess.spares`."""
+    """Choose parked spares, ranked by `gridctl.assess.spares`; only unclaimed ones if there are enough."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
         return Chosen([], [_none(nodes, to)])
@@ -108,14 +112,16 @@ def _parked(
     def of(node: Node, processes: int) -> Candidate:
         return replace(known.get(node.name) or candidate(node), processes=processes)
 
-    ranked = rank(of(source, len(ranks)), (of(nodes[name], len(its)) for name, its in by_node.items()))
+    ranked = rank(
+        of(source, len(ranks)), (of(nodes[name], len(on_node)) for name, on_node in by_node.items())
+    )
     return Chosen(
-        [spare for its in ranked for spare in by_node[its.node]][: len(ranks)], [], ranked[:RANKED_MAX]
+        [spare for entry in ranked for spare in by_node[entry.node]][: len(ranks)], [], ranked[:RANKED_MAX]
     )
 
 
 def candidate(node: Node) -> Candidate:
-    """A node that has answered, by its own word."""
+    """Return a `Candidate` from the node's own status. The node must have answered."""
     status = node.status
     assert status is not None
     place = Place(
@@ -148,8 +154,8 @@ def _none(nodes: Mapping[str, Node], to: str) -> Blocker:
     for spare in spares(nodes.values()):
         if spare.state in ("specialising", "warm") and to in ("", spare.node):
             status = nodes[spare.node].status
-            steers = f", {status.lease_holder} steers there" if status and status.lease_holder else ""
-            text += f"; the one on {spare.node} is {spare.state}{steers}"
+            lease = f", {status.lease_holder} steers there" if status and status.lease_holder else ""
+            text += f"; the one on {spare.node} is {spare.state}{lease}"
     if silent:
         text += f"; {several(silent)} could not be asked"
     return fatal("no-spare", text)

@@ -1,4 +1,4 @@
-"""The steps of the runbooks that make a new epoch, and of `standby-add`. Pure."""
+"""The steps of the runbooks that start a new generation, and of `standby-add`. Pure."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -29,14 +29,14 @@ from gridctl.runbook.engine.references import Other, launch_reference, result_re
 from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STANDING
 from gridctl.runbook.swap.selection import Selection, status_of
 
-#: An operation of a run that was turned back may still run on the node for so long.
+#: An operation of a rolled-back run may keep running on the node for this long.
 BUSY_S = 90.0
-#: The slowest that state is expected to move.
+#: The slowest expected transfer rate of state.
 _BYTES_PER_S = 50e6
 
 
 class Steps:
-    """The steps of one plan. Deadlines follow the job's own pace, with room for a loaded machine."""
+    """The steps of one plan. Deadlines scale with the job's step time, with slack for a loaded machine."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Steps:
         self.launches = launches
         self.node = nodes[selection.request.node]
         self.nodes = nodes
-        #: Which moves go to spares that have to warm up first.
+        #: Indices of the moves whose spares must warm up first.
         self.parked = [index for index, spare in enumerate(selection.spares) if not spare.following]
         self.policy = policy
         self.handover = handover
@@ -75,7 +75,7 @@ class Steps:
         self.watch_s = 60.0 + 10.0 * policy.watch_steps * step_s
 
     def all(self) -> list[Step]:
-        """In their order."""
+        """Return the steps in order."""
         steps = [self._preflight(), self._engage(), self._cordon(), *self._fetch()]
         if self.parked:
             steps += [self._startup(), self._reserve(), self._specialise(), self._shadow()]
@@ -95,7 +95,7 @@ class Steps:
         return to_session(member, kind, self.selection.job.name, args, deadline_s)
 
     def _preflight(self) -> Step | None:
-        """None where nobody moves, or a dead rank's state is at its target: the deputy's does not count."""
+        """Return None if no rank moves, or a dead rank's state is at its target and its donor's is unused."""
         moves = self.selection.moves
         if not moves or any(move.dead and move.source.state_from for move in moves):
             return None
@@ -117,17 +117,16 @@ class Steps:
         ]
 
     def _engage(self) -> Step:
-        """Has no call of its own: its inverse lets the nodes go when everything else was undone."""
+        """Return a step with only an inverse, which releases the nodes after everything else is undone."""
         return Step(name="engage", text="the run takes its nodes", inverse=self._run_ends())
 
     def _cordon(self) -> Step | None:
-        """None where somebody has cordoned the node already: then it is not ours to lift. A node that does
-        not answer cannot be told."""
+        """Return None if the node is already cordoned (not ours to lift), unreachable, or not vacated."""
         name, url = self.node.name, self.node.url
         request = self.selection.request
         if status_of(self.node).cordoned or request.devices or request.assume_dead:
             return None
-        if request.runbook in ("recover-rank", ROLLBACK, "standby-add"):  # no node is left
+        if request.runbook in ("recover-rank", ROLLBACK, "standby-add"):  # no node is vacated
             return None
         reason = f"gridctl hand-over {self.handover}"
         return Step(
@@ -151,7 +150,7 @@ class Steps:
         return Step(name="startup", text=text, calls=calls, deadline_s=45.0, hasty=True) if calls else None
 
     def _reserve(self) -> Step:
-        """Has no call of its own: its inverse parks one for each that undoing `specialise` has retired."""
+        """Return a step with only an inverse: park a spare for each one that undoing `specialise` ended."""
         return Step(
             name="reserve",
             text=f"take {len(self.parked)} spare(s) out of the pool",
@@ -202,7 +201,7 @@ class Steps:
         )
 
     def _shadow(self) -> Step | None:
-        """Undone with `specialise`: a rank whose shadow has ended trains on."""
+        """Return the step that syncs hot standbys. Undoing `specialise` ends them; their ranks train on."""
         calls, ttl_s = [], min(3000.0, self.warm_s + 16 * self.move_s)
         standby = self.selection.runbook == "standby-add"
         for move in (self.selection.moves[at] for at in self.parked):
@@ -221,7 +220,7 @@ class Steps:
         )
 
     def _fetch(self) -> list[Step]:
-        """Every rank's snapshot comes into the memory of the node that will have the rank."""
+        """Return the steps that load each rank's snapshot into memory on the node that will host the rank."""
         job, back = self.selection.job.name, self.selection.way.back
         if not back:
             return []
@@ -235,8 +234,8 @@ class Steps:
             senders.setdefault(member.node, set()).add(copy.node)
         series, step = back[0].snapshot.series, back[0].snapshot.step
         expect = [
-            to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(its)})
-            for name, its in sorted(senders.items())
+            to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(names)})
+            for name, names in sorted(senders.items())
         ]
         text = f"the snapshots of step {step} come to the ranks, which verify them as they join"
         return [
@@ -245,22 +244,22 @@ class Steps:
         ]
 
     def _replicate(self) -> list[Step]:
-        """Other nodes have other buddies, and a new process knows of none."""
+        """Reconfigure replication: buddies change with the nodes, and a new process knows of none."""
         job, back = self.selection.job, self.selection.way.back
-        if not (its := job.replication) or not (self.selection.moves or back):
+        if not (settings := job.replication) or not (self.selection.moves or back):
             return []
         if back:
-            its = replace(its, rewinds=[*its.rewinds, [job.epoch, back[0].snapshot.step]])
-        return replication.steps(job.name, self._afterwards(), self.nodes, its)
+            settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, back[0].snapshot.step]])
+        return replication.steps(job.name, self._afterwards(), self.nodes, settings)
 
     def _checkpoint(self) -> list[Step]:
-        """As `_replicate`."""
+        """Reconfigure checkpointing, for the same reason as `_replicate`."""
         job, back = self.selection.job, self.selection.way.back
-        if not (its := job.checkpointing) or not (self.selection.moves or back):
+        if not (settings := job.checkpointing) or not (self.selection.moves or back):
             return []
         if back:
-            its = replace(its, rewinds=[*its.rewinds, (0, job.epoch, back[0].snapshot.step)])
-        return checkpointing.steps(job.name, self._afterwards(), self.nodes, its, strict=False)
+            settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, back[0].snapshot.step)])
+        return checkpointing.steps(job.name, self._afterwards(), self.nodes, settings, strict=False)
 
     def _afterwards(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]
@@ -287,7 +286,7 @@ class Steps:
                     tolerate=[
                         *ENDING,
                         "busy",
-                    ],  # another run has the node: this one has prepared nothing there
+                    ],  # another run has the node, so this one has prepared nothing there
                 )
                 for member in self.selection.processes
             ],
@@ -336,7 +335,7 @@ class Steps:
             name="cut",
             text=f"arm, {how}, verify, commit: epoch {self.epoch + 1}",
             calls=[self._call(self.selection.chair, "handover.cut", plain(self.cut), self.cut_s)],
-            precheck="" if self.selection.standing else "all-training",  # the join has seen all stand
+            precheck="" if self.selection.standing else "all-training",  # the join saw all ranks blocked
             verify="committed",
             deadline_s=self.cut_s + 15.0,
             commits=True,
@@ -352,7 +351,7 @@ class Steps:
         )
 
     def _release(self) -> Step | None:
-        """None where nothing is left of the process that had the rank."""
+        """Return the step that ends the ranks' old processes; None if none is left."""
         holders = [
             Member(role="source", rank=move.rank, node=move.origin, url=move.origin_url, session=move.holder)
             for move in self.selection.moves
@@ -377,12 +376,12 @@ class Steps:
         return Step(name="end", text="the run lets go of its nodes", calls=self._run_ends(), deadline_s=30.0)
 
     def _ttl_s(self) -> float:
-        """What was prepared must outlive the join and the whole cut."""
+        """Return the lifetime of prepared state, which must outlast the join and the whole cutover."""
         return max(120.0, self.join_s + self.cut_s + 60.0)
 
 
 def _launch(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
-    """The reference to how a rank is started: by its own launch, else as another one that takes its place."""
+    """Return a reference to the rank's launch spec: its own, or else its donor replica's, adapted."""
     if spec.rank == move.rank:
         return launch_reference(move.origin, spec)
     there = sorted(rank.rank for rank in selection.job.ranks if rank.node == move.origin)
