@@ -1,3 +1,3 @@
-"""gridctl, the operator's side: detects, plans, carries out and records hand-overs of training ranks."""
+"""The operator's side of gridctl: detect faults, then plan, run and record handovers of training ranks."""
 
 __version__ = "0.1.0"

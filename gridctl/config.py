@@ -1,4 +1,4 @@
-"""`fleet.toml` and `policy.toml`, validated."""
+"""Load and validate `fleet.toml` and `policy.toml`."""
 
 import re
 import tomllib
@@ -43,16 +43,16 @@ class Fleet(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_fleet(home: Home) -> Fleet:
-    """Raises `ConfigError` that names the file and what is wrong in it."""
+    """Load fleet.toml. Raises `ConfigError`, naming the file and the mistake."""
     fleet = _load(home.fleet_file, Fleet, "run `gridctl init` first")
     names = Counter(node.name for node in fleet.node)
-    if twice := sorted(name for name in names if names[name] > 1):
-        raise ConfigError(f"{home.fleet_file}: node {', '.join(twice)} stands in it twice")
+    if duplicates := sorted(name for name in names if names[name] > 1):
+        raise ConfigError(f"{home.fleet_file}: node {', '.join(duplicates)} stands in it twice")
     return fleet
 
 
 def load_policy(home: Home) -> Policy:
-    """The defaults where there is no policy.toml. Raises `ConfigError`."""
+    """Load policy.toml, or return the defaults if there is none. Raises `ConfigError`."""
     path = home.policy_file
     if not path.exists():
         return Policy()
@@ -73,7 +73,7 @@ def load_policy(home: Home) -> Policy:
 
 
 def detect_policy(policy: Policy) -> DetectPolicy:
-    """What detection judges by: the delivered tables, with the site's own word on Xids and caps."""
+    """Return the built-in detection tables with the site's Xid overrides and caps applied."""
     return with_caps(with_overrides(builtin(), policy.xid), policy.caps)
 
 
@@ -91,7 +91,7 @@ def _override(path: Path, text: str, name: str, entry: Any) -> tuple[int, XidOve
 
 
 def _at(text: str, table: str, field: str = "") -> str:
-    """ ", line N" of a field in a TOML table, or of its heading; "" where it is written another way."""
+    """Return ", line N" for a field of a TOML table, else for its heading; "" if neither is found."""
     inside, heading = "", 0
     for number, line in enumerate(text.splitlines(), 1):
         if match := re.match(r"\s*\[\s*([^\[\]]+?)\s*\]", line):

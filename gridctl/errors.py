@@ -12,7 +12,7 @@ class ConfigError(GridctlError):
 
 
 class UsageError(GridctlError):
-    """What somebody gave on the command line cannot be used."""
+    """A command-line argument is invalid."""
 
 
 class Unanswered(GridctlError):
@@ -20,14 +20,14 @@ class Unanswered(GridctlError):
 
 
 class Hangs(Unanswered):
-    """The controller is there and gives no answer in time: another one could not take its place."""
+    """The controller is running but does not answer in time, so no other one can start."""
 
 
 class Refused(GridctlError):
-    """Something was asked for and is not done; nothing was changed.
+    """A request was refused; nothing was changed.
 
-    `code` is one of `gridctl.model.refusals.MEANINGS` (or a code of an agent), `blockers` is all that
-    the pre-flight found, not only the first.
+    `code` is one of `gridctl.model.refusals.MEANINGS`, or an agent's code. `blockers` holds everything that
+    the preflight found, not only the first.
     """
 
     def __init__(self, code: str, text: str, blockers: tuple[Blocker, ...] = ()) -> None:

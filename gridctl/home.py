@@ -1,4 +1,4 @@
-"""Where the operator's files are."""
+"""Paths of the operator's configuration and state files."""
 
 import os
 from collections.abc import Mapping
@@ -7,20 +7,20 @@ from pathlib import Path
 
 from gridctl.errors import ConfigError
 
-#: The kernel's limit for the path of a Unix socket is 108 bytes with the closing zero.
+#: The kernel limits a Unix socket's path to 108 bytes, including the terminating NUL.
 _SOCKET_PATH_BYTES_MAX = 107
 
 
 @dataclass(frozen=True)
 class Home:
-    """The operator's home: `config` holds what a person wrote, `state` what gridctl writes."""
+    """The operator's home: `config` holds the operator's files, `state` those that gridctl writes."""
 
     config: Path
     state: Path
 
     @classmethod
     def at(cls, root: Path | str) -> "Home":
-        """Everything below one folder, as `$GRIDCTL_HOME` asks for. Raises `ConfigError`."""
+        """Return a home with everything in one folder, as for `$GRIDCTL_HOME`. Raises `ConfigError`."""
         try:
             path = Path(root).expanduser().absolute()
         except RuntimeError as error:
@@ -29,9 +29,9 @@ class Home:
 
     @classmethod
     def find(cls, environ: Mapping[str, str] = os.environ) -> "Home":
-        """`$GRIDCTL_HOME`, else `gridctl` below the XDG folders for configuration and state.
+        """Return the home at `$GRIDCTL_HOME`, else in the XDG config and state folders.
 
-        Raises `ConfigError` where there is neither.
+        Raises `ConfigError` if neither can be determined.
         """
         if root := environ.get("GRIDCTL_HOME"):
             return cls.at(root)
@@ -44,7 +44,7 @@ class Home:
         return cls(config, state)
 
     def make_state(self) -> None:
-        """Makes the folder for what gridctl writes. Raises `ConfigError`."""
+        """Create the state folder. Raises `ConfigError`."""
         try:
             self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
@@ -62,12 +62,12 @@ class Home:
 
     @property
     def notify_file(self) -> Path:
-        """Who is told of incidents, and how."""
+        """Receivers and routes of incident notifications."""
         return self.config / "notify.toml"
 
     @property
     def questions(self) -> Path:
-        """The site's own questions of `gridctl ask`."""
+        """The site's own queries for `gridctl ask`."""
         return self.config / "questions"
 
     @property
@@ -80,22 +80,22 @@ class Home:
 
     @property
     def history(self) -> Path:
-        """Where the journal is sealed, and telemetry is kept, unless policy.toml says elsewhere."""
+        """The archived journal and telemetry, unless policy.toml names another location."""
         return self.state / "history"
 
     @property
     def spool(self) -> Path:
-        """What the nodes' streams tell, until it is compacted."""
+        """The nodes' stream records, until they are compacted."""
         return self.state / "spool"
 
     @property
     def checkpoints(self) -> Path:
-        """Signed checkpoints of the journal's chain."""
+        """Signatures of the journal's hash chain."""
         return self.state / "checkpoints.jsonl"
 
     @property
     def evidence(self) -> Path:
-        """Where a run puts the archives that it has taken before it reset anything."""
+        """Evidence archives that runs collect before a reset."""
         return self.state / "evidence"
 
     @property
@@ -104,7 +104,7 @@ class Home:
 
     @property
     def lock(self) -> Path:
-        """Held by the one controller of this home for as long as it lives."""
+        """Locked by this home's controller while it runs."""
         return self.state / "controller.lock"
 
     @property
@@ -114,7 +114,7 @@ class Home:
 
     @property
     def socket(self) -> Path:
-        """Raises `ConfigError` where the path is too long for a Unix socket."""
+        """The controller's socket. Raises `ConfigError` if the path is too long for a Unix socket."""
         path = self.state / "controller.sock"
         if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX:
             raise ConfigError(f"{path} is too long for a Unix socket: choose a shorter $GRIDCTL_HOME")

@@ -1,10 +1,10 @@
-"""Text from outside, which is shown and never obeyed."""
+"""Escape untrusted text so that a terminal displays it and never interprets it."""
 
 import unicodedata
 
 
 def visible(text: str) -> str:
-    """Controls, direction marks and line breaks show, and act on nothing."""
+    """Return the text with control characters, direction marks and line breaks escaped."""
     return text if text.isprintable() else "".join(map(_visible, text))
 
 

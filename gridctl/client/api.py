@@ -1,4 +1,4 @@
-"""What the faces talk to the controller with: synchronous, over its Unix socket."""
+"""Synchronous client for the controller's API on its Unix socket."""
 
 import socket
 from collections.abc import Iterator, Sequence
@@ -28,37 +28,37 @@ from gridctl.ports.lines import Lines
 T = TypeVar("T")
 
 CONNECT_S = 2.0
-#: What the controller knows by itself. Longer than a slow disk keeps it from answering.
+#: For answers from the controller's own state. Longer than a slow disk can stall it.
 READ_S = 15.0
-#: A freeze asks every agent at once, none of them for longer than this.
+#: A freeze calls all agents concurrently, and no call takes longer than this.
 FREEZE_S = 30.0
-#: A plan asks sessions, which answer at their next step boundary.
+#: Planning queries sessions, which answer at their next step boundary.
 PLAN_S = 120.0
 #: A node may take five minutes to collect; then its archive is fetched.
 EVIDENCE_S = 1200.0
 #: Several checkpoints may be tried, each for an hour.
 RESTORE_S = 12 * 3600.0
-#: A line a second is promised.
+#: The streams send a line every second.
 RECORDS_S = 15.0
 NAME_CHARS_MAX = 256
 _READ_BYTES = 1 << 16
 
 
 def listens(home: Home) -> bool:
-    """Whether somebody serves the controller's socket. Costs no more than the attempt."""
+    """Return whether a process listens on the controller's socket. Connects, but sends no request."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(CONNECT_S)
         try:
             probe.connect(str(home.socket))
         except (BlockingIOError, TimeoutError):
-            return True  # and has so many waiting that one more finds no room
+            return True  # listening, with a full backlog
         except OSError:
             return False
     return True
 
 
 class _Connection(HTTPConnection):
-    """The standard library's, because it takes 10 ms to import, and a command is over after a call or two."""
+    """HTTP over a Unix socket. `http.client` imports in 10 ms, and a command makes only a call or two."""
 
     def __init__(self, path: str, read_s: float | None) -> None:
         super().__init__("gridctl")
@@ -78,12 +78,17 @@ class _Answer(msgspec.Struct):
 
 
 class Client:
-    """Every call raises `Refused` for a no of the controller, `Unanswered` if there is no controller and
-    `Hangs` if it gives no answer in time."""
+    """Client for the controller's API.
+
+    Raises:
+        Refused: the controller refused a call.
+        Unanswered: no controller is running.
+        Hangs: the controller did not answer in time.
+    """
 
     def __init__(self, home: Home) -> None:
         self._home = home
-        self._open: set[_Connection] = set()  # one a call: none is kept, so none can have grown stale
+        self._open: set[_Connection] = set()  # one per call: never reused, so never stale
 
     def __enter__(self) -> "Client":
         return self
@@ -92,7 +97,7 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Ends what is still being read."""
+        """Close the connections that are still being read."""
         for connection in list(self._open):
             connection.close()
 
@@ -100,15 +105,16 @@ class Client:
         return self._ask("GET", "/v1/health", dict[str, Any])
 
     def view(self, what: str, kind: type[T], limit: int = 0) -> list[T]:
-        """nodes, jobs, spares, incidents, open-incidents, plans, runs, risk: structs of model and assess.
+        """Return a list of `model` or `assess` structs.
 
-        `limit`: of incidents so many of the newest; 0: all.
+        Args:
+            what: nodes, jobs, spares, incidents, open-incidents, plans, runs or risk.
+            limit: for incidents, how many of the newest to return; 0 for all.
         """
         return self._ask("GET", f"/v1/view/{what}?limit={limit}", list[kind])  # type: ignore[valid-type]
 
     def one(self, what: str, name: str, kind: type[T]) -> T:
-        """One run, plan or incident by its id; the risk or the findings of a node, the newest steps of a job
-        by its name."""
+        """Return a run, plan or incident by id; or a node's risk or findings, or a job's steps, by name."""
         return self._ask("GET", f"/v1/{what}/{_path(name)}", kind)
 
     def plan(self, request: Request) -> Plan:
@@ -118,7 +124,7 @@ class Client:
         return self._ask("POST", "/v1/apply", list[DryCall], {"plan": plan, "dry_run": True})
 
     def apply(self, plan: str, gate: Gate) -> Run:
-        """Returns as soon as the run has started; `one("run", ...)` or `events` tell how it goes."""
+        """Start a run and return at once. Follow it with `one("run", ...)` or `events`."""
         return self._ask("POST", "/v1/apply", Run, {"plan": plan, "gate": gate}, PLAN_S)
 
     def abort(self, run: str, gate: Gate) -> Run:
@@ -131,18 +137,21 @@ class Client:
         return self._ask("POST", f"/v1/run/{_path(run)}/resume", Run, gate, PLAN_S)
 
     def dry_steer(self, run: str, verb: str) -> list[DryCall]:
-        """Every call that abort, rollback or resume would make."""
+        """Return the calls that abort, rollback or resume would make."""
         return self._ask("POST", f"/v1/run/{_path(run)}/{verb}?dry_run=1", list[DryCall])
 
     def freeze(self, scope: str, gate: Gate) -> list[dict[str, str]]:
-        """[{"node", "answer"}]: "ok", or why this node will get it later; with "refused": why never."""
+        """Freeze `scope` and return one {"node", "answer"} per node.
+
+        The answer is "ok" or why the node gets the freeze later; with a "refused" key, why it never will.
+        """
         return self._ask("POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
 
     def thaw(self, scope: str, gate: Gate) -> list[dict[str, str]]:
         return self._ask("POST", "/v1/thaw", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
 
     def notify(self) -> NotifyStatus:
-        """Who is told of incidents, what is late, and which silences hold."""
+        """Return who is notified of incidents, what is overdue, and the active silences."""
         return self._ask("GET", "/v1/notify", NotifyStatus)
 
     def silence(self, wanted: SilenceWanted) -> Silence:
@@ -152,54 +161,54 @@ class Client:
         return self._ask("POST", f"/v1/silence/{_path(name)}/end", Silence, gate)
 
     def collect(self, wanted: Wanted) -> Collected:
-        """Takes evidence of a node, or of an incident's node."""
+        """Collect evidence from a node, or from an incident's node."""
         return self._ask("POST", "/v1/evidence", Collected, wanted, EVIDENCE_S)
 
     def checkpoint(self, verb: str, wish: Wish, answer: type[T]) -> T:
-        """A verb of `gridctl checkpoint`. One that tries or removes waits for another of the same job."""
+        """Run a `gridctl checkpoint` subcommand. Restores and removals are serialized per job."""
         read_s = 2 * PLAN_S if verb in ("ls", "show", "diff") else RESTORE_S
         return self._ask("POST", f"/v1/checkpoint/{verb}", answer, wish, read_s)
 
     def slurm(self, verb: str, wish: SlurmWish, answer: type[T]) -> tuple[T, str]:
-        """A verb of `gridctl slurm`; and why slurmrestd was passed over, if it was."""
+        """Run a `gridctl slurm` subcommand; return its result and why slurmrestd was skipped, if it was."""
         return self._ask("POST", f"/v1/slurm/{verb}", tuple[answer, str], wish, 2 * PLAN_S)  # type: ignore[valid-type]
 
     def upkeep(self, verb: str, wish: UpkeepWish, answer: type[T]) -> T:
-        """maintain/VERB or quarantine/VERB."""
+        """Run `maintain/VERB` or `quarantine/VERB`."""
         return self._ask("POST", f"/v1/{verb}", answer, wish, 2 * PLAN_S)
 
     def latencies(self) -> list[Latency]:
-        """Measured now."""
+        """Measure latencies now."""
         return self._ask("POST", "/v1/latency", list[Latency], None, EVIDENCE_S)
 
     def act(self, incident: str, verb: str, act: Act) -> Incident:
-        """note, link, ack, assign, close, reopen or merge: the incident as it is then."""
+        """Apply note, link, ack, assign, close, reopen or merge, and return the updated incident."""
         return self._ask("POST", f"/v1/incident/{_path(incident)}/{verb}", Incident, act)
 
     def records(self, nodes: Sequence[str]) -> Iterator[bytes]:
-        """Lines of GET /v1/records: a `Beginning`, then records, and an empty one every second."""
+        """Yield the lines of GET /v1/records: a `Beginning`, then records, and an empty line every second."""
         yield from self._lines(f"/v1/records?{urlencode([('node', name) for name in nodes])}", RECORDS_S)
 
     def live(self) -> Iterator[Live]:
-        """What a console shows, a line a second, until the controller ends."""
+        """Yield one console update per second until the controller exits."""
         for line in self._lines("/v1/live", RECORDS_S):
             yield msgspec.json.decode(line, type=Live)
 
     def uncordon(self, node: str, gate: Gate) -> Node:
-        """Opens a repaired node for new work; returns it as it is then."""
+        """Uncordon a repaired node and return its new state."""
         return self._ask("POST", f"/v1/node/{_path(node)}/uncordon", Node, gate, PLAN_S)
 
     def stop(self) -> None:
-        """Ends the controller. A run in its hand is then interrupted and can be resumed."""
+        """Stop the controller. Runs in progress are interrupted and can be resumed."""
         self._ask("POST", "/v1/stop", dict[str, Any])
 
     def events(self, after: int = 0) -> Iterator[Record]:
-        """Journal records above `after`, then new ones as they come, until the controller ends."""
+        """Yield journal records after seq `after`, then follow new ones until the controller exits."""
         for line in self._lines(f"/v1/events?after={after}", None):
             yield msgspec.json.decode(line, type=Record)
 
     def _lines(self, target: str, read_s: float | None) -> Iterator[bytes]:
-        """What an endpoint that never ends says; after `read_s` without a byte the controller hangs."""
+        """Yield the lines of a streaming endpoint. Raises `Hangs` after `read_s` without data."""
         lines = Lines()
         with self._answered("GET", target, None, read_s) as response:
             while chunk := response.read1(_READ_BYTES):
@@ -208,9 +217,9 @@ class Client:
     def _ask(self, method: str, target: str, answer: type[T], body: Any = None, read_s: float = READ_S) -> T:
         content = None if body is None else msgspec.json.encode(body)
         with self._answered(method, target, content, read_s) as response:
-            found = response.read()
+            payload = response.read()
         try:
-            return msgspec.json.decode(found, type=answer)
+            return msgspec.json.decode(payload, type=answer)
         except msgspec.MsgspecError as error:
             raise GridctlError(f"the controller speaks another version: {error}; restart it") from None
 
@@ -218,11 +227,11 @@ class Client:
     def _answered(
         self, method: str, target: str, content: bytes | None, read_s: float | None
     ) -> Iterator[HTTPResponse]:
-        """An answer that is no refusal, to be read."""
+        """Send a request and yield the unread response. Raises on an error status."""
         connection = _Connection(str(self._home.socket), read_s)
         self._open.add(connection)
         try:
-            with suppress(BrokenPipeError):  # who refuses a request need not have read all of it
+            with suppress(BrokenPipeError):  # the server may refuse a request before reading all of it
                 connection.request(method, target, content)
             response = connection.getresponse()
             if response.status >= 400:
@@ -236,7 +245,7 @@ class Client:
 
     def _unanswered(self, error: Exception) -> Unanswered:
         path = self._home.socket
-        if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: as many wait as may
+        if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: the backlog is full
             why = "it broke off in its answer" if isinstance(error, IncompleteRead) else error
             return Unanswered(f"no controller answers on {path}: {why}")
         pid = _pid(self._home) or "PID"
@@ -248,7 +257,7 @@ class Client:
 
 
 def _pid(home: Home) -> str:
-    """The process of the home's controller as its lock says, else ""."""
+    """Return the controller's pid from its lock file, or ""."""
     try:
         return home.lock.read_text(encoding="utf-8", errors="replace").strip()[:20]
     except OSError:
@@ -256,7 +265,7 @@ def _pid(home: Home) -> str:
 
 
 def _path(name: str) -> str:
-    """A name as part of a path. Raises `Refused` for what nothing is named."""
+    """Quote a name for use in a URL path. Raises `Refused` for a name that cannot exist."""
     if not name.strip(".") or len(name) > NAME_CHARS_MAX:
         raise Refused("unknown-name", f"nothing here is named {name[:40]!a}")
     return quote(name, safe="")

@@ -1,4 +1,4 @@
-"""Finds a home's controller, or starts it: a process of its own, detached, with a log of its own."""
+"""Connect to a home's controller, or start it as a detached process with its own log."""
 
 import contextlib
 import fcntl
@@ -10,22 +10,25 @@ from gridctl.client.api import Client, listens
 from gridctl.errors import GridctlError, Hangs, Unanswered
 from gridctl.home import Home
 
-#: Importing, reading the journal and asking every node once, on a loaded machine.
+#: Time to import, read the journal and poll every node once, on a loaded machine.
 START_S = 60.0
 POLL_S = 0.05
 TAIL_BYTES = 1500
 
 
 def ensure_running(home: Home) -> Client:
-    """A client of the running controller; starts one if there is none.
+    """Return a client of the controller, starting one if none is running.
 
-    Raises `Unanswered`, `Hangs` where another one would only find the home taken, `ConfigError`.
+    Raises:
+        Unanswered: the controller did not start.
+        Hangs: a controller hangs; a second one could not get the lock.
+        ConfigError: fleet.toml is invalid.
     """
     if running := _running(home):
         return running
-    from gridctl.config import load_fleet  # what only starting one needs costs 30 ms
+    from gridctl.config import load_fleet  # a 30 ms import that only this path needs
 
-    load_fleet(home)  # a mistake in it is said here, not by a process that nobody sees
+    load_fleet(home)  # report a config error here, not in a detached process
     home.make_state()
     before = home.log.stat().st_size if home.log.exists() else 0
     try:
@@ -38,16 +41,16 @@ def ensure_running(home: Home) -> Client:
             return running
         if child and os.waitpid(child, os.WNOHANG)[0]:
             child = 0
-            if not _locked(home):  # else another one was faster, and is on its way
+            if not _locked(home):  # otherwise another controller won the race and is starting
                 break
         time.sleep(POLL_S)
-    silent = Unanswered(f"the controller did not come up; the end of {home.log}:")
-    silent.add_note(_tail(home, before))
-    raise silent
+    failure = Unanswered(f"the controller did not come up; the end of {home.log}:")
+    failure.add_note(_tail(home, before))
+    raise failure
 
 
 def _running(home: Home) -> Client | None:
-    """A client of the running controller, if there is one. Raises `Hangs`."""
+    """Return a client of the running controller, or None. Raises `Hangs`."""
     try:
         return connect_running(home)
     except Hangs:
@@ -57,7 +60,7 @@ def _running(home: Home) -> Client | None:
 
 
 def connect_running(home: Home) -> Client:
-    """A client of the running controller. Raises `Unanswered`, `Hangs`."""
+    """Return a client of the running controller. Raises `Unanswered` or `Hangs`."""
     if not listens(home):
         raise Unanswered(
             f"no controller serves {home.socket}: `gridctl watch` is one, most commands start one"
@@ -72,7 +75,7 @@ def connect_running(home: Home) -> Client:
 
 
 def _spawn(home: Home) -> int:
-    """The process id of a new controller in a session of its own, whose words go to the log."""
+    """Start a controller in its own session, with output going to the log, and return its pid."""
     command = [sys.executable, "-m", "gridctl.control", os.fspath(home.config), os.fspath(home.state)]
     appending = os.O_WRONLY | os.O_CREAT | os.O_APPEND
     streams = [
@@ -84,9 +87,9 @@ def _spawn(home: Home) -> int:
 
 
 def take_lock(home: Home, patience_s: float = 0.0) -> int:
-    """The descriptor that makes a home one controller's.
+    """Take the lock that allows one controller per home, and return its descriptor.
 
-    Raises `GridctlError` if another one still lives after `patience_s`.
+    Raises `GridctlError` if another controller still holds it after `patience_s`.
     """
     fd = os.open(home.lock, os.O_RDWR | os.O_CREAT, 0o600)
     until_s = time.monotonic() + patience_s
@@ -100,7 +103,7 @@ def take_lock(home: Home, patience_s: float = 0.0) -> int:
                 continue
             os.close(fd)
             raise GridctlError(f"another controller works in {home.state}: a home has one") from None
-    with contextlib.suppress(OSError):  # the lock holds without the number, also on a full disk
+    with contextlib.suppress(OSError):  # the lock works without the pid, e.g. on a full disk
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd

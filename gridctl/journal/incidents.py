@@ -1,4 +1,4 @@
-"""Incidents, a fold over the journal: what was seen, decided, planned, confirmed and done, a line each."""
+"""Fold the journal into incidents, each with a timeline of its findings, decisions, plans and runs."""
 
 import zlib
 from collections.abc import Iterator, Mapping
@@ -12,15 +12,15 @@ from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Moment
 
-#: What a person did to an incident, by the audit's `what`.
+#: Timeline wording of an operator's action, by the audit record's `what`.
 SAYS = {"note": "notes", "link": "links", "ack": "has it in hand", "assign": "assigns it to"}
 _DAY_S = 86400.0
 
 
 class Incidents:
-    """All incidents of a journal, the oldest first.
+    """All incidents of a journal, oldest first.
 
-    One that was closed more than a day ago is packed: as objects, a year of a large fleet takes 400 MB.
+    Those closed more than a day ago are compressed: as objects, a year of a large fleet takes 400 MB.
     """
 
     def __init__(self) -> None:
@@ -30,15 +30,15 @@ class Incidents:
         self._packed_unix_s = 0.0
 
     def all(self, newest: int = 0) -> list[Incident]:
-        """Only so many of the `newest`, unless that is 0."""
+        """Return all incidents, or only the last `newest` if that is not 0."""
         return list(filter(None, map(self.get, self._names[-newest:])))
 
     def recent(self, now_unix_s: float) -> list[Incident]:
-        """Those that are open, or were within the last day."""
+        """Return the incidents that are open or were closed within the last day."""
         return [incident for incident in self._recent.values() if not _past(incident, now_unix_s)]
 
     def open(self) -> list[Incident]:
-        """Those that are not closed."""
+        """Return the open incidents."""
         return [incident for incident in self._recent.values() if incident.state == "open"]
 
     def get(self, incident: str) -> Incident | None:
@@ -47,7 +47,7 @@ class Incidents:
         return self._recent.get(incident)
 
     def open_on(self, node: str, job: str = "") -> Incident | None:
-        """The newest open incident of a node that began with a finding and is of no other job than `job`."""
+        """Return the node's newest open incident that began with a finding and is not of another job."""
         return next(
             (
                 i
@@ -58,11 +58,11 @@ class Incidents:
         )
 
     def open_for(self, node: str, job: str) -> Incident | None:
-        """The newest open incident to which a plan for `job` to leave `node` belongs."""
+        """Return the newest open incident to which a plan that moves `job` off `node` belongs."""
         return next((i for i in self._open() if i.node == node and i.job in ("", job)), None)
 
     def forgotten(self, now_unix_s: float, plans: Mapping[str, Plan]) -> list[Incident]:
-        """Those that somebody opened with a plan which was never applied and has expired."""
+        """Return the open manual incidents whose plans all expired without being applied."""
         return [
             incident
             for incident in self._open()
@@ -79,7 +79,7 @@ class Incidents:
         )
 
     def take(self, record: Record) -> None:
-        """Folds one record in. One that belongs to no incident is passed over."""
+        """Fold in one record. Records without an incident are ignored."""
         data = record.data
         name = data.get("incident")
         if not name:
@@ -113,11 +113,11 @@ class Incidents:
             self._packed[name] = zlib.compress(msgspec.json.encode(self._recent.pop(name)), 1)
 
     def _merged(self, name: str, before: str, now: str) -> None:
-        """The incident that another one went into, or does not belong to any more, says so as well."""
+        """Update the `merged` lists of the incidents that `name` has left and joined."""
         for other, belongs in ((before, False), (now, True)):
-            if before != now and (whole := self.get(other)):
-                parts = [part for part in whole.merged if part != name] + [name] * belongs
-                self._put(msgspec.structs.replace(whole, merged=parts))
+            if before != now and (parent := self.get(other)):
+                parts = [part for part in parent.merged if part != name] + [name] * belongs
+                self._put(msgspec.structs.replace(parent, merged=parts))
 
 
 def _past(incident: Incident, now_unix_s: float) -> bool:
@@ -160,13 +160,12 @@ def _changes(incident: Incident, record: Record) -> dict[str, Any]:
 
 
 def _state(incident: Incident, record: Record) -> dict[str, Any]:
-    """It stays closed since when it was, whatever is said of it later; who had it in hand once has it no
-    more when it begins anew."""
+    """Return the changes for a state record. Closing again keeps the first time; reopening clears the ack."""
     data = record.data
     if data["state"] == "closed":
-        said: dict[str, Any] = {name: data[name] for name in ("verdict", "merged_into") if name in data}
+        fields: dict[str, Any] = {name: data[name] for name in ("verdict", "merged_into") if name in data}
         since_unix_s = incident.closed_unix_s or record.t_unix_s
-        return {"state": "closed", "closed_unix_s": since_unix_s, "reopened_by": "", **said}
+        return {"state": "closed", "closed_unix_s": since_unix_s, "reopened_by": "", **fields}
     by = data.get("who", "")
     fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": by}
     anew = fresh if incident.state == "closed" else {}
@@ -175,24 +174,24 @@ def _state(incident: Incident, record: Record) -> dict[str, Any]:
 
 def _by_person(incident: Incident, record: Record) -> dict[str, Any]:
     data = record.data
-    said = {name: data.get(name, "") for name in ("who", "reason", "value")}
+    fields = {name: data.get(name, "") for name in ("who", "reason", "value")}
     match data.get("what"):
         case "ack":
             return {"acked_by": data["who"]}
         case "assign":
             return {"assigned_to": data["value"]}
         case "note":
-            return {"notes": [*incident.notes, {"t_unix_s": record.t_unix_s, **said}]}
+            return {"notes": [*incident.notes, {"t_unix_s": record.t_unix_s, **fields}]}
         case "link":
-            return {"links": [*incident.links, {"t_unix_s": record.t_unix_s, **said}]}
+            return {"links": [*incident.links, {"t_unix_s": record.t_unix_s, **fields}]}
     return {}
 
 
 def told(record: Record) -> str:
-    """A record in words, as an incident's timeline has it; of what has no words of its own, its kind."""
+    """Return a record's line for the timeline; its kind if it has no text."""
     data = record.data
-    if said := _said(record.kind, data):
-        return said
+    if text := _said(record.kind, data):
+        return text
     match record.kind:
         case "incident":
             return f"incident {data['state']}: {data['title']}"
@@ -221,7 +220,7 @@ def told(record: Record) -> str:
 
 
 def _said(kind: str, data: dict[str, Any]) -> str:
-    """What a person made of an incident; "" where this is no such record."""
+    """Describe an operator's action on an incident; return "" for any other record."""
     if kind == "audit" and data.get("what") in SAYS:
         what = f"{SAYS[data['what']]} {data['value']}".rstrip()
     elif kind != "incident" or "who" not in data:
@@ -245,7 +244,7 @@ def _planned(plan: dict[str, Any]) -> str:
 
 
 def _because(what: str, data: dict[str, Any]) -> str:
-    """Of a job that stands all is told: how long it waits, what is to be done, and why perhaps not."""
+    """Append the first reason; for a stalled job all of them (its wait, what to do, and caveats)."""
     why = data.get("why") or []
-    told = why if data.get("action") == RECOVER else why[:1]
-    return f"{what}: {'. '.join(told)}" if told else what
+    reasons = why if data.get("action") == RECOVER else why[:1]
+    return f"{what}: {'. '.join(reasons)}" if reasons else what

@@ -1,4 +1,4 @@
-"""Maintenances and quarantines, a fold over the journal's audit records.
+"""Fold the journal's audit records into maintenances and quarantines.
 
 what = maintenance  {"id", "state", "text"}; planned: "maintenance"; confirmed: "gate"; running: "adopted"
 what = visit        {"id", "node", "state", "visit"}
@@ -15,7 +15,7 @@ from gridctl.model.plans import Gate
 
 
 class MaintenanceRecords:
-    """Everything that a controller needs to go on where another has ended."""
+    """The state that a controller needs to continue another's maintenances and quarantines."""
 
     def __init__(self) -> None:
         self.maintenances: dict[str, Maintenance] = {}
@@ -23,20 +23,20 @@ class MaintenanceRecords:
         self.released_unix_s: dict[str, float] = {}  #: by node: when it last came out of quarantine
 
     def take(self, data: dict[str, Any], t_unix_s: float) -> None:
-        """Folds one audit record in."""
+        """Fold in one audit record."""
         match data.get("what"):
             case "maintenance" if "maintenance" in data:
                 self.maintenances[data["id"]] = msgspec.convert(data["maintenance"], Maintenance)
             case "maintenance":
-                its = self.maintenances[data["id"]]
-                gate = its.gate or msgspec.convert(data.get("gate"), Gate | None)
-                visits = [*msgspec.convert(data.get("adopted", []), list[Visit]), *its.visits]
-                self.maintenances[its.id] = replace(
-                    its, state=data["state"], why=data["why"], gate=gate, visits=visits
+                current = self.maintenances[data["id"]]
+                gate = current.gate or msgspec.convert(data.get("gate"), Gate | None)
+                visits = [*msgspec.convert(data.get("adopted", []), list[Visit]), *current.visits]
+                self.maintenances[current.id] = replace(
+                    current, state=data["state"], why=data["why"], gate=gate, visits=visits
                 )
             case "visit":
                 visits = self.maintenances[data["id"]].visits
-                visits[[its.node for its in visits].index(data["node"])] = msgspec.convert(
+                visits[[visit.node for visit in visits].index(data["node"])] = msgspec.convert(
                     data["visit"], Visit
                 )
             case "quarantine" if data["case"]:

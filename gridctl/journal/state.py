@@ -23,40 +23,40 @@ from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.progress import Progress
 
-#: Who confirms what a site has armed, and drives it.
+#: The `who` of actions that gridctl confirms and drives itself because the site has armed them.
 POLICY = "policy"
 
 
 class JournalState:
-    """The only writer of the home's journal. Raises `GridctlError` if another one is at work."""
+    """The only writer of the home's journal. Raises `GridctlError` if another writer is running."""
 
     def __init__(self, home: Home, actor: str) -> None:
         self._folder = home.journal
         self._actor = actor
         self.plans: dict[str, Plan] = {}
-        self.runs: dict[str, tuple[str, Progress]] = {}  #: run -> its plan's id, where it stands
-        self.driven: set[str] = set()  #: runs that this process has in hand
+        self.runs: dict[str, tuple[str, Progress]] = {}  #: run -> (plan id, progress)
+        self.driven: set[str] = set()  #: runs that this process is driving
         self.incidents = Incidents()
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
-        self.told = Past()  #: whom incidents were told to, and who wants silence
+        self.told = Past()  #: notifications sent, and silences
         self.freezes: dict[str, dict[str, Any]] = {}  #: scope -> the newest freeze or thaw of it
-        self.owed: list[dict[str, Any]] = []  #: of freezes in force: what could not be written yet
-        self.missed: dict[str, set[str]] = {}  #: scope -> nodes that this has not reached yet
+        self.owed: list[dict[str, Any]] = []  #: records of freezes in force that could not be written yet
+        self.missed: dict[str, set[str]] = {}  #: scope -> nodes that its freeze or thaw has not reached
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
-        self.drains: dict[str, dict[str, Any]] = {}  #: node -> how Slurm was told of its cordon
+        self.drains: dict[str, dict[str, Any]] = {}  #: node -> audit record of its cordon's Slurm drain
         self.marks = Marks()
         self.upkeep = MaintenanceRecords()
-        self.steered: set[str] = set()  #: runs that a person has taken a hand in after they had begun
-        self.facts: dict[str, dict[str, Any]] = {}  #: node -> what it is, as journaled last
-        self.said: set[tuple[Any, ...]] = set()  #: what was journaled of the stream: never twice
+        self.steered: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
+        self.facts: dict[str, dict[str, Any]] = {}  #: node -> its last journaled inventory
+        self.said: set[tuple[Any, ...]] = set()  #: keys of journaled records, for deduplication
         self._news = asyncio.Event()
         try:
             self._journal = Journal(home.journal)
         except JournalLocked as error:
             raise GridctlError(str(error)) from None
         found = verify(home.journal)
-        self.damage = ""  #: why nothing may rest on what the journal says
+        self.damage = ""  #: why the journal cannot be trusted, else empty
         if not found.ok:
             self.damage = (
                 f"record {found.first_bad} of {home.journal}: {found.what}. Nothing is begun on it: find out"
@@ -65,7 +65,7 @@ class JournalState:
         self._take_all()
 
     def _take_all(self) -> None:
-        """Folds the journal in; of a damaged one, what is left is shown."""
+        """Fold in the whole journal; if it is damaged, the records that are still readable."""
         for record in read(self._folder, damaged=bool(self.damage)):
             try:
                 self._take(record)
@@ -74,10 +74,12 @@ class JournalState:
                 TypeError,
                 ValueError,
                 AttributeError,
-            ):  # it says something else than written
+            ):  # the record was altered
                 if not self.damage:
                     raise
-        self.runs = {run: its for run, its in self.runs.items() if its[0] in self.plans or not self.damage}
+        self.runs = {
+            run: entry for run, entry in self.runs.items() if entry[0] in self.plans or not self.damage
+        }
 
     @property
     def seq(self) -> int:
@@ -89,12 +91,12 @@ class JournalState:
         return self._journal.head
 
     def append(self, kind: str, data: dict[str, Any]) -> Record:
-        """Writes one record to the disk. Raises `Refused`: disk-full or journal; nothing may follow then."""
+        """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""
         self.settle()
         return self._write(kind, data)
 
     def insist(self, audit: dict[str, Any]) -> None:
-        """Writes down a freeze or whom it missed. What cannot be written holds all the same, and is owed."""
+        """Journal a freeze or its relay. If the write fails, apply the record anyway and add it to `owed`."""
         try:
             self.append("audit", audit)
         except Refused:
@@ -102,7 +104,7 @@ class JournalState:
             self._take_audit(audit)
 
     def settle(self) -> None:
-        """Writes what is owed; nothing else is written before. Raises `Refused`."""
+        """Write the `owed` records, which must precede any other. Raises `Refused`."""
         while self.owed:
             self._write("audit", self.owed[0])
             del self.owed[0]
@@ -146,7 +148,7 @@ class JournalState:
         return [self.run(run) for run in self.runs]
 
     def open_plan(self, incident: str, now_unix_s: float) -> Plan | None:
-        """The newest plan of an incident, for ranks to leave its node, that could still be applied."""
+        """Return the incident's newest handover plan that is neither applied nor expired."""
         used = {plan for plan, _ in self.runs.values()}
         for plan in reversed(self.plans.values()):
             fits = plan.incident == incident and plan.cuts
@@ -155,7 +157,7 @@ class JournalState:
         return None
 
     def claims(self, now_unix_s: float) -> Claims:
-        """Which spares are spoken for."""
+        """Return the claims of unfinished runs and open plans on spares."""
         used = {plan for plan, _ in self.runs.values()}
         return Claims(
             {run: self.plans[self.runs[run][0]] for run in self.unended()},
@@ -163,18 +165,18 @@ class JournalState:
         )
 
     def cut_rates(self) -> list[tuple[int, float]]:
-        """(bytes, milliseconds) of the committed cuts, the newest 20."""
-        found = []
+        """Return (bytes, milliseconds) of the newest 20 committed cutovers."""
+        rates = []
         for plan, state in self.runs.values():
             if plan in self.plans and any(move.source.state_from for move in self.plans[plan].moves):
-                continue  # its state was there before the cut
+                continue  # its state was in place before the cutover
             for value in state.done.get("cut", []):
                 if isinstance(value, dict) and value.get("cut_ms") and value.get("state_bytes"):
-                    found.append((int(value["state_bytes"]), float(value["cut_ms"])))
-        return found[-20:]
+                    rates.append((int(value["state_bytes"]), float(value["cut_ms"])))
+        return rates[-20:]
 
     async def events(self, after: int) -> AsyncIterator[Record]:
-        """Records above `after`, then new ones as they come, for ever."""
+        """Yield the records after seq `after`, then follow new ones forever."""
         tail = Tail(self._folder, after, damaged=bool(self.damage))
         while True:
             news = self._news
@@ -227,12 +229,12 @@ class JournalState:
             self.steered.add(audit["run"])
 
     def unended(self) -> Iterator[str]:
-        """Runs that have not come to an end."""
+        """Return the ids of unfinished runs."""
         return (run for run, (_, state) in self.runs.items() if state.state not in ENDS)
 
 
 def close_incident(ledger: JournalState, incident: str, why: str) -> None:
-    """The reason of an incident is gone. Raises `Refused` if the journal cannot be written."""
+    """Close an incident if it is open. Raises `Refused` if the journal cannot be written."""
     found = ledger.incidents.get(incident)
     if found and found.state == "open":
         data = {"incident": incident, "state": "closed", "kind": found.kind, "node": found.node}
