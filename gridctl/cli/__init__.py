@@ -1,8 +1,8 @@
-"""The command line: asks the controller and prints; decides nothing."""
+"""The command line. It queries the controller and prints the results; it makes no decisions."""
 
 
 def main() -> None:
-    """Entry point of the console script `gridctl`."""
+    """Run the console script `gridctl`."""
     from gridctl.cli.app import invoke
 
     invoke()

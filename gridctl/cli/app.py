@@ -1,4 +1,4 @@
-"""The command tree. Every command is a function of its group's file, imported when it is asked for."""
+"""The command tree. Each command is defined in its group's module, which is imported on first use."""
 
 import os
 import sys
@@ -16,7 +16,7 @@ from gridctl.cli.output import on_terminal, open_streams, say
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 
-#: Task -> command -> (its file and name in commands/, summary). The summaries spare `--help` all imports.
+#: Task -> command -> ("module:name" in commands/, summary). With the summaries, `--help` imports no command.
 _TASKS = {
     "Set up": {
         "init": ("trust:init", "Create a fleet: a private CA and your certificate."),
@@ -86,7 +86,7 @@ _COMMANDS = {name: place for commands in _TASKS.values() for name, (place, _) in
 
 
 class _Commands(Mapping[str, Any]):
-    """The commands by name. To import them all takes longer than most of them run."""
+    """Commands by name, loaded lazily: importing them all takes longer than most of them run."""
 
     def __init__(self) -> None:
         self._made: dict[str, Any] = {}
@@ -126,10 +126,10 @@ root = typer.Typer(
     name="gridctl",
     cls=_Root,
     invoke_without_command=True,
-    rich_markup_mode=None,  # help is plain text: it costs no import of rich, and reads the same everywhere
+    rich_markup_mode=None,  # plain-text help avoids importing rich, and looks the same everywhere
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Keep long GPU training runs alive: a degraded node leaves a live job, and no step is lost.",
+    help="Keep long GPU training runs alive.\n\nA degraded node leaves a live job, and no step is lost.",
     epilog="Exit codes: gridctl help exit-codes. Everything else: docs/cli.md.",
 )
 
@@ -144,11 +144,11 @@ def _tell_version(asked: bool) -> None:
 def _root(
     context: typer.Context,
     read_only: Annotated[
-        bool, typer.Option("--read-only", help="Refuse whatever would change something.", envvar=READ_ONLY)
+        bool, typer.Option("--read-only", help="Refuse all changes.", envvar=READ_ONLY)
     ] = False,
     version: Annotated[
         bool,
-        typer.Option("--version", help="Say which gridctl this is.", callback=_tell_version, is_eager=True),
+        typer.Option("--version", help="Print the version and exit.", callback=_tell_version, is_eager=True),
     ] = False,
 ) -> None:
     context.obj = Console(Home.find(), read_only=read_only)
@@ -159,7 +159,7 @@ def _root(
 
 
 def _alone(context: typer.Context) -> None:
-    """`gridctl` and no more: the console where it can be shown, else the help."""
+    """Handle a bare `gridctl`: open the console on a terminal, otherwise print the help."""
     if not on_terminal():
         print(context.get_help(), file=sys.stderr)
         raise typer.Exit(Exit.USAGE)
@@ -169,19 +169,19 @@ def _alone(context: typer.Context) -> None:
 
 
 def invoke() -> NoReturn:
-    """Runs the command line of this process and ends it with a documented exit code."""
+    """Run the command in `sys.argv` and exit with a documented code."""
     open_streams()
-    # Bytes that are no text stay visible and harm nothing: a freeze must not fail over its reason.
+    # Replace undecodable bytes: a freeze must not fail because of its --reason.
     sys.argv[1:] = [os.fsencode(word).decode(errors="replace") for word in sys.argv[1:]]
     run(sys.argv[1:])
 
 
 def run(words: list[str]) -> NoReturn:
-    """Runs one command line. Raises `SystemExit` with a documented exit code."""
+    """Run one command line. Raises `SystemExit` with a documented exit code."""
     try:
         root(args=words, prog_name="gridctl")
     except GridctlError as error:
-        say(f"gridctl: {error}")  # one line, whatever somebody has typed
+        say(f"gridctl: {error}")  # always one line, even if it quotes user input
         for note in getattr(error, "__notes__", ()):
             for line in note.splitlines():
                 say(line)

@@ -1,4 +1,4 @@
-"""Shell completion of live names: from the controller within a bound, else from its last answer."""
+"""Shell completion of live names, from the controller or, if it is too slow, from a cache."""
 
 import contextlib
 import json
@@ -10,11 +10,11 @@ from pathlib import Path
 
 from gridctl.home import Home
 
-#: A shell waits for this; a controller that is slower is not waited for.
+#: Timeout for the controller's reply; the shell blocks meanwhile.
 BOUND_S = 0.3
-#: Younger names are not asked for again: pressing Tab three times asks once.
+#: A cache younger than this is reused, so pressing Tab three times sends one query.
 FRESH_S = 3.0
-#: Older names are no help.
+#: A cache older than this is ignored.
 STALE_S = 3600.0
 
 _BYTES_MAX = 4 << 20
@@ -22,7 +22,7 @@ _BYTES_MAX = 4 << 20
 
 def _names(view: str, member: str) -> Callable[[str], list[str]]:
     def complete(incomplete: str) -> list[str]:
-        with contextlib.suppress(Exception):  # whatever is wrong, a shell's prompt is no place to say it
+        with contextlib.suppress(Exception):  # never print errors at the shell prompt
             return [name for name in _known(Home.find(), view, member) if name.startswith(incomplete)]
         return []
 
@@ -37,7 +37,7 @@ incidents = _names("incidents", "id")
 
 
 def nodes_or_incidents(incomplete: str) -> list[str]:
-    """What evidence can be taken of."""
+    """Complete the targets of `gridctl collect`: nodes and incidents."""
     return [*nodes(incomplete), *incidents(incomplete)]
 
 
@@ -57,7 +57,7 @@ def _known(home: Home, view: str, member: str) -> list[str]:
 
 
 def _typeable(name: str) -> bool:
-    """A name with blanks or controls would be something else by the time the shell has read it."""
+    """Return whether `name` is safe in a shell: no whitespace, control or special characters."""
     return bool(name) and name.isprintable() and not set(name) & set(" \t'\"`$\\;&|<>()*?[]{}!~#")
 
 
@@ -75,7 +75,7 @@ def _keep(path: Path, names: list[str]) -> None:
 
 
 def _get(path: Path, target: str, deadline_s: float) -> bytes:
-    """One GET over the controller's socket, by `deadline_s` of the monotonic clock or not at all."""
+    """GET `target` over the controller's socket, giving up at `deadline_s` (monotonic clock)."""
     with socket.socket(socket.AF_UNIX) as connection:
 
         def bounded() -> None:

@@ -1,4 +1,4 @@
-"""The gate in front of an effect: a person types a name and a reason, or a script gives --yes --reason."""
+"""Confirmation before an action: a person types a name and a reason, or a script passes --yes --reason."""
 
 import getpass
 import socket
@@ -13,7 +13,7 @@ from gridctl.errors import Refused
 
 @dataclass(frozen=True)
 class Consent:
-    """How somebody agreed. Whether it is enough is the controller's to say."""
+    """A user's confirmation. The controller decides whether it is sufficient."""
 
     who: str
     reason: str
@@ -22,7 +22,7 @@ class Consent:
 
 
 def who() -> str:
-    """The person at this keyboard, for the journal."""
+    """Return `user@host` of the current user, for the journal."""
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
@@ -31,7 +31,7 @@ def who() -> str:
 
 
 def refuse_unaskable(*, yes: bool, reason: str) -> None:
-    """Raises what `consent` would raise without asking; for who has much to do before it asks."""
+    """Raise now if `consent` would fail without prompting; call this before lengthy preparation."""
     if yes and not reason.strip():
         raise typer.BadParameter("--yes needs --reason: the journal keeps why")
     if not yes and not sys.stdin.isatty():
@@ -41,9 +41,11 @@ def refuse_unaskable(*, yes: bool, reason: str) -> None:
 
 
 def consent(name: str, *, yes: bool, reason: str) -> Consent:
-    """Asks for `name` and a reason on the terminal, unless `yes` says that it was decided elsewhere.
+    """Prompt for `name` and a reason on the terminal, unless `yes` is set.
 
-    Raises `typer.BadParameter` for --yes without a reason, `Refused` where nobody can be asked.
+    Raises:
+        typer.BadParameter: --yes was given without a reason.
+        Refused: stdin is not a terminal, or the user did not confirm.
     """
     refuse_unaskable(yes=yes, reason=reason)
     if yes:
@@ -59,7 +61,7 @@ def consent(name: str, *, yes: bool, reason: str) -> Consent:
 
 
 def asked(prompt: str) -> str:
-    """Reads one line. The prompt goes to stderr: stdout is for data."""
+    """Prompt for one line of input. The prompt goes to stderr because stdout is for data."""
     print(prompt, end="", file=sys.stderr, flush=True)
     line = sys.stdin.readline()
     if not line:

@@ -1,4 +1,4 @@
-"""What every command works with: whose home, whether it may act, and the way to the controller."""
+"""State shared by all commands: the home, read-only mode and the controller client."""
 
 import re
 from typing import TYPE_CHECKING, Annotated, Any
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
 
 READ_ONLY = "GRIDCTL_READ_ONLY"
 
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask; needs --reason.")]
-Reason = Annotated[str, typer.Option("--reason", "-r", help="Why; the journal keeps it.")]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Show every call that would be made, and make none.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation; requires --reason.")]
+Reason = Annotated[str, typer.Option("--reason", "-r", help="Record this reason in the journal.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the calls that would be made; make none.")]
 _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 
 
 def seconds(text: str) -> float:
-    """Of 90s, 5m, 1.5h or 2d. Raises `typer.BadParameter`."""
+    """Parse a duration such as 90s, 5m, 1.5h or 2d into seconds. Raises `typer.BadParameter`."""
     if not (found := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])(?:(?<=m)in)?", text)):
         raise typer.BadParameter(f"{text!a} is no length of time, as 90s, 5m, 1.5h or 2d are")
     return float(found[1]) * _UNITS_S[found[2]]
 
 
 def time_option(text: str) -> Any:
-    """One that takes a length of time, and gives seconds."""
+    """Return an option that parses a duration into seconds."""
     return typer.Option(parser=seconds, metavar="TIME", help=text)
 
 
@@ -43,14 +43,14 @@ class Console:
 
     @classmethod
     def of(cls, context: typer.Context) -> "Console":
-        """The console that the root command made."""
+        """Return the console that the root command created."""
         found = context.find_object(cls)
         assert found is not None
         return found
 
     @property
     def controller(self) -> "Client":
-        """The home's controller, started where none runs. Raises `Unanswered` if it does not come up."""
+        """The home's controller, started on demand. Raises `Unanswered` if it does not come up."""
         if self._client is None:
             from gridctl.control import ensure
 
@@ -58,22 +58,22 @@ class Console:
         return self._client
 
     def close(self) -> None:
-        """Lets go of the controller, which goes on."""
+        """Close the connection; the controller keeps running."""
         if self._client is not None:
             self._client.close()
 
     @property
     def read_only(self) -> bool:
-        """By flag, by environment or by fleet.toml. Raises `ConfigError` for a broken file."""
+        """Whether the flag, environment or fleet.toml sets read-only. Raises `ConfigError` for a bad file."""
         return bool(self.why_read_only())
 
     def may_act(self, what: str) -> None:
-        """Raises `Refused` in read-only mode."""
+        """Raise `Refused` in read-only mode."""
         if why := self.why_read_only():
             raise Refused("read-only", f"will not {what}: {why}")
 
     def why_read_only(self) -> str:
-        """Why nothing may be changed from here, "": it may. Raises `ConfigError` for a broken file."""
+        """Return why changes are forbidden, or "" if they are not. Raises `ConfigError` for a bad file."""
         from gridctl.config import load_fleet
 
         if self._read_only:
@@ -84,5 +84,5 @@ class Console:
 
 
 def gate(agreed: Consent, digest: str = "") -> Gate:
-    """A consent as the controller takes it."""
+    """Convert a `Consent` to the `Gate` that the controller expects."""
     return Gate(digest=digest, who=agreed.who, reason=agreed.reason, typed=agreed.typed, yes=agreed.yes)

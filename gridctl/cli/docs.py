@@ -1,4 +1,4 @@
-"""Writes docs/cli.md and docs/history-views.md, from commands and SQL: `python -m gridctl.cli.docs`."""
+"""Generate docs/cli.md and docs/history-views.md from the commands and SQL: `python -m gridctl.cli.docs`."""
 
 import inspect
 from collections.abc import Iterator
@@ -81,7 +81,7 @@ has. `gridctl ask` compares columns only, and takes ages at the end of the time 
 
 
 def document() -> str:
-    """The whole file."""
+    """Return the text of docs/cli.md."""
     rows = "".join(f"| {int(code)} | {meaning} |\n" for code, meaning in MEANINGS.items())
     sections = "".join(f"\n## {path}\n\n```text\n{text}\n```\n" for path, text in _commands())
     _, _, grammar = inspect.cleandoc(parser.__doc__ or "").partition("\n\n")
@@ -108,11 +108,11 @@ def _walk(command: Any, context: Any) -> Iterator[tuple[str, str]]:
 
 
 def history() -> str:
-    """The whole file about views and questions."""
-    told = meanings()
-    views = "".join(_columns(view, told[view][0], told[view][1]) for view in VIEWS)
-    asked = "".join(_question(question) for question in questions(Path()).values())
-    return f"{VIEWS_HEAD}\n## Views\n{views}\n## Questions\n{asked}"
+    """Return the text of docs/history-views.md."""
+    descriptions = meanings()
+    views = "".join(_columns(view, descriptions[view][0], descriptions[view][1]) for view in VIEWS)
+    sections = "".join(_question(question) for question in questions(Path()).values())
+    return f"{VIEWS_HEAD}\n## Views\n{views}\n## Questions\n{sections}"
 
 
 def _question(question: Question) -> str:

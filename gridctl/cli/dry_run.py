@@ -1,4 +1,4 @@
-"""The calls of a dry run, as a page."""
+"""Format the calls of a dry run."""
 
 from collections.abc import Sequence
 
@@ -21,5 +21,5 @@ CALLS_SHOWN = (
 
 
 def calls_page(calls: Sequence[DryCall]) -> Page:
-    """One line a call, in their order."""
+    """Return a page with one row per call, in order."""
     return Page(data=[full(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN)

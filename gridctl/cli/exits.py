@@ -1,4 +1,4 @@
-"""How a command ends: the exit codes, and which error leads to which."""
+"""Exit codes, and the mapping from errors to them."""
 
 import enum
 
@@ -6,7 +6,7 @@ from gridctl.errors import ConfigError, GridctlError, Refused, Unanswered, Usage
 
 
 class Exit(enum.IntEnum):
-    """What a script may rely on. `gridctl help exit-codes` and docs/cli.md are made from this."""
+    """Stable exit codes. `gridctl help exit-codes` and docs/cli.md are generated from them."""
 
     OK = 0
     ERROR = 1
@@ -37,7 +37,7 @@ _UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown", "slurm-away"}
 
 
 def code_for(error: GridctlError) -> Exit:
-    """The exit code that tells a script what kind of failure this is."""
+    """Return the exit code for `error`."""
     if isinstance(error, Refused):
         if error.code.startswith("unknown-"):
             return Exit.NOT_FOUND

@@ -1,4 +1,4 @@
-"""Applying a plan, following its run: steps are told on stderr, its end is the output and the exit code."""
+"""Apply a plan and follow its run. Progress goes to stderr, the result to stdout and the exit code."""
 
 import sys
 import time
@@ -32,7 +32,7 @@ def _took_s(step: StepRun) -> float | None:
 
 
 def run_page(run: Run) -> Page:
-    """A run with its steps."""
+    """Return a page with a run and its steps."""
     facts = [
         ("run", run.id),
         ("state", run.state),
@@ -64,37 +64,39 @@ def carry_out(
     dry_run: bool,
     detach: bool,
 ) -> None:
-    """Applies a plan of this runbook, once `page` has shown it and somebody has agreed; follows its run."""
+    """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run."""
     if not dry_run:
         console.may_act("apply a plan")
-    found = console.controller.one("plan", plan_id, Plan)
-    if (found.runbook == "reset") != (runbook == "reset"):
-        raise Refused("bad-request", f"{found.purpose} by plan {found.id}: `{found.apply_command}`")
+    plan = console.controller.one("plan", plan_id, Plan)
+    if (plan.runbook == "reset") != (runbook == "reset"):
+        raise Refused("bad-request", f"{plan.purpose} by plan {plan.id}: `{plan.apply_command}`")
     if dry_run:
-        present(calls_page(console.controller.dry_run(found.id)), form)
+        present(calls_page(console.controller.dry_run(plan.id)), form)
         return
     if not yes and sys.stdin.isatty():
-        tell(page(found))
-    agreed = consent(found.name, yes=yes, reason=reason)
-    run = console.controller.apply(found.id, gate(agreed, found.digest))
+        tell(page(plan))
+    agreed = consent(plan.name, yes=yes, reason=reason)
+    run = console.controller.apply(plan.id, gate(agreed, plan.digest))
     follow(console, run, form, detach=detach)
 
 
 def follow(console: Console, run: Run, form: Format, *, detach: bool = False) -> None:
-    """Waits for the end of a run, or for the moment when it needs a person.
+    """Wait until a run ends or needs an operator.
 
-    Raises `typer.Exit`, and `Unanswered` where the controller falls silent meanwhile.
+    Raises:
+        typer.Exit: the run did not complete, or the wait was interrupted.
+        Unanswered: the controller stopped responding.
     """
     if detach:
         present(run_page(run), form)
         say(f"The run goes on. To follow it: gridctl run attach {run.id}")
         return
-    told: dict[str, str] = {}
+    reported: dict[str, str] = {}
     try:
         while True:
             for step in run.steps:
-                if step.state != "planned" and told.get(step.name) != step.state:
-                    told[step.name] = step.state
+                if step.state != "planned" and reported.get(step.name) != step.state:
+                    reported[step.name] = step.state
                     say(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
             if run.state in ENDS or run.state in ("held", "interrupted"):
                 break

@@ -1,4 +1,4 @@
-"""Data to stdout in four forms, narration to stderr. Whatever came from outside is shown, never obeyed."""
+"""Write data to stdout in four formats, and messages to stderr. Untrusted text is always escaped."""
 
 import enum
 import os
@@ -16,10 +16,10 @@ from gridctl.visible import visible
 CELL_MIN = 6
 GAP = "  "
 ELLIPSIS = "…"
-#: The column and the fact whose word may have a colour: elsewhere "open" or "done" may mean anything.
+#: The only column and fact that is coloured: elsewhere "open" or "done" may mean anything.
 STATE = "state"
 
-#: Words that are worth a colour; the word itself is always there too.
+#: SGR colour code -> states shown in it. The word is always printed too.
 _SGR = {
     "31": {
         "lost",
@@ -55,7 +55,7 @@ _SGR = {
 
 
 class Format(enum.StrEnum):
-    """Forms of output; `csv` has the table's columns, `json` and `yaml` have everything."""
+    """Output formats. `csv` has the table's columns; `json` and `yaml` have all fields."""
 
     table = "table"
     json = "json"
@@ -65,35 +65,35 @@ class Format(enum.StrEnum):
 
 @dataclass(frozen=True)
 class Column:
-    """One column of a table and of CSV: `value` takes an item, `show` makes the table's text of the value."""
+    """A table or CSV column. `value` extracts it from an item; `show` formats it for the table."""
 
     title: str
     value: Callable[[Any], Any]
     show: Callable[[Any], str] | None = None
-    wraps: bool = False  #: the last column of a table may: its text goes on below instead of being cut
+    wraps: bool = False  #: wrap instead of truncating; last column only
 
     @property
     def heading(self) -> str:
-        """The title as a person reads it: where `show` writes the unit, the name need not.
+        """The title for display, without its unit suffix if `show` prints the unit.
 
-        Text from outside as well: SQL names its columns.
+        Escaped, because column names can come from user SQL.
         """
         name = self.title.removesuffix("_unix_s").removesuffix("_s") if self.show else self.title
         return clean(name.replace("_", " "))
 
     def text(self, item: Any) -> str:
-        """What a person is shown of the item, safe for a terminal."""
+        """Return the item's cell text, escaped for a terminal."""
         value = self.value(item)
         return clean(self.show(value) if self.show else flat(value)) or "-"
 
 
 def clean(text: object) -> str:
-    """Text from outside, safe for a terminal: controls, direction marks and line breaks show."""
+    """Escape control characters, direction marks and line breaks in untrusted text."""
     return visible(str(text))
 
 
 def cells(text: str) -> int:
-    """How many columns of a terminal the text takes."""
+    """Return the width of `text` in terminal columns."""
     return len(text) if text.isascii() else sum(map(_cell, text))
 
 
@@ -104,14 +104,14 @@ def _cell(character: str) -> int:
 
 
 def cut(text: str, room: int) -> str:
-    """The text in at most `room` columns; the ellipsis says that something is missing."""
+    """Truncate `text` to `room` columns, ending in an ellipsis if anything is dropped."""
     if cells(text) <= room:
         return text
     return _head(text, room - 1) + ELLIPSIS
 
 
 def _head(text: str, room: int) -> str:
-    """The longest beginning of the text that takes at most `room` columns."""
+    """Return the longest prefix of `text` that fits in `room` columns."""
     used = 0
     for count, character in enumerate(text):
         used += _cell(character)
@@ -121,7 +121,7 @@ def _head(text: str, room: int) -> str:
 
 
 def wrap(text: str, room: int) -> list[str]:
-    """The text in lines of at most `room` columns, broken between words where that is possible."""
+    """Wrap `text` to `room` columns, breaking between words where possible."""
     lines, line = [], ""
     for word in text.split(" "):
         joined = f"{line} {word}" if line else word
@@ -139,7 +139,7 @@ def wrap(text: str, room: int) -> list[str]:
 
 
 def fit(widths: Sequence[int], room: int) -> list[int]:
-    """Narrows the widest columns, one by one, until all fit or none is wider than `CELL_MIN`."""
+    """Narrow the widest columns until all fit or none is wider than `CELL_MIN`."""
     fitted = list(widths)
     while fitted and sum(fitted) + len(GAP) * (len(fitted) - 1) > room:
         widest = max(range(len(fitted)), key=fitted.__getitem__)
@@ -150,7 +150,7 @@ def fit(widths: Sequence[int], room: int) -> list[int]:
 
 
 def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None, colour: bool) -> str:
-    """Aligned text. `width` is the terminal's, None where nothing limits it (a pipe, a file)."""
+    """Render an aligned table. `width` is the terminal's, or None for no limit (a pipe, a file)."""
     if not items:
         return ""
     rows = [[column.text(item) for column in columns] for item in items]
@@ -170,7 +170,7 @@ def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None,
 
 
 def flat(value: Any) -> Any:
-    """A value as one cell: a list is separated by blanks, a table is JSON, nothing is empty."""
+    """Flatten a value into one cell: a list is space-separated, a dict is JSON, None is empty."""
     if value is None:
         return ""
     if isinstance(value, list | tuple):
@@ -193,7 +193,7 @@ def _line(texts: Sequence[str], widths: Sequence[int], numeric: Sequence[bool], 
 
 
 def _painted_cell(line: str, row: Sequence[str], widths: Sequence[int], state: int) -> str:
-    """The line with its state in colour, where all of that fits."""
+    """Colour the state cell of `line`, unless it was truncated."""
     start = 0
     for text, room in zip(row[:state], widths[:state], strict=True):
         shown = cut(text, room)
@@ -203,7 +203,7 @@ def _painted_cell(line: str, row: Sequence[str], widths: Sequence[int], state: i
 
 
 def paint(word: str) -> str:
-    """A word of state in its colour."""
+    """Return a state word in its colour."""
     for sgr, words in _SGR.items():
         if word in words:
             return f"\x1b[{sgr}m{word}\x1b[0m"
@@ -211,14 +211,14 @@ def paint(word: str) -> str:
 
 
 def as_json(data: Any, *, indent: int | None = 2) -> str:
-    """JSON in ASCII: what is in the data cannot act on a terminal."""
+    """Return ASCII-only JSON, so that the data cannot control a terminal."""
     import json
 
     return json.dumps(data, indent=indent, ensure_ascii=True) + "\n"
 
 
 def as_yaml(data: Any) -> str:
-    """YAML in ASCII, keys in their order."""
+    """Return ASCII-only YAML, preserving key order."""
     import yaml
 
     text: str = yaml.safe_dump(
@@ -228,7 +228,7 @@ def as_yaml(data: Any) -> str:
 
 
 def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = True) -> str:
-    """The table's columns with their bare values; lists are separated by blanks."""
+    """Return the columns' raw values as CSV; lists are space-separated."""
     import csv
     import io
 
@@ -241,7 +241,7 @@ def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = Tr
 
 
 def _inert(text: str) -> str:
-    """The text so that a spreadsheet takes it for no formula (OWASP, CSV injection); a number stays one."""
+    """Quote text that a spreadsheet would run as a formula (OWASP, CSV injection); leave numbers alone."""
     if not text.startswith(("=", "+", "-", "@")):
         return text
     try:
@@ -252,12 +252,12 @@ def _inert(text: str) -> str:
 
 
 def emit(text: str) -> None:
-    """Writes data to stdout, at once. A reader that went away ends the program quietly."""
+    """Write data to stdout and flush. A broken pipe ends the program quietly."""
     _write(sys.stdout, text)
 
 
 def leave() -> None:
-    """Ends writing to stdout. What a reader that does not read has not taken is not waited for."""
+    """Discard buffered output if stdout is not writable, so that a stalled reader cannot block the exit."""
     ready = select.poll()
     ready.register(sys.stdout, select.POLLOUT)
     if not ready.poll(0):
@@ -265,9 +265,9 @@ def leave() -> None:
 
 
 def say(text: str) -> None:
-    """Narrates on stderr; nothing that is said there is data.
+    """Print a message, never data, to stderr.
 
-    A full disk below it costs the words and nothing else: how the command ends says what was done.
+    A write error such as a full disk loses only the message; the exit code still reports the outcome.
     """
     try:
         _write(sys.stderr, clean(text) + "\n")
@@ -285,11 +285,11 @@ def _write(stream: TextIO, text: str) -> None:
 
 
 def _silence(stream: TextIO) -> None:
-    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # the interpreter flushes once more
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # the interpreter flushes again at exit
 
 
 def encodable(text: str, encoding: str) -> str:
-    """The text in what a terminal of this encoding can show; the rest is shown as its code."""
+    """Return `text` with backslash escapes for the characters that `encoding` lacks."""
     try:
         text.encode(encoding)
     except UnicodeEncodeError:
@@ -298,22 +298,22 @@ def encodable(text: str, encoding: str) -> str:
 
 
 def open_streams() -> None:
-    """A standard stream that was closed leads nowhere, before a socket or a file gets its number."""
+    """Open closed standard streams on /dev/null, before a socket or file takes their descriptors."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115
 
 
 def on_terminal() -> bool:
-    """Whether a whole screen can be shown and keys be read. It is drawn on stderr: stdout is for data."""
+    """Return whether a full-screen UI can run. It is drawn on stderr because stdout is for data."""
     return sys.stdin.isatty() and sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
 def terminal_width() -> int | None:
-    """Columns of the terminal behind stdout; None if there is none."""
+    """Return the terminal's width, or None if stdout is not a terminal."""
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
 def in_colour() -> bool:
-    """Only on a terminal, and never against NO_COLOR (https://no-color.org)."""
+    """Return whether to use colour: only on a terminal, and honouring NO_COLOR (https://no-color.org)."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"

@@ -1,4 +1,4 @@
-"""What a reading command prints: a value in full, and the flat rows of its table and CSV."""
+"""The output of read-only commands: the full value, and flat rows for the table and CSV."""
 
 import sys
 import time
@@ -30,12 +30,12 @@ T = TypeVar("T")
 
 WATCH_S = 1.0
 
-Output = Annotated[Format, typer.Option("-o", "--output", help="Form of the output.", show_default=True)]
-Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print again whenever it changes, until Ctrl-C.")]
+Output = Annotated[Format, typer.Option("-o", "--output", help="Set the output format.", show_default=True)]
+Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print again on every change, until Ctrl-C.")]
 
 
 def where_over(columns: Sequence[Column]) -> Any:
-    """The option --where of a command that lists items with these columns; `listing` takes what it gives."""
+    """Return the --where option for a list with these columns; pass its value to `listing`."""
 
     def names(incomplete: str) -> list[str]:
         from gridctl.model.filter.parser import complete
@@ -44,27 +44,27 @@ def where_over(columns: Sequence[Column]) -> Any:
 
     return typer.Option(
         metavar="EXPR",
-        help="Only rows that match: COLUMN=VALUE, joined by & and |, or a regex.",
+        help="Show only matching rows. EXPR is COLUMN=VALUE, joined by & and |, or a regex.",
         autocompletion=names,
     )
 
 
 @dataclass(frozen=True)
 class Page:
-    """`data` is the whole value. `columns` and `items` make table and CSV; `facts` stand above."""
+    """Command output: `data` for JSON and YAML; `columns` and `items` for table and CSV; `facts` on top."""
 
     data: Any
     columns: Sequence[Column]
     items: Sequence[Any]
     facts: Sequence[tuple[str, object]] = ()
     below: Sequence["Page"] = field(default=())  #: further tables, not part of CSV
-    title: str = ""  #: above the table
-    upright: bool = False  #: one item, shown as one line a column
-    shown: Sequence[Column] = ()  #: the table's columns, where CSV has others
-    empty: str = ""  #: said on stderr where a table has no rows
+    title: str = ""  #: printed above the table
+    upright: bool = False  #: a single item, printed as one line per column
+    shown: Sequence[Column] = ()  #: the table's columns, if they differ from the CSV's
+    empty: str = ""  #: printed to stderr if the table has no rows
 
     def text(self, width: int | None, colour: bool) -> str:
-        """The page as a person reads it."""
+        """Render the page as text."""
         if self.upright:
             columns = self.shown or self.columns
             return _facts([(c.heading, c.text(self.items[0])) for c in columns], colour)
@@ -84,7 +84,7 @@ def _facts(facts: Sequence[tuple[str, object]], colour: bool) -> str:
 
 
 def full(value: Any) -> Any:
-    """A struct as builtins with every member, defaults too: scripts find a fixed shape."""
+    """Convert a struct to builtins, including default-valued fields so that scripts see a fixed shape."""
     if isinstance(value, msgspec.Struct):
         return {name: full(getattr(value, name)) for name in value.__struct_fields__}
     if isinstance(value, dict):
@@ -101,7 +101,7 @@ def listing(
     where: str = "",
     whole: Callable[[Any], Any] = lambda item: item,
 ) -> Page:
-    """A page of like things, those that `where` leaves. `whole` is what JSON has of an item.
+    """Return a page of the items that match `where`. `whole` maps an item to its JSON value.
 
     Raises `WhereError`.
     """
@@ -113,7 +113,7 @@ def listing(
 
 
 def kept(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[Any]:
-    """The items that match a filter over the columns' titles and bare values. Raises `WhereError`."""
+    """Return the items that match a filter on column titles and raw values. Raises `WhereError`."""
     if not where:
         return list(items)
     from gridctl.model.filter.parser import parse
@@ -129,7 +129,7 @@ def kept(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[An
 
 
 def present(page: Page, form: Format, *, again: bool = False) -> None:
-    """Prints a page once. `again` is the form under --watch: JSON in one line, YAML as one more document."""
+    """Print a page once. `again` is for --watch: JSON on one line, YAML as a further document."""
     if form is Format.json:
         emit(as_json(page.data, indent=None if again else 2))
     elif form is Format.yaml:
@@ -143,13 +143,13 @@ def present(page: Page, form: Format, *, again: bool = False) -> None:
 
 
 def tell(page: Page) -> None:
-    """Shows a page on stderr, to somebody who is about to decide."""
+    """Print a page to stderr, ahead of a confirmation prompt."""
     for line in page.text(None, False).splitlines():
         say(line)
 
 
 def read(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch: bool = False) -> T:
-    """Fetches and prints; under `watch` for ever, whenever what would be printed has changed."""
+    """Fetch and print a value. With `watch`, poll forever and print again whenever the data changes."""
     value = fetch()
     if not watch:
         present(page(value), form)
@@ -167,7 +167,7 @@ def read(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch:
 
 
 def duration(seconds: float) -> str:
-    """A length of time in the two largest units that matter."""
+    """Format a duration in its two most significant units."""
     seconds = max(0.0, seconds)
     if seconds < 10:
         return f"{seconds:.1f} s"
@@ -182,17 +182,17 @@ def duration(seconds: float) -> str:
 
 
 def age(t_unix_s: float) -> str:
-    """How long ago, by this machine's clock."""
+    """Format the time since `t_unix_s`, by the local clock."""
     return duration(time.time() - t_unix_s) if t_unix_s else "-"
 
 
 def local(t_unix_s: float) -> str:
-    """A moment in local time with its zone."""
+    """Format a timestamp in local time, with the UTC offset."""
     return time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(t_unix_s)) if t_unix_s else "-"
 
 
 def size(count: int) -> str:
-    """Bytes for a person."""
+    """Format a byte count in decimal units."""
     value = float(count)
     for unit in ("B", "kB", "MB", "GB", "TB"):
         if value < 1000 or unit == "TB":

@@ -15,7 +15,7 @@ FILTER is as for --where: nodes risk>60 & rack~=r1
 anything else is a command of gridctl: swap plan NODE, incident ack ID --yes --reason TEXT, freeze, --help
 quit, or the end of the input, ends it; every command asks before it changes anything
 """
-#: Words of the console -> the command that prints what it shows.
+#: Console command -> the gridctl command that prints the same view.
 _WORDS: dict[str, Callable[[list[str]], list[str]]] = {
     "nodes": lambda rest: ["nodes", *(["--where", " ".join(rest)] if rest else [])],
     "node": lambda rest: ["nodes", *rest],
@@ -28,7 +28,7 @@ _WORDS: dict[str, Callable[[list[str]], list[str]]] = {
 
 
 def plain(run: Callable[[list[str]], object]) -> Exit:
-    """Reads commands until the input ends. `run` carries one out and raises `SystemExit`."""
+    """Read commands until the input ends. `run` executes one and raises `SystemExit`."""
     os.environ["NO_COLOR"] = "1"
     say("gridctl, line by line. help lists the words; every answer is as of its asking.")
     try:
@@ -46,7 +46,7 @@ def plain(run: Callable[[list[str]], object]) -> Exit:
 
 
 def command(words: list[str]) -> list[str]:
-    """The command line that words of the console, or of the shell, stand for."""
+    """Translate a console or shell command into gridctl arguments."""
     words = words[1:] if words[0] == "gridctl" else words
     return _WORDS[words[0]](words[1:]) if words and words[0] in _WORDS else words
 
@@ -58,7 +58,7 @@ def _asked() -> str:
 
 
 def _split(line: str) -> list[str]:
-    """A filter has characters of the shell's that mean nothing here."""
+    """Split a line like a shell, except after `nodes`: shell syntax does not apply to its filter."""
     words = line.split()
     if words[:1] == ["nodes"]:
         return words

@@ -1,1 +1,1 @@
-"""The commands, a file for each group; `gridctl.cli.app` lists them."""
+"""The commands, one module per group; `gridctl.cli.app` lists them."""

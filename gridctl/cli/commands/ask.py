@@ -1,4 +1,4 @@
-"""`gridctl ask` and `gridctl sql`: questions about what was, answered without the controller."""
+"""`gridctl ask` and `gridctl sql`: queries on the history. They need no controller."""
 
 import enum
 import signal
@@ -14,14 +14,14 @@ from gridctl.cli.output import Column, Format, clean, emit, flat, say
 from gridctl.cli.page import Output, Page, duration, full, listing, local, present
 from gridctl.errors import UsageError
 
-#: A Ctrl-C that comes right before a wait is seen after it only: none lasts longer.
+#: Longest single wait: a Ctrl-C that arrives just before a wait is only handled after it.
 LOOK_S = 0.2
 
 if TYPE_CHECKING:
     from gridctl.history import History
     from gridctl.history.query.ask import Asked, Question
 
-#: More rows than this are asked for, not printed by accident.
+#: Default row limit, so that a large result is not printed by accident.
 ROWS = 1000
 
 QUESTIONS = (
@@ -39,7 +39,7 @@ SCHEMA = (
 
 
 class By(enum.StrEnum):
-    """What answers are asked by."""
+    """Columns that results can be grouped by."""
 
     node_class = "node_class"
     rack = "rack"
@@ -49,21 +49,22 @@ class By(enum.StrEnum):
 
 def ask(
     context: typer.Context,
-    question: Annotated[str, typer.Argument(help="Its name; without one all are listed.")] = "",
-    since: Annotated[str, typer.Option(help="From then on: 7d, 12h, or a date (UTC unless it says).")] = "",
-    until: Annotated[str, typer.Option(help="Until then, likewise.")] = "",
+    question: Annotated[str, typer.Argument(help="Run this query; omit it to list all queries.")] = "",
+    since: Annotated[str, typer.Option(help="Start at this time: 7d, 12h, or a date (default UTC).")] = "",
+    until: Annotated[str, typer.Option(help="End at this time; same format as --since.")] = "",
     where: Annotated[
-        str, typer.Option(metavar="EXPR", help="Only rows that match, like 'rack=r1 & kind~=gpu'.")
+        str, typer.Option(metavar="EXPR", help="Use only matching rows, e.g. 'rack=r1 & kind~=gpu'.")
     ] = "",
-    by: Annotated[By | None, typer.Option(help="One answer for each.")] = None,
+    by: Annotated[By | None, typer.Option(help="Group the results by this column.")] = None,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Print what it means and its SQL; ask nothing.")
+        bool, typer.Option("--explain", help="Print the query's meaning and SQL; do not run it.")
     ] = False,
     output: Output = Format.table,
 ) -> None:
-    """Answer a saved question about what was; what is not known is null, and a note says why.
+    """Run a saved query on the history.
 
-    A site's own questions are *.sql in the folder `questions` of its home, with a header like the others.
+    Unknown values are null, and a note says why. To add your own queries, put *.sql files in the
+    `questions` directory of the home, with a header like that of the built-in ones.
     """
     from gridctl.config import load_policy
     from gridctl.history.query.ask import asked_about, compose, questions
@@ -75,27 +76,30 @@ def ask(
         return
     if question not in known:
         raise UsageError(f"there is no question {question!a}: `gridctl ask` lists them")
-    found, asked = known[question], asked_about(since, until, where, by.value if by else "")
+    found, scope = known[question], asked_about(since, until, where, by.value if by else "")
     history = history_of(Console.of(context).home)
-    sql = compose(history, found, asked, load_policy(console.home))
+    sql = compose(history, found, scope, load_policy(console.home))
     if explain:
         _explain(found, sql, output)
     else:
-        present(_answer(found, asked, *_query(history, sql, None)), output)
+        present(_answer(found, scope, *_query(history, sql, None)), output)
 
 
 def sql(
     context: typer.Context,
     query: Annotated[
-        str, typer.Argument(metavar="SELECT", help="One SELECT over the views; - or nothing: from stdin.")
+        str, typer.Argument(metavar="SELECT", help="Run this SELECT; with - or none, read it from stdin.")
     ] = "-",
-    limit: Annotated[int, typer.Option(min=0, help="Rows at most; 0: all.")] = ROWS,
+    limit: Annotated[int, typer.Option(min=0, help="Print at most this many rows; 0 prints all.")] = ROWS,
     schema: Annotated[
-        bool, typer.Option("--schema", help="Print the views, or the one that is named: columns and units.")
+        bool, typer.Option("--schema", help="List the columns and units of all views, or the named one.")
     ] = False,
     output: Output = Format.table,
 ) -> None:
-    """Ask the history one SELECT: it can read the views and nothing else, and changes nothing."""
+    """Run one SELECT on the history; changes nothing.
+
+    The query can read only the history's views.
+    """
     history = history_of(Console.of(context).home)
     if schema:
         present(_schema(history, query), output)
@@ -112,31 +116,30 @@ def sql(
 
 
 def _query(history: "History", sql: str, rows_max: int | None) -> tuple[list[str], list[tuple[Any, ...]]]:
-    """Columns, each with a name of its own, and rows. Raises `HistoryError` that shows where in the SQL."""
+    """Run `sql`; return unique column names and the rows. Raises `HistoryError` with the SQL position."""
     from concurrent.futures import ThreadPoolExecutor, wait
 
     from gridctl.history import HistoryError
 
     try:
-        with ThreadPoolExecutor(1) as aside:  # DuckDB itself would not see a Ctrl-C
+        with ThreadPoolExecutor(1) as aside:  # DuckDB itself would not notice Ctrl-C
             before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-            asked = aside.submit(history.query, sql, rows_max)
+            future = aside.submit(history.query, sql, rows_max)
             try:
-                signal.pthread_sigmask(signal.SIG_SETMASK, before)  # not sooner: nobody would end it
-                while not wait([asked], timeout=LOOK_S).done:
+                signal.pthread_sigmask(signal.SIG_SETMASK, before)  # only here can Ctrl-C cancel the query
+                while not wait([future], timeout=LOOK_S).done:
                     pass
-                names, rows = asked.result()
+                names, rows = future.result()
             except KeyboardInterrupt:
-                signal.signal(
-                    signal.SIGINT, signal.SIG_IGN
-                )  # a second one would leave this before it has ended
-                while not asked.cancel() and not asked.done():
-                    history.interrupt()  # again and again: it may not have begun yet
-                    wait([asked], timeout=0.05)
+                # A second Ctrl-C would leave this loop before the query has ended.
+                signal.signal(signal.SIGINT, signal.SIG_IGN)
+                while not future.cancel() and not future.done():
+                    history.interrupt()  # repeatedly: the query may not have started yet
+                    wait([future], timeout=0.05)
                 raise
     except HistoryError as error:
-        said, _, where = str(error).partition("\n")
-        shown = HistoryError(said)
+        message, _, where = str(error).partition("\n")
+        shown = HistoryError(message)
         shown.add_note(where.strip("\n"))
         raise shown from None
     columns: list[str] = []
@@ -172,7 +175,7 @@ def _column(name: str, show: Callable[[Any], str] | None = None) -> Column:
 
 
 def _show(name: str) -> Callable[[Any], str] | None:
-    """How a person is shown a figure of an answer; a length of time in a table is not read as seconds."""
+    """Return the table formatter for a result column, chosen by its unit suffix."""
     if name.endswith("_unix_s"):
         return lambda value: "" if value is None else local(value)
     if name.endswith("_s"):
@@ -181,7 +184,7 @@ def _show(name: str) -> Callable[[Any], str] | None:
 
 
 def _plain(value: Any) -> Any:
-    """A value of DuckDB's in what JSON and YAML have; a number that is none (nan, inf) is text."""
+    """Convert a DuckDB value to JSON and YAML types; nan and inf become strings."""
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):

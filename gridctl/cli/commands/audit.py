@@ -1,4 +1,4 @@
-"""`gridctl audit`: is the journal whole, who did what, and the way to a SIEM. Needs no controller."""
+"""`gridctl audit`: verify the journal, list who did what, and export to a SIEM. Needs no controller."""
 
 import select
 import signal
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from gridctl.history.audit.verify import Audited
     from gridctl.trust.checkpoints import AuditKey
 
-app = typer.Typer(no_args_is_help=True, help="Is the journal whole, and who did what?")
+app = typer.Typer(no_args_is_help=True, help="Verify the audit trail, and show who did what.")
 
 AUDITED = (
     Column("ok", lambda a: a.ok),
@@ -50,7 +50,9 @@ ACTS = (
     Column("state", lambda a: a["state"]),
     Column("text", lambda a: a["text"], wraps=True),
 )
-Folder = Annotated[Path | None, typer.Option("--path", help="A journal's folder; left out, this home's.")]
+Folder = Annotated[
+    Path | None, typer.Option("--path", help="Use the journal in this directory, not the home's.")
+]
 FOLLOW_S = 1.0
 
 
@@ -59,16 +61,16 @@ def verify(
     context: typer.Context,
     path: Folder = None,
     checkpoints: Annotated[
-        list[Path] | None, typer.Option("--checkpoints", help="A file of checkpoints; may be given again.")
+        list[Path] | None, typer.Option("--checkpoints", help="Read signatures from this file; repeatable.")
     ] = None,
-    key: Annotated[str, typer.Option("--key", help="Only checkpoints of this public key count.")] = "",
+    key: Annotated[str, typer.Option("--key", help="Accept only signatures by this public key.")] = "",
     output: Output = Format.table,
 ) -> None:
-    """Check every byte: each hash, the chain, the order, and against signed checkpoints its length.
+    """Verify the journal's hashes, order and signed length.
 
-    Names the first record that is not what it was, and ends with 7. Without a checkpoint a loss of the
-    newest records, not yet in the history beside the journal, cannot show. On another machine: --path with
-    --checkpoints and --key (`audit key`).
+    Checks every byte, names the first altered record and exits with 7. Without a signature (see `audit
+    checkpoint`), a loss of the newest records goes undetected unless they are already in the history next
+    to the journal. On another machine, use --path with --checkpoints and --key (see `audit key`).
     """
     from gridagent.journal import segments
     from gridctl.history import History
@@ -99,9 +101,10 @@ def _audited(found: "Audited") -> Page:
 
 @app.command()
 def checkpoint(context: typer.Context) -> None:
-    """Sign the chain as it is now, with the audit key in the keyring, which is made if there is none.
+    """Sign the journal's current position.
 
-    The file lies beside the journal; a copy elsewhere is what proves something against who owns both.
+    Uses the audit key in the keyring, and creates it if there is none. The signature file is stored next
+    to the journal. Keep a copy elsewhere: only that reveals tampering by someone who controls both.
     """
     from gridagent.journal import verify as chain
     from gridctl.trust.checkpoints import append
@@ -123,7 +126,10 @@ def checkpoint(context: typer.Context) -> None:
 
 @app.command()
 def key(context: typer.Context) -> None:
-    """Print the public audit key, for `audit verify --key` on another machine."""
+    """Print the public audit key.
+
+    Use it with `audit verify --key` on another machine.
+    """
     found = _key(Console.of(context).home, make=False)
     if found is None:
         raise ConfigError("there is no audit key yet: `gridctl audit checkpoint` makes one")
@@ -143,23 +149,24 @@ def _key(home: Home, *, make: bool) -> "AuditKey | None":
 @app.command()
 def show(
     context: typer.Context,
-    actor: Annotated[str, typer.Option("--actor", help="Only what this person or program did.")] = "",
-    node: Annotated[str, typer.Option("--node", help="Only what concerns this node.")] = "",
-    incident: Annotated[str, typer.Option("--incident", help="Only what belongs to it.")] = "",
-    what: Annotated[str, typer.Option("--what", help="Only acts of this kind, e.g. handover.")] = "",
-    since: Annotated[str, typer.Option("--since", help="From then on: 7d, 12h, or a date (UTC).")] = "",
-    until: Annotated[str, typer.Option("--until", help="Until then, likewise.")] = "",
+    actor: Annotated[str, typer.Option("--actor", help="Show only actions by this person or program.")] = "",
+    node: Annotated[str, typer.Option("--node", help="Show only actions that involve this node.")] = "",
+    incident: Annotated[str, typer.Option("--incident", help="Show only this incident's actions.")] = "",
+    what: Annotated[str, typer.Option("--what", help="Show only actions of this kind, e.g. handover.")] = "",
+    since: Annotated[str, typer.Option("--since", help="Start at this time: 7d, 12h, or a date (UTC).")] = "",
+    until: Annotated[str, typer.Option("--until", help="End at this time; same format as --since.")] = "",
     output: Output = Format.table,
 ) -> None:
-    """Who did what: confirmations, hand-overs of state, resets, freezes, acts of trust, evidence.
+    """Show who did what.
 
-    Of a hand-over json and yaml have the digests of what was moved, the same at both ends.
+    Lists confirmations, handovers, resets, freezes, trust changes and evidence collection. For a handover,
+    JSON and YAML include the digests of the transferred state, which are equal at both ends.
     """
     from gridctl.history.audit.actions import Wish, acts
     from gridctl.history.query.ask import moment
 
     now_unix_s = time.time()
-    wish = Wish(
+    criteria = Wish(
         actor=actor,
         node=node,
         incident=incident,
@@ -167,22 +174,24 @@ def show(
         since_unix_s=moment(since, now_unix_s) if since else None,
         until_unix_s=moment(until, now_unix_s) if until else None,
     )
-    present(listing(acts(history_of(Console.of(context).home), wish), ACTS, "nothing of that kind"), output)
+    present(
+        listing(acts(history_of(Console.of(context).home), criteria), ACTS, "nothing of that kind"), output
+    )
 
 
 @app.command()
 def export(
     context: typer.Context,
-    after: Annotated[int, typer.Option("--after", min=0, help="Only records with a higher number.")] = 0,
-    since: Annotated[str, typer.Option("--since", help="From then on: 7d, 12h, or a date (UTC).")] = "",
+    after: Annotated[int, typer.Option("--after", min=0, help="Start after this sequence number.")] = 0,
+    since: Annotated[str, typer.Option("--since", help="Start at this time: 7d, 12h, or a date (UTC).")] = "",
     follow: Annotated[
-        bool, typer.Option("--follow", help="Go on with what comes, until Ctrl-C or SIGTERM.")
+        bool, typer.Option("--follow", help="Keep printing new records until Ctrl-C or SIGTERM.")
     ] = False,
 ) -> None:
-    """Print the journal as JSON lines with ECS names, for a SIEM.
+    """Print the journal as ECS JSON lines, for a SIEM.
 
-    Goes on where it stopped with --after and the `event.sequence` of the last line that was taken.
-    Ends with 7 where the chain of what it has printed breaks.
+    To resume, pass the `event.sequence` of the last ingested line to --after. Exits with 7 if the hash
+    chain of the printed records is broken.
     """
     from gridctl.history.query.ask import moment
 
@@ -191,7 +200,7 @@ def export(
         raise ConfigError(f"there is no journal in {home.journal}: has a controller run in this home?")
     from_unix_s = moment(since, time.time()) if since else float("-inf")
     try:
-        if follow:  # a service manager's way to end it is a person's
+        if follow:  # treat a service manager's SIGTERM like Ctrl-C
             signal.signal(signal.SIGTERM, signal.default_int_handler)
         _lines(home.journal, after, from_unix_s, follow=follow)
     except KeyboardInterrupt:
@@ -218,7 +227,7 @@ def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> No
 
 
 def _damage(journal: Path, after: int) -> str:
-    """Where the chain breaks behind a record; "": nowhere."""
+    """Describe the first break in the hash chain after record `after`, or return ""."""
     from gridagent.journal import GENESIS, JournalDamaged, read, sound
 
     first = next(read(journal, after, damaged=True), None)
@@ -230,7 +239,7 @@ def _damage(journal: Path, after: int) -> str:
 
 
 def _reader_gone(wait_s: float) -> bool:
-    """Waits so long; true at once when stdout's reader goes away: no write tells that while all is quiet."""
+    """Wait up to `wait_s`; return whether stdout's reader has gone. While idle, no write would detect it."""
     watched = select.poll()
     watched.register(sys.stdout, 0)
     return bool(watched.poll(wait_s * 1000))

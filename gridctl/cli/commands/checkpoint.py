@@ -1,4 +1,4 @@
-"""`gridctl checkpoint`: what there is, whether it is of use, and going on from it."""
+"""`gridctl checkpoint`: list, verify, restore and prune checkpoints."""
 
 from typing import Annotated
 
@@ -16,13 +16,18 @@ from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, 
 from gridctl.model.fleet import several
 from gridctl.model.plans import Gate
 
-app = typer.Typer(no_args_is_help=True, help="Sealed checkpoints: for the day when no rank of a job lives.")
+app = typer.Typer(
+    no_args_is_help=True,
+    help="Take, verify and restore encrypted checkpoints.\n\nThey restart a job of which no rank survives.",
+)
 for _command in (checkpoint_schedule.start, checkpoint_schedule.stop, checkpoint_schedule.advise):
     app.command()(_command)
 
-Name = Annotated[str, typer.Argument(metavar="CHECKPOINT", help="JOB (its newest), JOB@STEP, or an id.")]
-Tenant = Annotated[str, typer.Argument(help="As in `gridagent exec --tenant`; else it is `default`.")]
-LookOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; do nothing.")]
+Name = Annotated[
+    str, typer.Argument(metavar="CHECKPOINT", help="Specify JOB (its newest), JOB@STEP, or an ID.")
+]
+Tenant = Annotated[str, typer.Argument(help="Specify the tenant: `gridagent exec --tenant`, or `default`.")]
+LookOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 
 
 def _remarks(its: Checkpoint) -> str:
@@ -69,11 +74,14 @@ DIFFERENCES = (
 @app.command()
 def ls(
     context: typer.Context,
-    job: Annotated[str, typer.Argument(help="Only this job's.")] = "",
+    job: Annotated[str, typer.Argument(help="List only this job's checkpoints.")] = "",
     where: Annotated[str, where_over(CHECKPOINTS)] = "",
     output: Output = Format.table,
 ) -> None:
-    """What the nodes and their object stores have. Manifests are read, chunks only listed."""
+    """List checkpoints on the nodes and in object stores.
+
+    Reads the manifests; chunks are only listed, not read.
+    """
     found = Console.of(context).controller.checkpoint("ls", Wish(name=job), Catalog)
     present(listing(found.checkpoints, CHECKPOINTS, "none: gridctl checkpoint start JOB", where), output)
     for text in (*found.flaws, *(f"there may be more: {why}" for why in found.blind)):
@@ -82,25 +90,25 @@ def ls(
 
 @app.command()
 def show(context: typer.Context, name: Name, output: Output = Format.table) -> None:
-    """Where one has come from, its parts, and every copy."""
-    its = Console.of(context).controller.checkpoint("show", Wish(name=name), Checkpoint)
-    first = its.shards[0]
+    """Show a checkpoint's origin, parts and copies."""
+    checkpoint = Console.of(context).controller.checkpoint("show", Wish(name=name), Checkpoint)
+    first = checkpoint.shards[0]
     facts: list[tuple[str, object]] = [
         *(
-            ("checkpoint", its.id),
-            ("state", its.state),
-            ("remarks", _remarks(its)),
-            ("taken", local(its.t_unix_s)),
+            ("checkpoint", checkpoint.id),
+            ("state", checkpoint.state),
+            ("remarks", _remarks(checkpoint)),
+            ("taken", local(checkpoint.t_unix_s)),
         ),
-        *(("parent", its.parent), ("last loss", first.loss), ("sha256", its.sha256)),
-        ("tenant", f"{its.tenant}, escrow key {first.order.escrow[:16]}"),
+        *(("parent", checkpoint.parent), ("last loss", first.loss), ("sha256", checkpoint.sha256)),
+        ("tenant", f"{checkpoint.tenant}, escrow key {first.order.escrow[:16]}"),
         *(
-            (part, f"{size(n)}, of which {size(its.written_bytes[part])} new")
-            for part, n in its.bytes.items()
+            (part, f"{size(n)}, of which {size(checkpoint.written_bytes[part])} new")
+            for part, n in checkpoint.bytes.items()
         ),
         *((fact, first.facts.get(fact)) for fact in ("script", "torch", "gpu")),
     ]
-    present(Page(data=full(its), columns=COPIES, items=its.copies, facts=facts), output)
+    present(Page(data=full(checkpoint), columns=COPIES, items=checkpoint.copies, facts=facts), output)
 
 
 @app.command()
@@ -111,7 +119,10 @@ def diff(
     where: Annotated[str, where_over(DIFFERENCES)] = "",
     output: Output = Format.table,
 ) -> None:
-    """Which tensors, values and facts differ between two. By digests: no key is released."""
+    """Compare the tensors, values and metadata of two checkpoints.
+
+    Only digests are compared, so no key is released.
+    """
     found = Console.of(context).controller.checkpoint("diff", Wish(name=old, other=new), list[Difference])
     present(listing(found, DIFFERENCES, "", where), output)
 
@@ -121,15 +132,18 @@ def verify(
     context: typer.Context,
     name: Name,
     on: Annotated[
-        str, typer.Option(metavar="NODE", help="Where the sandbox runs; else on an idle node.")
+        str, typer.Option(metavar="NODE", help="Run the sandbox on this node (default: an idle node).")
     ] = "",
     output: Output = Format.table,
 ) -> None:
-    """Read every copy of one, and let the job's script do a step from it in a scratch process."""
+    """Verify a checkpoint by training one step from it.
+
+    Reads every copy, then runs the job's script for one step in a scratch process.
+    """
     console = Console.of(context)
     console.may_act("release keys")
-    wish = Wish(name=name, other=on, gate=Gate(who=who()))
-    _end(console.controller.checkpoint("verify", wish, list[Trial]), "verified", output)
+    request = Wish(name=name, other=on, gate=Gate(who=who()))
+    _end(console.controller.checkpoint("verify", request, list[Trial]), "verified", output)
 
 
 @app.command()
@@ -137,28 +151,31 @@ def restore(
     context: typer.Context,
     name: Name,
     into: Annotated[
-        str, typer.Option(metavar="JOB", help="The job that waits, if it has another name.")
+        str, typer.Option(metavar="JOB", help="Restore into this waiting job, if its name differs.")
     ] = "",
     force: Annotated[
-        bool, typer.Option("--force", help="In spite of its statistics, or a revoked signer.")
+        bool, typer.Option("--force", help="Restore despite suspect statistics or a revoked signer.")
     ] = False,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: LookOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Let a job that was started with `gridagent exec --resume` go on from a checkpoint.
+    """Resume a job from a checkpoint.
 
-    Its ranks load it, compare digests and try a step before they train. For JOB alone, an older one is taken
-    where the newest is of no use.
+    The job must have been started with `gridagent exec --resume`. Its ranks load the checkpoint, compare
+    digests and run a trial step before they train. With JOB alone, an older checkpoint is used if the
+    newest is unusable.
     """
-    console, wish = Console.of(context), Wish(name=name, other=into, force=force)
-    planned = listing(console.controller.checkpoint("restore", wish, list[Trial]), TRIALS, "")
+    console, request = Console.of(context), Wish(name=name, other=into, force=force)
+    planned = listing(console.controller.checkpoint("restore", request, list[Trial]), TRIALS, "")
     if dry_run:
         return present(planned, output)
     agreed = _agreed(console, planned, into or name.partition("@")[0], reason, yes=yes)
     return _end(
-        console.controller.checkpoint("restore", replace(wish, gate=agreed), list[Trial]), "restored", output
+        console.controller.checkpoint("restore", replace(request, gate=agreed), list[Trial]),
+        "restored",
+        output,
     )
 
 
@@ -168,14 +185,17 @@ def pin(
     name: Name,
     yes: Yes = False,
     reason: Reason = "",
-    remove: Annotated[bool, typer.Option("--remove", help="Take the pin out again.")] = False,
+    remove: Annotated[bool, typer.Option("--remove", help="Remove the pin.")] = False,
     output: Output = Format.table,
 ) -> None:
-    """Keep one from being removed, in every tier but memory."""
+    """Protect a checkpoint from removal, except in memory."""
     console = Console.of(context)
-    its = console.controller.checkpoint("show", Wish(name=name), Checkpoint)
-    wish = Wish(name=its.id, gate=_agreed(console, listing([its], CHECKPOINTS, ""), its.job, reason, yes=yes))
-    found = console.controller.checkpoint("unpin" if remove else "pin", wish, Checkpoint)
+    checkpoint = console.controller.checkpoint("show", Wish(name=name), Checkpoint)
+    request = Wish(
+        name=checkpoint.id,
+        gate=_agreed(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes),
+    )
+    found = console.controller.checkpoint("unpin" if remove else "pin", request, Checkpoint)
     present(listing([found], CHECKPOINTS, ""), output)
 
 
@@ -184,29 +204,35 @@ def gc(
     context: typer.Context,
     job: Job,
     keep: Annotated[
-        int | None, typer.Option(min=1, help="So many in each tier; else as was ordered.")
+        int | None, typer.Option(min=1, help="Keep this many per tier (default: as scheduled).")
     ] = None,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: LookOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Remove old ones. Never a pinned one, the newest verified one, or the last before a suspect step."""
-    console, wish = Console.of(context), Wish(name=job, keep=keep or 0)
-    found = console.controller.checkpoint("gc", wish, list[Removal])
+    """Remove old checkpoints.
+
+    Always keeps pinned checkpoints, the newest verified one, and the last one before a suspect step.
+    """
+    console, request = Console.of(context), Wish(name=job, keep=keep or 0)
+    found = console.controller.checkpoint("gc", request, list[Removal])
     if found and not dry_run:
         agreed = _agreed(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
-        found = console.controller.checkpoint("gc", replace(wish, gate=agreed), list[Removal])
+        found = console.controller.checkpoint("gc", replace(request, gate=agreed), list[Removal])
     present(listing(found, REMOVALS, "nothing is to be removed"), output)
 
 
 @app.command()
 def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "") -> None:
-    """Give a tenant a new escrow key. Those before go on to open their checkpoints until `retire`."""
+    """Create a new escrow key for a tenant.
+
+    Older keys still decrypt their checkpoints until you run `retire`.
+    """
     console = Console.of(context)
     console.may_act("rotate a key")
-    wish = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
-    for job in console.controller.checkpoint("rotate", wish, list[str]):
+    request = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
+    for job in console.controller.checkpoint("rotate", request, list[str]):
         say(f"{job} takes the new key with `gridctl checkpoint start {job}`")
     say(f"back up {console.home.trust / 'escrow' / tenant}.json anew")
 
@@ -215,13 +241,16 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
 def retire(
     context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "", dry_run: LookOnly = False
 ) -> None:
-    """Destroy all but the newest escrow key of a tenant. Checkpoints under them never open again."""
-    console, wish = Console.of(context), Wish(name=tenant)
-    closed = console.controller.checkpoint("retire", wish, list[str])
+    """Destroy all but the newest escrow key of a tenant.
+
+    Checkpoints encrypted under the destroyed keys can never be read again.
+    """
+    console, request = Console.of(context), Wish(name=tenant)
+    closed = console.controller.checkpoint("retire", request, list[str])
     page = listing(closed, [Column("never opens again", str)], "no checkpoint is under an older key")
     if not dry_run:
         agreed = _agreed(console, page, tenant, reason, yes=yes)
-        console.controller.checkpoint("retire", replace(wish, gate=agreed), list[str])
+        console.controller.checkpoint("retire", replace(request, gate=agreed), list[str])
     present(page, Format.table)
 
 

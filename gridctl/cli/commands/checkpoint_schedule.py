@@ -37,22 +37,27 @@ def _each(where: str) -> Any:
 def start(
     context: typer.Context,
     job: Job,
-    every: Annotated[str, typer.Option(metavar="STEPS|TIME", help="500 (steps), 90s, 5m, 1h.")] = "",
+    every: Annotated[
+        str, typer.Option(metavar="STEPS|TIME", help="Set the interval: 500 (steps), 90s, 5m, 1h.")
+    ] = "",
     memory_each: Annotated[int | None, _each("into a buddy's memory (at first 1)")] = None,
     erasure_each: Annotated[int | None, _each("as fragments onto the disks of the job's nodes")] = None,
     object_each: Annotated[int | None, _each("into the object store")] = None,
     code: Annotated[
-        str, typer.Option(metavar="K+M", help="Of K+M fragments M may be lost (at first 2+1).")
+        str, typer.Option(metavar="K+M", help="Write K+M fragments, of which M may be lost (initially 2+1).")
     ] = "",
     keep: Annotated[
-        int | None, typer.Option(min=1, max=10**9, help="So many in each tier (at first 3).")
+        int | None, typer.Option(min=1, max=10**9, help="Keep this many per tier (initially 3).")
     ] = None,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Let a job that trains take checkpoints, or change how. What is not given stays as it is."""
+    """Start checkpointing a running job, or change its schedule.
+
+    Options that are not given keep their current values.
+    """
     given: dict[str, Any] = {
         "memory_each": memory_each,
         "erasure_each": erasure_each,
@@ -84,14 +89,15 @@ def stop(
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Let a job take no more checkpoints. Those that it has taken stay."""
+    """Stop checkpointing a job; existing checkpoints are kept."""
     plan_and_apply(context, Request(runbook="checkpoint", job=job), reason, output, yes=yes, dry_run=dry_run)
 
 
 def advise(
     context: typer.Context,
     job: Annotated[
-        str, typer.Argument(help="Without one, --mtti and --stall are needed, and no fleet.")
+        str,
+        typer.Argument(help="Advise on this job. Without one, give --mtti and --stall; no fleet is needed."),
     ] = "",
     mtti: Annotated[
         float | None, time_option("Between interrupts; else by the forecasts of its nodes.")
@@ -100,41 +106,53 @@ def advise(
     restart: Annotated[
         float | None, time_option("From an interrupt to the next step; else recovery_h.")
     ] = None,
-    apply: Annotated[bool, typer.Option("--apply", help="Give the job the simulation's interval.")] = False,
+    apply: Annotated[
+        bool, typer.Option("--apply", help="Apply the simulation's interval to the job.")
+    ] = False,
     yes: Yes = False,
     reason: Reason = "",
     output: Output = Format.table,
 ) -> None:
-    """How often checkpoints pay: by Young, by Daly, and by a simulation of faults."""
+    """Recommend a checkpoint interval.
+
+    Compares Young's formula, Daly's formula and a simulation of faults.
+    """
     if not job and (apply or mtti is None or stall is None):
         raise typer.BadParameter("name a job" if apply else "name a job, or give --mtti and --stall")
     console = Console.of(context)
     live = _job(console, job) if job else None
     known = _measured(console, live) if live else {}
     given = {
-        name: its
-        for name, its in (("mtti_s", mtti), ("stall_s", stall), ("restart_s", restart))
-        if its is not None
+        name: value
+        for name, value in (("mtti_s", mtti), ("stall_s", stall), ("restart_s", restart))
+        if value is not None
     }
     if "stall_s" not in known | given:
         raise Refused("not-now", f"no process of {job} has timed a checkpoint yet: give --stall")
     try:
-        its = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
+        conditions = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
     except ValueError as error:
         raise typer.BadParameter(str(error)) from None
     schedule = _schedule(live) if live else Schedule()
     now_s = schedule.every_s or schedule.every_steps * (live.ranks[0].step_s_median if live else 0)
-    found = cadence.advise(its, now_s, random.Random(0).random)
+    found = cadence.advise(conditions, now_s, random.Random(0).random)
     basis = "given" if mtti else "every fault of its nodes, also one that a spare would take"
     facts = [
-        ("interrupts", f"one in {duration(its.mtti_s)} ({basis}), then {duration(its.restart_s)} to restart"),
-        ("a checkpoint", f"stalls {its.stall_s:.3g} s, and is on the disk {its.write_s:.3g} s later"),
+        (
+            "interrupts",
+            f"one in {duration(conditions.mtti_s)} ({basis}),"
+            f" then {duration(conditions.restart_s)} to restart",
+        ),
+        (
+            "a checkpoint",
+            f"stalls {conditions.stall_s:.3g} s, and is on the disk {conditions.write_s:.3g} s later",
+        ),
     ]
-    page = Page({"conditions": full(its), "advice": full(found)}, ADVICE, found, facts)
+    page = Page({"conditions": full(conditions), "advice": full(found)}, ADVICE, found, facts)
     if not apply:
         return present(page, output)
     tell(page)
-    best_s = next(math.ceil(one.interval_s) for one in found if one.by == "monte-carlo")
+    best_s = next(math.ceil(advice.interval_s) for advice in found if advice.by == "monte-carlo")
     request = Request(runbook="checkpoint", job=job, schedule=replace(schedule, every_s=best_s))
     return plan_and_apply(context, request, reason, output, yes=yes, dry_run=False)
 
@@ -148,19 +166,22 @@ def _schedule(job: fleet.Job) -> Schedule:
 
 
 def _measured(console: Console, job: fleet.Job) -> dict[str, Any]:
-    """`Conditions` by the fleet's own record, the job's last checkpoint and the site's policy."""
+    """Return `Conditions` fields from the fleet's history, the job's last checkpoint and the site policy."""
     from gridctl.config import load_policy
 
     policy, names = load_policy(console.home), {rank.node for rank in job.ranks}
-    forecasts = [its.forecast for its in console.controller.view("risk", NodeRisk) if its.node in names]
-    low, high = (sum(its.p_24h_range[end] for its in forecasts) for end in (0, 1))
+    forecasts = [risk.forecast for risk in console.controller.view("risk", NodeRisk) if risk.node in names]
+    low, high = (sum(forecast.p_24h_range[end] for forecast in forecasts) for end in (0, 1))
     known = {
-        "mtti_s": 86400 / sum(its.hazard.cumulative(24) for its in forecasts),
+        "mtti_s": 86400 / sum(forecast.hazard.cumulative(24) for forecast in forecasts),
         "spread": high / low,
         "restart_s": 3600 * (policy.recovery_h or priors().recovery.hours),
         "gpus": sum(len(rank.gpus) or 1 for rank in job.ranks),
         "usd_per_gpu_h": policy.price_usd_per_gpu_h,
     }
-    if saved := [its for rank in job.ranks if (its := rank.protection.saving) and its.step >= 0]:
-        known |= {"stall_s": max(its.stall_s for its in saved), "write_s": max(its.write_s for its in saved)}
+    if saved := [saving for rank in job.ranks if (saving := rank.protection.saving) and saving.step >= 0]:
+        known |= {
+            "stall_s": max(saving.stall_s for saving in saved),
+            "write_s": max(saving.write_s for saving in saved),
+        }
     return known

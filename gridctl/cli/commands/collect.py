@@ -1,4 +1,4 @@
-"""`gridctl collect`: what a node knows of itself, taken before anything destroys it."""
+"""`gridctl collect`: save a node's diagnostic evidence before an action destroys it."""
 
 from pathlib import Path
 from typing import Annotated
@@ -29,17 +29,22 @@ def collect(
     context: typer.Context,
     target: Annotated[
         str,
-        typer.Argument(metavar="NODE|INCIDENT", help="Whose.", autocompletion=complete.nodes_or_incidents),
+        typer.Argument(
+            metavar="NODE|INCIDENT",
+            help="Collect for this node or incident.",
+            autocompletion=complete.nodes_or_incidents,
+        ),
     ],
-    out: Annotated[Path, typer.Option("--out", help="The folder for the archive.")] = Path("."),
+    out: Annotated[Path, typer.Option("--out", help="Write the archive to this directory.")] = Path("."),
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Take evidence of a node: kernel log, devices, stacks, flight recorder, vendor's and BMC's logs.
+    """Collect evidence from a node.
 
-    It disturbs no training and asks for no confirmation. An incident's evidence is taken once and
-    fetched again after that; a node's, anew each time. Secrets are taken out by their names. A node
-    that does not answer is named (exit code 5), and nobody tries again later.
+    Saves the kernel log, device state, stacks, flight recorder, and vendor and BMC logs. It does not disturb
+    training and needs no confirmation. An incident's evidence is collected once and only fetched after that;
+    a node's is collected each time. Secrets are redacted by name. An unreachable node is reported (exit
+    code 5) and is not retried later.
     """
     console = Console.of(context)
     if dry_run:

@@ -1,4 +1,4 @@
-"""`gridctl uncordon`: a repaired node may take new work again."""
+"""`gridctl uncordon`: return a repaired node to service."""
 
 from collections.abc import Sequence
 from typing import Annotated
@@ -20,15 +20,16 @@ from gridctl.runbook.engine.dry_run import leases
 
 def uncordon(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="The repaired node.", autocompletion=complete.nodes)],
+    node: Annotated[str, typer.Argument(help="Uncordon this node.", autocompletion=complete.nodes)],
     yes: Yes = False,
     reason: Reason = "",
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Lift the cordon that a swap left on a node, after its repair.
+    """Return a repaired node to service.
 
-    Out of quarantine leads `gridctl quarantine return`. A cordon that somebody else set stays: they lift it.
+    Lifts the cordon that a swap left on the node. For a quarantined node, use `gridctl quarantine return`.
+    A cordon that someone else set stays until they lift it.
     """
     console = Console.of(context)
     if dry_run:

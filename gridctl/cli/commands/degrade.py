@@ -1,4 +1,4 @@
-"""`gridctl degrade`: a node that is slow or hot stays in its job, and does less."""
+"""`gridctl degrade`: keep a slow or hot node in its job, with less load."""
 
 from typing import Annotated
 
@@ -11,18 +11,19 @@ from gridctl.cli.output import Format
 from gridctl.cli.page import Output
 from gridctl.model.plans import Request
 
-app = typer.Typer(no_args_is_help=True, help="Between healthy and swapped: less work, or less power.")
+app = typer.Typer(no_args_is_help=True, help="Reduce a node's work or power instead of swapping it.")
 
-Restore = Annotated[bool, typer.Option("--restore", help="As it was before.")]
+Restore = Annotated[bool, typer.Option("--restore", help="Restore the original setting.")]
 
 
 @app.command()
 def shares(
     context: typer.Context,
     job: Job,
-    rank: Annotated[int | None, typer.Option(min=0, help="The slow one.")] = None,
+    rank: Annotated[int | None, typer.Option(min=0, help="Take work from this slow rank.")] = None,
     speed: Annotated[
-        float | None, typer.Option(min=0.01, max=1, help="Its speed, 1 being the others'; else as measured.")
+        float | None,
+        typer.Option(min=0.01, max=1, help="Set its speed relative to the others (default: measured)."),
     ] = None,
     restore: Restore = False,
     yes: Yes = False,
@@ -30,7 +31,10 @@ def shares(
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Move micro-batches from a slow rank to the others. The batch and its gradient stay what they are."""
+    """Move micro-batches from a slow rank to the others.
+
+    The batch and its gradient do not change.
+    """
     if restore != (rank is None):
         raise typer.BadParameter("give either --rank or --restore")
     request = Request(runbook="shares", job=job, rank=-1 if rank is None else rank, speed=speed or 0.0)
@@ -41,15 +45,20 @@ def shares(
 def power(
     context: typer.Context,
     node: Node,
-    watts: Annotated[int | None, typer.Option(min=1, max=100_000, help="For each GPU.")] = None,
-    gpu: Annotated[list[int] | None, typer.Option(min=0, help="May be repeated; left out, all.")] = None,
+    watts: Annotated[int | None, typer.Option(min=1, max=100_000, help="Set this limit on each GPU.")] = None,
+    gpu: Annotated[
+        list[int] | None, typer.Option(min=0, help="Limit only this GPU; repeatable (default: all).")
+    ] = None,
     restore: Restore = False,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Lower the power limit of a node's GPUs through NVML, all or none. The agent remembers the old one."""
+    """Lower the power limit of a node's GPUs.
+
+    Uses NVML, and changes all of the GPUs or none. The agent remembers the old limit.
+    """
     if restore != (watts is None):
         raise typer.BadParameter("give either --watts or --restore")
     devices = [f"gpu:{index}" for index in gpu or []]

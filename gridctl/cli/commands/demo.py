@@ -1,4 +1,4 @@
-"""`gridctl demo`: a fleet on this machine, a node that fails, and the proof that the job did not notice."""
+"""`gridctl demo`: fail a node of a local fleet and prove that the job is unaffected."""
 
 import enum
 import subprocess
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Sabotage(enum.StrEnum):
-    """How the transfer is spoilt on purpose."""
+    """Ways to corrupt the transfer on purpose."""
 
     bit = "bit"
     moment = "moment"
@@ -34,7 +34,7 @@ class Sabotage(enum.StrEnum):
 
 
 class Framework(enum.StrEnum):
-    """What the job trains with."""
+    """The training framework of the demo job."""
 
     trainer = "trainer"
     lightning = "lightning"
@@ -62,32 +62,34 @@ DIGESTS = (
 
 
 def demo(
-    fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 in place of DDP.")] = False,
+    fsdp: Annotated[bool, typer.Option("--fsdp", help="Train with FSDP2 instead of DDP.")] = False,
     framework: Annotated[
         Framework | None,
-        typer.Option(help="Train with a framework. The Trainer and Lightning scripts are unchanged ones."),
+        typer.Option(help="Train with a framework. The Trainer and Lightning scripts are unmodified."),
     ] = None,
     ranks_per_node: Annotated[
-        int, typer.Option(min=1, max=4, help="A node with several ranks moves at one boundary, all or none.")
+        int,
+        typer.Option(min=1, max=4, help="Set the ranks per node. They move at one boundary, all or none."),
     ] = 1,
     evacuate: Annotated[
-        str, typer.Option(help="Only this device of the node is left, e.g. gpu:1.", metavar="DEVICE")
+        str, typer.Option(help="Evacuate only this device of the node, e.g. gpu:1.", metavar="DEVICE")
     ] = "",
     sabotage: Annotated[
-        Sabotage | None, typer.Option(help="Spoil the transfer: it must be found, and training must go on.")
+        Sabotage | None,
+        typer.Option(help="Corrupt the transfer. This must be detected, and training must continue."),
     ] = None,
     console: Annotated[
-        bool, typer.Option("--console", help="Do it yourself: opens the console while the job trains.")
+        bool, typer.Option("--console", help="Open the console during training and do the swap yourself.")
     ] = False,
     yes: Yes = False,
     reason: Reason = "",
     output: Output = Format.table,
 ) -> None:
-    """A node of a live job fails, and the job does not notice.
+    """Fail a node of a live job on this machine.
 
-    Four agents, a job of three ranks and a warm spare, all on this machine; the second node's memory
-    fails. The same job then runs undisturbed, and every loss of both runs is compared. Ends with 7 where they
-    differ.
+    Starts four agents, a job of three ranks and a warm spare, then injects a memory fault on the second
+    node. The same job then runs undisturbed, and every loss of the two runs is compared. Exits with 7 if
+    they differ.
     """
     from gridctl.demo import Options, run
 
@@ -143,7 +145,7 @@ def _require_packages(extra: str, *modules: str) -> None:
 
 
 def _at_the_console(client: "Client") -> str:
-    """Opens the console on the demo's fleet; the newest run that somebody began there."""
+    """Open the console on the demo's fleet; return the ID of the newest run started there."""
     subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
     runs = client.view("runs", Run)
     if not runs:

@@ -1,4 +1,4 @@
-"""`gridctl detect score`: how good the watchdog is, on recordings whose truth is known. Needs no fleet."""
+"""`gridctl detect score`: score the watchdog on labelled recordings. Needs no fleet."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -10,7 +10,7 @@ import typer
 from gridctl.cli.output import Column, Format, say
 from gridctl.cli.page import Output, Page, present
 
-app = typer.Typer(no_args_is_help=True, help="Judge detection.")
+app = typer.Typer(no_args_is_help=True, help="Score the watchdog on labelled recordings.")
 
 COLUMNS = (
     Column("recording", lambda s: s["recording"]),
@@ -30,35 +30,37 @@ COLUMNS = (
 
 @app.callback()
 def _group() -> None:
-    """Judge detection."""
+    """Score the watchdog on labelled recordings."""
 
 
 @app.command()
 def score(
-    files: Annotated[list[Path], typer.Argument(help="Recordings; NAME.truth.json stands beside each.")],
+    files: Annotated[
+        list[Path], typer.Argument(help="Score these recordings; each needs its NAME.truth.json.")
+    ],
     output: Output = Format.table,
 ) -> None:
-    """Replay recordings and hold what the watchdog says against the truth beside them."""
+    """Replay recordings and compare findings with ground truth."""
     from gridctl.assess.skill import skills
     from gridctl.replay.score import total
 
-    told = [_scored(file) for file in files]
-    scores = [one for one, _ in told]
-    shown = [as_row(one, skills(outcomes)) for one, outcomes in told]
+    results = [_scored(file) for file in files]
+    scores = [scored for scored, _ in results]
+    shown = [as_row(scored, skills(outcomes)) for scored, outcomes in results]
     if len(scores) > 1:
-        shown.append(as_row(total(scores), skills(o for _, outcomes in told for o in outcomes)))
+        shown.append(as_row(total(scores), skills(o for _, outcomes in results for o in outcomes)))
     page = Page(data=shown, columns=COLUMNS, items=shown, empty="No recordings.")
     present(page, output)
     if output is Format.table:
-        for one in scores:
-            for fault in one.missed():
-                say(f"{one.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s")
-            for text in one.unnecessary:
-                say(f"{one.name}: unnecessary: {text}")
+        for scored in scores:
+            for fault in scored.missed():
+                say(f"{scored.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s")
+            for text in scored.unnecessary:
+                say(f"{scored.name}: unnecessary: {text}")
 
 
 def _scored(file: Path) -> tuple[Any, list[Any]]:
-    """The score, and what the forecasts of each day came to."""
+    """Return a recording's score and the outcomes of its daily forecasts."""
     from gridctl.assess.rates import tables
     from gridctl.ports.recording.reader import Recording, job_members, truth_of
     from gridctl.replay.forecast_score import Hindsight
@@ -88,9 +90,9 @@ def _scored(file: Path) -> tuple[Any, list[Any]]:
 
 
 def as_row(one: Any, skills: Iterable[Any] = ()) -> dict[str, Any]:
-    """A score as flat members, each with its unit; shares name what they are shares of.
+    """Flatten a score into fields whose names give their unit or, for a share, its base.
 
-    `calibration`: by class of fault; none of recordings of less than two days.
+    `calibration` is per fault class, and empty for recordings shorter than two days.
     """
     from gridctl.replay.score import quantile, upper_bound
 

@@ -1,4 +1,4 @@
-"""`gridctl diagnose`: what logs, tool outputs and telemetry mean. Needs no fleet and no controller."""
+"""`gridctl diagnose`: explain logs, tool output and telemetry. Needs no fleet and no controller."""
 
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,14 +26,17 @@ COLUMNS = (
 
 def diagnose(
     context: typer.Context,
-    files: Annotated[list[Path] | None, typer.Argument(help="Logs and outputs; none, or -: stdin.")] = None,
+    files: Annotated[
+        list[Path] | None, typer.Argument(help="Read these files; with - or none, read stdin.")
+    ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Say what logs and tool outputs mean: dmesg | gridctl diagnose.
+    """Explain logs and tool output: dmesg | gridctl diagnose.
 
-    Judges as the watchdog does, policy.toml included. Logs may be larger than memory; a large pipe is put
-    into a temporary file (TMPDIR). One JSON document may have 32 Mi characters, a log may have many; of a
-    line the first 8192 characters count, of a table of Slurm's nodes the first 4 million.
+    Applies the watchdog's rules, including policy.toml. Logs may be larger than memory; a large pipe is
+    spooled to a temporary file (TMPDIR). A JSON document may have up to 32 Mi characters, and a log may
+    hold many. Only the first 8192 characters of a line are read, and the first 4 million of a Slurm node
+    table.
     """
     from gridctl.config import detect_policy, load_policy
     from gridctl.diagnose import diagnose as judge

@@ -1,4 +1,4 @@
-"""`gridctl doctor`: looks at everything that must be right before it is needed, and says what to do."""
+"""`gridctl doctor`: check the set-up before it is needed, and suggest fixes."""
 
 import contextlib
 import time
@@ -23,7 +23,7 @@ EXPIRY_WARN_S = 14 * 86400.0
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing that was looked at. `state`: ok, warn, fail (put it right), unknown (no answer)."""
+    """The result of one check. `state` is ok, warn, fail (must be fixed) or unknown (no response)."""
 
     what: str
     state: str
@@ -38,9 +38,10 @@ CHECKS = (
 
 
 def doctor(context: typer.Context, output: Output = Format.table) -> None:
-    """Check home, certificates, journal and its signature, who is told of incidents, controller and nodes.
+    """Check the set-up and say what to fix.
 
-    Ends with 7 if something must be put right.
+    Checks the home, certificates, the journal and its signature, notification routes, the controller and
+    the nodes. Exits with 7 if something must be fixed.
     """
     console = Console.of(context)
     checks = [
@@ -52,7 +53,7 @@ def doctor(context: typer.Context, output: Output = Format.table) -> None:
 
 
 def _guarded(part: Callable[[Console], Iterator[Check]], console: Console) -> Iterator[Check]:
-    """An error of a part is a finding; the other parts are looked at all the same."""
+    """Report an error in `part` as a failed check, so that the other parts still run."""
     try:
         yield from part(console)
     except (GridctlError, OSError) as error:
@@ -113,13 +114,13 @@ def _journal(console: Console) -> Iterator[Check]:
 
 
 def _signed(found: "Audited") -> Check:
-    """The keyring is not asked: it may ask for a password. A checkpoint tells that there was a key."""
+    """Check the signature's age. Skips the keyring, which may prompt: a signature proves there was a key."""
     from gridctl.control.archive.signer import EVERY_S
 
     if found.signed_unix_s is None:
         return Check(what="signed", state="warn", text="never: run `gridctl audit checkpoint`")
     age_s = time.time() - found.signed_unix_s
-    # The newest checkpoint is itself a record, where the controller made it.
+    # A signature made by the controller adds one journal record itself.
     later = found.records - found.covered_seq - 1
     text = f"up to record {found.covered_seq}, {age_s / 3600:.1f} h ago"
     if later <= 0 or age_s <= 2 * EVERY_S:

@@ -1,4 +1,4 @@
-"""What is live: fleet, nodes, jobs, spares."""
+"""Commands that show live state: fleet, nodes, jobs, spares."""
 
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
@@ -20,7 +20,7 @@ _SKEWED_S = 1.0
 
 
 class Hosted(NamedTuple):
-    """A node, the ranks whose processes died there in jobs that stand, and those whose rank is elsewhere."""
+    """A node, its dead ranks in stalled jobs, and leftover processes whose ranks now run elsewhere."""
 
     node: Node
     dead: list[Rank]
@@ -28,7 +28,7 @@ class Hosted(NamedTuple):
 
 
 def hosted(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[Hosted]:
-    """Nodes with what is to be said of their ranks."""
+    """Pair each node with its dead ranks and leftover processes."""
     jobs = list(jobs)
     dead = [rank for job in jobs if job.state == "standing" for rank in job.ranks if rank.state == "lost"]
     return [
@@ -38,44 +38,44 @@ def hosted(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[Hosted]:
 
 
 def nodes_page(found: Sequence[Hosted], where: str = "") -> Page:
-    """Nodes as a page, those that match. Raises `WhereError`."""
+    """Return a page of the nodes that match `where`. Raises `WhereError`."""
     empty = "no nodes: `gridctl enroll NODE` adds one"
-    # What says nothing of any node leaves its room to the reasons.
-    says = {
-        "frozen": any(its.node.status and its.node.status.frozen for its in found),
-        "skew_s": any(abs(its.node.skew_s) >= _SKEWED_S for its in found),
+    # Hide columns that are irrelevant for every node, to leave room for the reasons.
+    relevant = {
+        "frozen": any(entry.node.status and entry.node.status.frozen for entry in found),
+        "skew_s": any(abs(entry.node.skew_s) >= _SKEWED_S for entry in found),
     }
-    shown = [column for column in NODES if says.get(column.title, True)]
-    return dataclasses.replace(listing(found, NODES, empty, where, lambda its: its.node), shown=shown)
+    shown = [column for column in NODES if relevant.get(column.title, True)]
+    return dataclasses.replace(listing(found, NODES, empty, where, lambda entry: entry.node), shown=shown)
 
 
 def _why(its: Hosted) -> str:
     node = its.node
-    said = [f"rank {rank.rank} of {rank.job} died; the job stands" for rank in its.dead]
-    said += [
+    reasons = [f"rank {rank.rank} of {rank.job} died; the job stands" for rank in its.dead]
+    reasons += [
         f"rank {now.rank} of {now.job} is on {now.node} since epoch {now.epoch}; process {old.pid} here, of"
         f" epoch {old.epoch}, is what is left of it"
         for old, now in its.old
     ]
     if not node.reachable:
-        said.insert(0, node.error or "not asked yet")
+        reasons.insert(0, node.error or "not asked yet")
     elif node.status and node.status.cordon_reason:
-        said.append(node.status.cordon_reason)
-    said += [
+        reasons.append(node.status.cordon_reason)
+    reasons += [
         f"{cap.device} is capped to {cap.limit_w:g} W"
         for cap in (node.status.power_caps if node.status else [])
     ]
-    return "; ".join(said)
+    return "; ".join(reasons)
 
 
 def _ranks(its: Hosted) -> list[str]:
-    """Those that are at work, or hold something: what ended here, or went elsewhere, is no rank of it."""
+    """Return the node's active ranks, plus marked dead and leftover ones; omit those that ended or moved."""
     marks = {rank.session: "died" for rank in its.dead} | {old.session: "old" for old, _ in its.old}
     here = [rank for rank in ranks_of(its.node) if rank.state in _HERE or rank.session in marks]
     return [f"{r.job}/{r.rank}" + (f":{marks[r.session]}" if r.session in marks else "") for r in here]
 
 
-#: States of a rank that its node has; "unknown" where that node does not answer and had it last.
+#: States in which a rank counts as on its node; "unknown" if its last known node is unreachable.
 _HERE = ("training", "standing", "frozen", "unknown")
 
 
@@ -127,12 +127,12 @@ SPARES = (
 
 
 def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = False) -> None:
-    """The fleet in one view: who steers, who answers, what runs."""
+    """Show the lease holder, node status and running jobs."""
     console = Console.of(context)
 
     def fetch() -> dict[str, Any]:
         nodes = console.controller.view("nodes", Node)
-        told = [node.status for node in nodes if node.status]
+        statuses = [node.status for node in nodes if node.status]
         running = [run for run in console.controller.view("runs", Run) if run.state not in ENDS]
         return {
             **console.controller.health(),
@@ -145,9 +145,9 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
             ),
             "incidents_open": [i.id for i in console.controller.view("open-incidents", Incident)],
             "runs_not_ended": [run.id for run in running],
-            "lease_holders": sorted({status.lease_holder for status in told if status.lease_holder}),
-            "frozen": sorted({scope for status in told for scope in status.frozen}),
-            "frozen_by": sorted({f"{scope}: {by}" for s in told for scope, by in s.frozen_by.items()}),
+            "lease_holders": sorted({status.lease_holder for status in statuses if status.lease_holder}),
+            "frozen": sorted({scope for status in statuses for scope in status.frozen}),
+            "frozen_by": sorted({f"{scope}: {by}" for s in statuses for scope, by in s.frozen_by.items()}),
         }
 
     read(fetch, _fleet_page, output, watch)
@@ -165,14 +165,14 @@ def _fleet_page(found: dict[str, Any]) -> Page:
 
 def nodes(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="Only this node.", autocompletion=complete.nodes)] = "",
+    name: Annotated[str, typer.Argument(help="Show only this node.", autocompletion=complete.nodes)] = "",
     where: Annotated[str, where_over(NODES)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Nodes: do they answer, are they cordoned, what runs there.
+    """List nodes, their state and what runs on them.
 
-    A node that does not answer is unknown, which is not the same as failed.
+    An unreachable node's state is unknown, which is not the same as failed.
     """
     console = Console.of(context)
 
@@ -187,12 +187,12 @@ def nodes(
 
 def jobs(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="The ranks of this job.", autocompletion=complete.jobs)] = "",
+    name: Annotated[str, typer.Argument(help="List this job's ranks.", autocompletion=complete.jobs)] = "",
     where: Annotated[str, where_over(JOBS)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Jobs that train; with a name, the ranks of that job."""
+    """List training jobs, or the ranks of one job."""
     console = Console.of(context)
 
     def page(found: list[Job]) -> Page:
@@ -221,8 +221,8 @@ def _protection(job: Job) -> list[tuple[str, str]]:
             )
         )
     if job.replication:
-        its = job.replication.cadence
-        tiers = {"memory": its.memory_steps, "disk": its.disk_steps, "remote": its.remote_steps}
+        cadence = job.replication.cadence
+        tiers = {"memory": cadence.memory_steps, "disk": cadence.disk_steps, "remote": cadence.remote_steps}
         facts.append(("snapshots", ", ".join(f"{tier} every {n} steps" for tier, n in tiers.items() if n)))
     failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
     return [*facts, ("snapshot FAILED", several(failed)), *_checkpoints(job)]
@@ -236,19 +236,21 @@ def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
     from gridctl.runbook.checkpointing import in_words
 
     yield "checkpoints", in_words(job.checkpointing.schedule)
-    told = {rank.rank: its for rank in job.ranks if (its := rank.protection.saving)}
+    savings = {rank.rank: saving for rank in job.ranks if (saving := rank.protection.saving)}
     stall_s, write_s, waited_s, missed = (
-        max(getattr(its, name) for its in told.values())
+        max(getattr(saving, name) for saving in savings.values())
         for name in ("stall_s", "write_s", "waited_s", "missed")
     )
-    if (step := min(its.step for its in told.values())) >= 0:
+    if (step := min(saving.step for saving in savings.values())) >= 0:
         yield "the last", f"step {step}: stalled {stall_s * 1e3:.0f} ms, on the disk after {write_s:.2f} s"
     if waited_s or missed:
         yield "back-pressure", f"training has waited {waited_s:.1f} s for the storage; {missed} were missed"
-    untold = [f"rank {rank.rank} takes none: start them anew" for rank in job.ranks if rank.rank not in told]
+    not_saving = [
+        f"rank {rank.rank} takes none: start them anew" for rank in job.ranks if rank.rank not in savings
+    ]
     yield (
         "checkpoint FAILED",
-        several([*untold, *(f"rank {r}: {s.trouble}" for r, s in told.items() if s.trouble)]),
+        several([*not_saving, *(f"rank {r}: {s.trouble}" for r, s in savings.items() if s.trouble)]),
     )
 
 
@@ -258,7 +260,10 @@ def spares(
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Parked processes that can take a rank; hold and release them through Slurm."""
+    """List spares, or hold and release them through Slurm.
+
+    A spare is a parked process that can take over a rank.
+    """
     if context.invoked_subcommand:
         return
     console = Console.of(context)

@@ -1,4 +1,4 @@
-"""`gridctl freeze` and `gridctl thaw`: a stop that the agents themselves honour."""
+"""`gridctl freeze` and `gridctl thaw`: a stop of all actions, enforced by the agents."""
 
 from typing import Annotated
 
@@ -15,7 +15,10 @@ from gridctl.model.fleet import Job, Node, several
 
 FLEET = "fleet"
 
-Scope = Annotated[str, typer.Argument(help="A job; left out, the whole fleet.", autocompletion=complete.jobs)]
+Scope = Annotated[
+    str,
+    typer.Argument(help="Act on this job only; omit it for the whole fleet.", autocompletion=complete.jobs),
+]
 
 REACHED = (Column("node", lambda r: r["node"]), Column("answer", lambda r: r["answer"]))
 
@@ -28,11 +31,11 @@ def freeze(
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Stop every action on the fleet or a job, at the agents.
+    """Stop all actions on the fleet or on a job.
 
-    Training goes on, and a hand-over that is under way can still be aborted. Ends with 5 if a node
-    was not reached, with 3 if all refuse it from your certificate. Works without a controller and
-    with a full disk; then it is in no journal.
+    The agents enforce the freeze. Training continues, and a handover in progress can still be aborted.
+    Exits with 5 if a node was not reached, and with 3 if all nodes refuse your certificate. Also works
+    without a controller and with a full disk, but is then not recorded in the journal.
     """
     _set(context, scope, True, yes, reason, dry_run, output)
 
@@ -45,7 +48,10 @@ def thaw(
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """End a freeze. Ends with 5 if a node was not reached, with 3 if all refuse it."""
+    """End a freeze.
+
+    Exits with 5 if a node was not reached, and with 3 if all nodes refuse.
+    """
     _set(context, scope, False, yes, reason, dry_run, output)
 
 
@@ -72,7 +78,7 @@ def _set(
 
 
 def _told(done: str, answers: list[dict[str, str]], later: str) -> Exit:
-    """Says what came of it, and returns how the command ends."""
+    """Print the outcome and return the exit code."""
     denied = [answer["node"] for answer in answers if "refused" in answer]
     lacking = [answer["node"] for answer in answers if answer["answer"] != "ok" and "refused" not in answer]
     if denied and len(denied) == len(answers):
@@ -89,8 +95,11 @@ def _told(done: str, answers: list[dict[str, str]], later: str) -> Exit:
 
 
 def _stop(console: Console, scope: str, agreed: Consent, later: str) -> tuple[list[dict[str, str]], str]:
-    """Freezes through the controller, or without one: its home's disk may be full. What the agents answered,
-    and what becomes of those that missed it: `later`, if there is a controller."""
+    """Freeze through the controller, or directly if it is unavailable (e.g. its disk is full).
+
+    Returns:
+        The agents' replies, and what happens to agents that missed it: `later` if there is a controller.
+    """
     try:
         answers = console.controller.freeze(scope, gate(agreed))
         if console.controller.health()["journal_owed"]:
@@ -103,7 +112,7 @@ def _stop(console: Console, scope: str, agreed: Consent, later: str) -> tuple[li
     except (GridctlError, OSError) as error:
         noted = [line for note in getattr(error, "__notes__", ()) for line in note.splitlines()]
         lines = [str(error) or repr(error), *noted]
-        why = " ".join(dict.fromkeys((lines[0], lines[-1])))  # what a controller said last ended it
+        why = " ".join(dict.fromkeys((lines[0], lines[-1])))  # the controller's last line is why it exited
         say(f"no controller passes this on: {why}")
         say("it goes from here to the agents instead, and is in no journal")
 

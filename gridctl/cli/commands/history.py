@@ -1,4 +1,4 @@
-"""`gridctl history`: the store of what was. Works on the home's files, beside a controller or without one."""
+"""`gridctl history`: manage the history store. Uses the home's files, with or without a controller."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from gridctl.history.storage.compact import Place
     from gridctl.model.policy import Kept
 
-app = typer.Typer(no_args_is_help=True, help="What was: the journal and telemetry as files.")
+app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and telemetry.")
 
 COMPACTED = (
     Column("records", lambda c: c.records),
@@ -62,7 +62,10 @@ def _place(context: typer.Context) -> "tuple[Place, Kept]":
 
 @app.command()
 def stats(context: typer.Context, output: Output = Format.table) -> None:
-    """What there is: where, how many rows and bytes in each table and tier, how far it is sealed."""
+    """Show storage use and how much of the journal is archived.
+
+    Lists the locations, and the rows and bytes of each table and tier.
+    """
     from gridctl.history.storage.stats import stats as look
 
     place, kept = _place(context)
@@ -84,13 +87,14 @@ def compact(
     context: typer.Context,
     rebuild: Annotated[
         bool,
-        typer.Option("--rebuild", help="Make all of the journal anew, leave out what is damaged."),
+        typer.Option("--rebuild", help="Archive the whole journal again; drop what is damaged."),
     ] = False,
     output: Output = Format.table,
 ) -> None:
-    """Seal the journal as Parquet, take telemetry in, thin it. The controller does so every hour.
+    """Archive the journal and telemetry as Parquet.
 
-    Ends with 7 where the journal or a file is damaged. Nothing of the journal is ever deleted.
+    Also downsamples telemetry. The controller does this every hour. Exits with 7 if the journal or a file
+    is damaged. Journal records are never deleted.
     """
     from gridctl.history.storage.compact import compact as work
 
@@ -103,7 +107,10 @@ def compact(
 
 @app.command()
 def retain(context: typer.Context, dry_run: DryRun = False, output: Output = Format.table) -> None:
-    """Put telemetry into the tier of its age: seconds, minutes, hours, as [history] of policy.toml says."""
+    """Downsample telemetry according to its age.
+
+    The tiers are seconds, minutes and hours, as set under [history] in policy.toml.
+    """
     import time
 
     from gridctl.history.storage.compact import retain as work
@@ -121,10 +128,13 @@ def retain(context: typer.Context, dry_run: DryRun = False, output: Output = For
 @app.command()
 def export(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="The .duckdb file to be made.")],
+    file: Annotated[Path, typer.Argument(help="Create this .duckdb file.")],
     output: Output = Format.table,
 ) -> None:
-    """Write everything into one file that DuckDB 1.2 and newer, harlequin and others open."""
+    """Export the whole history to one DuckDB file.
+
+    DuckDB 1.2 or newer, harlequin and other clients can open it.
+    """
     from gridctl.history.query.export import export as work
 
     place, _ = _place(context)
@@ -135,10 +145,13 @@ def export(
 @app.command("import")
 def import_(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="What `gridctl history export` wrote.", exists=True)],
+    file: Annotated[Path, typer.Argument(help="Read this file from `gridctl history export`.", exists=True)],
     output: Output = Format.table,
 ) -> None:
-    """Take an export into a home without a history: its journal, byte by byte, and its telemetry."""
+    """Import an export into a home that has no history.
+
+    Restores the journal byte for byte, and the telemetry.
+    """
     from gridctl.history.query.export import take_in
 
     console = Console.of(context)

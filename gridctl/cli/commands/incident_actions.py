@@ -1,4 +1,4 @@
-"""`gridctl incident note|link|ack|assign|close|reopen|merge`: what people make of an incident."""
+"""`gridctl incident note|link|ack|assign|close|reopen|merge`: operator actions on an incident."""
 
 import enum
 import sys
@@ -12,14 +12,16 @@ from gridctl.cli.context import Console, Reason, Yes
 from gridctl.cli.output import say
 from gridctl.model.runs import Act, Incident
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="The incident.", autocompletion=complete.incidents)]
+Id = Annotated[
+    str, typer.Argument(metavar="ID", help="Specify the incident.", autocompletion=complete.incidents)
+]
 
-#: More than a note may have: the controller says so then.
+#: Above the size limit of a note, so that the controller reports an oversized one.
 _READ_BYTES_MAX = 1 << 17
 
 
 class Verdict(enum.StrEnum):
-    """What an incident was, in a person's words."""
+    """An operator's verdict on an incident."""
 
     true_fault = "true-fault"
     false_alarm = "false-alarm"
@@ -29,9 +31,9 @@ class Verdict(enum.StrEnum):
 def note(
     context: typer.Context,
     incident: Id,
-    text: Annotated[str, typer.Argument(help="The words; - reads them from stdin.")],
+    text: Annotated[str, typer.Argument(help="Add this text; with -, read it from stdin.")],
 ) -> None:
-    """Write a note into the incident's timeline."""
+    """Add a note to the incident's timeline."""
     console = _acting(context)
     if text == "-":
         text = sys.stdin.buffer.read(_READ_BYTES_MAX).decode(errors="replace")
@@ -42,19 +44,19 @@ def note(
 def link(
     context: typer.Context,
     incident: Id,
-    address: Annotated[str, typer.Argument(metavar="URL", help="https://...")],
+    address: Annotated[str, typer.Argument(metavar="URL", help="Link this address: https://...")],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Link a ticket, a dashboard, a document."""
+    """Link a ticket, dashboard or document."""
     _act(context, incident, "link", yes, reason, address)
     say(f"{incident}: linked")
 
 
 def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
-    """Say that you have it in hand: nobody else is called for it.
+    """Acknowledge an incident, so that nobody else is paged.
 
-    Detection goes on adding to it.
+    New findings are still added to it.
     """
     found = _act(context, incident, "ack", yes, reason)
     say(f"{incident}: in the hands of {found.acked_by}")
@@ -63,11 +65,11 @@ def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason =
 def assign(
     context: typer.Context,
     incident: Id,
-    person: Annotated[str, typer.Argument(help="Whose it is from now on.")],
+    person: Annotated[str, typer.Argument(help="Assign it to this person.")],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Make it somebody's."""
+    """Assign an incident to a person."""
     found = _act(context, incident, "assign", yes, reason, person)
     say(f"{incident}: assigned to {found.assigned_to}")
 
@@ -75,20 +77,20 @@ def assign(
 def close(
     context: typer.Context,
     incident: Id,
-    verdict: Annotated[Verdict, typer.Option("--verdict", help="What it was.")],
+    verdict: Annotated[Verdict, typer.Option("--verdict", help="Record this verdict.")],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Close it, and say what it was; also of one that has closed by itself.
+    """Close an incident with a verdict.
 
-    What is found on the node after that opens another incident.
+    Also sets the verdict of an incident that closed by itself. Later findings on the node open a new one.
     """
     _act(context, incident, "close", yes, reason, verdict.name)
     say(f"{incident}: closed, {verdict}")
 
 
 def reopen(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
-    """Open a closed or merged one again."""
+    """Reopen a closed or merged incident."""
     _act(context, incident, "reopen", yes, reason)
     say(f"{incident}: open")
 
@@ -97,12 +99,15 @@ def merge(
     context: typer.Context,
     incident: Id,
     into: Annotated[
-        str, typer.Option("--into", help="The one that stays.", autocompletion=complete.incidents)
+        str, typer.Option("--into", help="Merge into this incident.", autocompletion=complete.incidents)
     ],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Close it as a part of another one; it stays readable and points there."""
+    """Merge an incident into another one.
+
+    The merged incident is closed, stays readable and points to the other.
+    """
     _act(context, incident, "merge", yes, reason, into)
     say(f"{incident}: closed, a part of {into}")
 
@@ -110,7 +115,7 @@ def merge(
 def _act(
     context: typer.Context, incident: str, verb: str, yes: bool, reason: str, value: str = ""
 ) -> Incident:
-    """Does it. A reason is asked for where there is somebody to ask; no name is typed: it can be undone."""
+    """Send the action, prompting for a reason if needed. No name is typed, because it can be undone."""
     console = _acting(context)
     refuse_unaskable(yes=yes, reason=reason)
     why = reason.strip() or asked("reason: ")

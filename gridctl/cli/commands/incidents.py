@@ -10,7 +10,7 @@ from gridctl.cli.output import Column, Format, say
 from gridctl.cli.page import Output, Page, Watch, age, full, listing, local, read, where_over
 from gridctl.model.runs import Incident
 
-#: A year of a large fleet has fifty thousand, each with its timeline.
+#: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
 LIMIT = 500
 
 INCIDENTS = (
@@ -41,15 +41,16 @@ ALTERNATIVES = (
 
 def incidents(
     context: typer.Context,
-    everything: Annotated[bool, typer.Option("--all", "-a", help="Closed ones too.")] = False,
+    everything: Annotated[bool, typer.Option("--all", "-a", help="Include closed incidents.")] = False,
     where: Annotated[str, where_over(INCIDENTS)] = "",
     limit: Annotated[
-        int, typer.Option(min=0, help="With --all so many of the newest; 0, or with --where: all.")
+        int,
+        typer.Option(min=0, help="With --all, list only this many of the newest. 0 or --where lists all."),
     ] = LIMIT,
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Open incidents, the oldest first."""
+    """List open incidents, oldest first."""
     console = Console.of(context)
     shown = limit if everything and not where else 0
 
@@ -67,29 +68,29 @@ def incidents(
 
 
 def _evidence(incident: Incident) -> str:
-    """When evidence was taken and where it lies; if none was, what an action that is due would destroy."""
+    """Describe when evidence was collected and where it is stored, or what a due action would destroy."""
     from gridctl.runbook.engine.evidence import missing
 
-    told = [
+    collected = [
         f"{found['node']}, taken {local(found['taken_unix_s'])} by {found['who']}: {found['file']}"
         for found in incident.evidence
         if found["state"] == "collected"
     ]
-    if told:
-        return "; ".join(told)
+    if collected:
+        return "; ".join(collected)
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
     lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")
     return lacking or f"none was taken: gridctl collect {incident.id}"
 
 
 def _command(incident: Incident) -> str:
-    """What resets or reboots, where that is what the decision or a finding asks for."""
+    """Return the reset or reboot command, if the decision or a finding calls for one."""
     from gridctl.runbook.reset import command_for
 
-    asking = (found for found in (incident.decision, *incident.findings) if found)
-    told = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in asking]
-    found = next(filter(None, told), "")
-    return f"once nobody runs there: {found}" if found else ""
+    items = (item for item in (incident.decision, *incident.findings) if item)
+    commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in items]
+    command = next(filter(None, commands), "")
+    return f"once nobody runs there: {command}" if command else ""
 
 
 def _page(incident: Incident) -> Page:
@@ -121,13 +122,13 @@ def _page(incident: Incident) -> Page:
 
 
 def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple[str, object]]:
-    """What ought to be done, as facts of a page."""
+    """Return the recommended action as facts of a page."""
     wanted = choice["wanted"]
-    asked = "" if wanted == choice["action"] else f" (wanted: {wanted})"
+    remark = "" if wanted == choice["action"] else f" (wanted: {wanted})"
     armed = ", by itself" if choice["automatic"] else ""
     close = "; a close call" if choice["uncertain"] else ""
     return [
-        ("ought to be done", f"{choice['action']}{armed}{asked}"),
+        ("ought to be done", f"{choice['action']}{armed}{remark}"),
         *(("" if place else "because", line) for place, line in enumerate(choice["why"])),
         ("forecast", f"P(fault in 24 h) {p_24h:.2g}: {basis}"),
         ("cheapest", f"{choice['cheapest']}{close}"),
@@ -135,7 +136,7 @@ def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple
 
 
 def alternatives(items: list[dict[str, Any]]) -> Page:
-    """The alternatives of a choice with their costs."""
+    """Return a page with the alternatives of a choice and their costs."""
     return Page(data=None, columns=ALTERNATIVES, items=items, title="Alternatives, expected within 24 h")
 
 
@@ -145,10 +146,12 @@ def _parts(cost: dict[str, Any]) -> str:
 
 def show(
     context: typer.Context,
-    incident: Annotated[str, typer.Argument(help="The incident's id.", autocompletion=complete.incidents)],
+    incident: Annotated[
+        str, typer.Argument(help="Specify the incident's ID.", autocompletion=complete.incidents)
+    ],
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """Findings, decision, plans, runs and the timeline of it all."""
+    """Show an incident's findings, decision, runs and timeline."""
     console = Console.of(context)
     read(lambda: console.controller.one("incident", incident, Incident), _page, output, watch)

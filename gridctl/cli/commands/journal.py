@@ -1,4 +1,4 @@
-"""`gridctl journal`: the record of everything, checked without the controller."""
+"""`gridctl journal`: verify the journal. Needs no controller."""
 
 import typer
 
@@ -8,7 +8,7 @@ from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, Page, full, present
 from gridctl.errors import ConfigError
 
-app = typer.Typer(no_args_is_help=True, help="The append-only, hash-chained journal.")
+app = typer.Typer(no_args_is_help=True, help="Verify the append-only, hash-chained journal.")
 
 VERIFICATION = (
     Column("ok", lambda v: v.ok),
@@ -23,11 +23,11 @@ VERIFICATION = (
 
 @app.command()
 def verify(context: typer.Context, output: Output = Format.table) -> None:
-    """Check every byte of it: each hash, the chain, the order.
+    """Verify the journal's hashes, chain and order.
 
-    Ends with 7 where it does not hold.
+    Checks every byte, and exits with 7 if the journal is damaged.
 
-    Lost newest records leave no trace in the chain: compare `head` with a copy kept elsewhere.
+    The chain cannot reveal a loss of the newest records: compare `head` with a copy kept elsewhere.
     """
     from gridagent.journal import verify as check
 

@@ -1,4 +1,4 @@
-"""`gridctl maintain`: nodes are renewed one after the other within a window, while their jobs train on."""
+"""`gridctl maintain`: service nodes one after another within a window, while their jobs keep training."""
 
 import time
 from collections import Counter
@@ -17,7 +17,8 @@ from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms, Upke
 from gridctl.model.plans import Gate
 
 app = typer.Typer(
-    no_args_is_help=True, help="Renew nodes within a window while jobs train on: plan, then apply."
+    no_args_is_help=True,
+    help="Service nodes within a time window while jobs keep training.\n\nRun `plan`, then `apply`.",
 )
 
 _POLL_S = 0.5
@@ -50,18 +51,28 @@ class Work(StrEnum):
     none = "none"
 
 
-Id = Annotated[str, typer.Argument(metavar="ID", help="As in `gridctl maintain list`.")]
-Window = Annotated[str, typer.Option(help="'Sat 02:00-06:00 Europe/Berlin', a date for the day, or now+4h.")]
-Parallel = Annotated[int | None, typer.Option(min=1, help="Nodes that are out at a time. [default: 1]")]
-PerRack = Annotated[int | None, typer.Option(min=1, help="Of them in one rack. [default: 1]")]
+Id = Annotated[str, typer.Argument(metavar="ID", help="Specify an ID from `gridctl maintain list`.")]
+Window = Annotated[
+    str,
+    typer.Option(
+        help="Set the time window. Examples: 'Sat 02:00-06:00 Europe/Berlin' (or a date in place of the"
+        " day), now+4h."
+    ),
+]
+Parallel = Annotated[
+    int | None, typer.Option(min=1, help="Limit the nodes out of service at a time. [default: 1]")
+]
+PerRack = Annotated[
+    int | None, typer.Option(min=1, help="Limit the nodes out of service per rack. [default: 1]")
+]
 Takes = Annotated[float | None, time_option("Expected for a node, without its soak. [default: 15m]")]
 Soak = Annotated[float | None, time_option("Under load before it returns. [default: 10m]")]
 Age = Annotated[float | None, time_option("A job without so new a one waits; 0s: none does. [default: 1h]")]
-Detach = Annotated[bool, typer.Option(help="Do not wait for the end.")]
+Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
 def page(its: Maintenance) -> Page:
-    """Its terms and its nodes."""
+    """Return a page with a maintenance's terms and nodes."""
     terms, lasts = its.terms, duration(its.end_unix_s - its.start_unix_s)
     facts = [
         ("maintenance", its.id),
@@ -78,7 +89,7 @@ def page(its: Maintenance) -> Page:
 
 
 def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) -> None:
-    """Until it has ended or is paused; not one whose window is yet to open. Raises `typer.Exit`."""
+    """Follow a maintenance until it ends or pauses, unless its window is not open. Raises `typer.Exit`."""
     if detach or its.start_unix_s > time.time():
         present(page(its), form)
         say(
@@ -87,13 +98,13 @@ def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) ->
         )
         return
     say(f"Ctrl-C leaves it going: gridctl maintain show|pause|cancel {its.id}")
-    told = {(visit.node, visit.phase, visit.why) for visit in its.visits}
+    reported = {(visit.node, visit.phase, visit.why) for visit in its.visits}
     while its.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
         its = _ask(console, "show", UpkeepWish(id=its.id))
-        for news in sorted({(visit.node, visit.phase, visit.why) for visit in its.visits} - told):
-            told.add(news)
-            say(": ".join(news))
+        for update in sorted({(visit.node, visit.phase, visit.why) for visit in its.visits} - reported):
+            reported.add(update)
+            say(": ".join(update))
     present(page(its), form)
     if its.state != "done":
         if any(visit.phase in ("waiting", "left", *OUT) for visit in its.visits):
@@ -105,20 +116,26 @@ def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) ->
 def plan(
     context: typer.Context,
     window: Window,
-    nodes: Annotated[str, typer.Option(help="As Slurm writes them: gpu[001-032].")] = "",
+    nodes: Annotated[str, typer.Option(help="Select nodes with a Slurm hostlist: gpu[001-032].")] = "",
     work: Annotated[
         Work,
-        typer.Option(help="command: `renew` of agent.toml. repair, replace: by hand. none: only the test."),
+        typer.Option(
+            help="Select the work on each node. command runs `renew` from agent.toml; repair and"
+            " replace are manual; none runs only the test."
+        ),
     ] = Work.command,
     max_parallel: Parallel = None,
     per_rack: PerRack = None,
     takes: Takes = None,
     soak: Soak = None,
     checkpoint_age: Age = None,
-    deferred: Annotated[bool, typer.Option(help="Take along what the watchdog has put off.")] = True,
+    deferred: Annotated[bool, typer.Option(help="Include the work that the watchdog has deferred.")] = True,
     output: Output = Format.table,
 ) -> None:
-    """Make the schedule: which node when, and what stands in the way. Nothing is changed."""
+    """Plan a maintenance; changes nothing.
+
+    Shows when each node is serviced, and what blocks it.
+    """
     terms = Terms(nodes=nodes, window=window, work=work.value, deferred=deferred)
     _propose(context, "", _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
 
@@ -135,7 +152,10 @@ def replan(
     checkpoint_age: Age = None,
     output: Output = Format.table,
 ) -> None:
-    """Plan the nodes that are left, on the same terms or others. Applied, it ends the old one."""
+    """Plan the remaining nodes again, on the same or new terms.
+
+    Applying the new plan ends the old maintenance.
+    """
     terms = _ask(Console.of(context), "show", UpkeepWish(id=name)).terms
     terms = replace(terms, window=window or terms.window)
     _propose(context, name, _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
@@ -150,27 +170,31 @@ def apply(
     detach: Detach = False,
     output: Output = Format.table,
 ) -> None:
-    """Confirm it, once for all its nodes. It pauses at the first that fails, and stops with its window."""
+    """Confirm and start a maintenance.
+
+    One confirmation covers all its nodes. It pauses at the first node that fails, and stops when its window
+    closes.
+    """
     console = Console.of(context)
     console.may_act("apply a maintenance")
     refuse_unaskable(yes=yes, reason=reason)
-    its = _ask(console, "show", UpkeepWish(id=name))
+    maintenance = _ask(console, "show", UpkeepWish(id=name))
     if not yes:
-        tell(page(its))
-    agreed = gate(consent(name, yes=yes, reason=reason), its.digest)
+        tell(page(maintenance))
+    agreed = gate(consent(name, yes=yes, reason=reason), maintenance.digest)
     follow(console, _ask(console, "apply", UpkeepWish(id=name, gate=agreed)), output, detach=detach)
 
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
-    """All that were planned, the oldest first."""
+    """List all maintenances, oldest first."""
     found = Console.of(context).controller.upkeep("maintain/list", UpkeepWish(), list[Maintenance])
     present(listing(found, MAINTENANCES, "none: `gridctl maintain plan` makes one"), output)
 
 
 @app.command()
 def show(context: typer.Context, name: Id, output: Output = Format.table, watch: Watch = False) -> None:
-    """How far each node has come, and what it waits for."""
+    """Show each node's progress and what it is waiting for."""
     read(lambda: _ask(Console.of(context), "show", UpkeepWish(id=name)), page, output, watch)
 
 
@@ -178,11 +202,14 @@ def show(context: typer.Context, name: Id, output: Output = Format.table, watch:
 def done(
     context: typer.Context,
     name: Id,
-    node: Annotated[str, typer.Argument(help="The node that you have worked on.")],
+    node: Annotated[str, typer.Argument(help="Specify the node that you have worked on.")],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Say that the work by hand is done: the test begins. Of a replacement, the serials must show it."""
+    """Mark manual work on a node as done and start its test.
+
+    After a replacement, the serial numbers must have changed.
+    """
     _steer(context, "done", UpkeepWish(id=name, node=node), reason, yes=yes)
 
 
@@ -200,22 +227,26 @@ _steers("cancel", "End it: nodes whose work has not begun are opened again.")
 def _steer(context: typer.Context, verb: str, wish: UpkeepWish, reason: str, *, yes: bool) -> None:
     console = Console.of(context)
     console.may_act("steer a maintenance")
-    its = _ask(console, verb, replace(wish, gate=gate(consent(wish.node or wish.id, yes=yes, reason=reason))))
-    say(f"{its.id} is {its.state}: {_counted(its)}")
+    maintenance = _ask(
+        console, verb, replace(wish, gate=gate(consent(wish.node or wish.id, yes=yes, reason=reason)))
+    )
+    say(f"{maintenance.id} is {maintenance.state}: {_counted(maintenance)}")
 
 
 def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> None:
-    wish = UpkeepWish(id=old, terms=terms, gate=Gate(who=who()))
-    made = _ask(Console.of(context), "replan" if old else "plan", wish)
+    request = UpkeepWish(id=old, terms=terms, gate=Gate(who=who()))
+    made = _ask(Console.of(context), "replan" if old else "plan", request)
     present(page(made), form)
     say(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
 
 
 def _with(terms: Terms, *given: float | None) -> Terms:
     names = ("max_parallel", "per_rack", "work_s", "soak_s", "checkpoint_age_s")
-    if max(its or 0 for its in given[2:]) > SECONDS_MAX:
+    if max(value or 0 for value in given[2:]) > SECONDS_MAX:
         raise typer.BadParameter("--takes, --soak and --checkpoint-age are a year at most")
-    return replace(terms, **{name: its for name, its in zip(names, given, strict=True) if its is not None})
+    return replace(
+        terms, **{name: value for name, value in zip(names, given, strict=True) if value is not None}
+    )
 
 
 def _ask(console: Console, verb: str, wish: UpkeepWish) -> Maintenance:

@@ -1,4 +1,4 @@
-"""`gridctl notify`: who is told of incidents, whether they were, and silence."""
+"""`gridctl notify`: show receivers and delivery status, send a test, and manage silences."""
 
 import re
 import time
@@ -18,7 +18,7 @@ from gridctl.model.notices import NotifyStatus, SilenceWanted, in_words
 if TYPE_CHECKING:
     from gridctl.notify.config import Receiver
 
-app = typer.Typer(no_args_is_help=True, help="Who is told of incidents, and silence.")
+app = typer.Typer(no_args_is_help=True, help="Test, inspect or silence notifications.")
 
 RECEIVERS = (
     Column("name", lambda r: r.name),
@@ -50,7 +50,7 @@ _UNITS_S = {"m": 60.0, "h": 3600.0, "d": 86400.0}
 
 @app.command()
 def status(context: typer.Context, output: Output = Format.table) -> None:
-    """Receivers, notices that are late, and silences."""
+    """Show receivers, undelivered notifications and silences."""
     present(_status_page(Console.of(context).controller.notify()), output)
 
 
@@ -69,23 +69,26 @@ def _status_page(found: NotifyStatus) -> Page:
 @app.command("test")
 def try_out(
     context: typer.Context,
-    receiver: Annotated[str, typer.Argument(help="A receiver of notify.toml; left out, all of them.")] = "",
+    receiver: Annotated[
+        str, typer.Argument(help="Test only this receiver of notify.toml (default: all).")
+    ] = "",
     output: Output = Format.table,
 ) -> None:
-    """Send a made-up incident to a receiver and end it again, from here and not by the controller.
+    """Send a test incident to a receiver, then close it.
 
-    Secrets of env: are those of this shell. Ends with 1 where one of them does not take it.
+    It is sent from this process, not by the controller, so env: secrets come from this shell. Exits with 1
+    if a receiver does not accept it.
     """
     from gridctl.notify.config import load
 
     console = Console.of(context)
     console.may_act("tell anybody")
     config = load(console.home.notify_file)
-    chosen = [one for one in config.receiver if receiver in ("", one.name)]
+    chosen = [entry for entry in config.receiver if receiver in ("", entry.name)]
     if not chosen:
-        named = ", ".join(one.name for one in config.receiver) or "none"
+        named = ", ".join(entry.name for entry in config.receiver) or "none"
         raise Refused("unknown-receiver", f"{console.home.notify_file} has no such receiver; it has: {named}")
-    answers = [{"receiver": one.name, "kind": one.kind, "answer": _tried(one)} for one in chosen]
+    answers = [{"receiver": entry.name, "kind": entry.kind, "answer": _tried(entry)} for entry in chosen]
     present(listing(answers, TOLD, ""), output)
     if any(answer["answer"] != "ok" for answer in answers):
         raise typer.Exit(Exit.ERROR)
@@ -128,19 +131,23 @@ def _tried(receiver: "Receiver") -> str:
 def silence(
     context: typer.Context,
     of: Annotated[
-        list[str], typer.Argument(help="LABEL=PATTERN, e.g. node=n3 or job='llm-*'; all must fit.")
+        list[str], typer.Argument(help="Match on LABEL=PATTERN, e.g. node=n3 or job='llm-*'. All must match.")
     ],
     until: Annotated[
         str,
-        typer.Option("--for", help="How long (30m, 4h, 2d), or until when (2026-12-24T18:00, local time)."),
+        typer.Option(
+            "--for",
+            help="Set a duration (30m, 4h, 2d) or an end time. Example: 2026-12-24T18:00 (local time).",
+        ),
     ],
     yes: Yes = False,
     reason: Reason = "",
     output: Output = Format.table,
 ) -> None:
-    """Tell nobody of incidents that fit. What still holds when it ends is told then.
+    """Silence notifications of matching incidents.
 
-    Labels: incident, kind, severity, node, rack, job, owner.
+    Notifications that still apply when the silence ends are sent then. Labels: incident, kind, severity,
+    node, rack, job, owner.
     """
     console = Console.of(context)
     console.may_act("silence anything")
@@ -156,11 +163,11 @@ def silence(
 @app.command()
 def unsilence(
     context: typer.Context,
-    silence: Annotated[str, typer.Argument(help="Its id, from `gridctl notify status`.")],
+    silence: Annotated[str, typer.Argument(help="Specify an ID from `gridctl notify status`.")],
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """End a silence before its time."""
+    """End a silence early."""
     console = Console.of(context)
     console.may_act("end a silence")
     found = console.controller.unsilence(silence, gate(consent(silence, yes=yes, reason=reason)))

@@ -1,4 +1,4 @@
-"""`gridctl policy`: what a number or a kind means here, by whose word, and which rules look at it."""
+"""`gridctl policy`: show what an Xid or a fault kind means, its source, and the rules that use it."""
 
 import difflib
 import re
@@ -14,7 +14,7 @@ from gridctl.errors import Refused
 if TYPE_CHECKING:
     from gridctl.rules.tables import DetectPolicy
 
-app = typer.Typer(no_args_is_help=True, help="What detection makes of numbers and kinds, and why.")
+app = typer.Typer(no_args_is_help=True, help="List the detection rules and explain one.")
 
 ROWS = (
     Column("rule", lambda r: r.rule),
@@ -39,7 +39,7 @@ _XID = re.compile(r"(?:xid[. ]?)?([0-9]{1,5})", re.IGNORECASE)
 def list_(
     context: typer.Context, where: Annotated[str, where_over(ROWS)] = "", output: Output = Format.table
 ) -> None:
-    """Show every row of every table, with the site's own word from policy.toml on top."""
+    """List all rule tables, with the overrides of policy.toml."""
     from gridctl.rules.listing import all_rows
 
     present(listing(all_rows(_policy(context)), ROWS, "", where), output)
@@ -49,11 +49,14 @@ def list_(
 def show(
     context: typer.Context,
     what: Annotated[
-        str, typer.Argument(metavar="XID|KIND", help="A number like 79, or a kind like gpu_lost.")
+        str, typer.Argument(metavar="XID|KIND", help="Specify an Xid such as 79, or a kind such as gpu_lost.")
     ],
     output: Output = Format.table,
 ) -> None:
-    """Show what an Xid or a kind means: its row, the row's source, the site's word, the rules that use it."""
+    """Explain an Xid or a fault kind.
+
+    Shows its table row, the row's source, the site's override and the rules that use it.
+    """
     policy = _policy(context)
     match = _XID.fullmatch(what.strip())
     present(_of_xid(policy, int(match[1])) if match else _of_kind(policy, what), output)
@@ -70,7 +73,7 @@ def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
     from gridctl.rules.tables import builtin
 
     row, delivered, override = xid_entry(policy, xid), xid_entry(builtin(), xid), policy.overrides.get(xid)
-    looking = uses(policy, xid)
+    rules = uses(policy, xid)
     facts: list[tuple[str, Any]] = [
         (column.heading, column.text(row)) for column in ROWS if column.title != "meaning"
     ]
@@ -88,9 +91,9 @@ def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
         "in_force": full(row),
         "delivered": full(delivered),
         "site": full(override) if override else None,
-        "uses": full(looking),
+        "uses": full(rules),
     }
-    return Page(data=data, columns=USES, items=looking, facts=facts, title="Rules that look at it")
+    return Page(data=data, columns=USES, items=rules, facts=facts, title="Rules that look at it")
 
 
 def _of_kind(policy: "DetectPolicy", kind: str) -> Page:

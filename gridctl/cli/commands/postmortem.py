@@ -1,4 +1,4 @@
-"""`gridctl incident report|compare|record`: out of the journal's files, without a controller."""
+"""`gridctl incident report|compare|record`. They read the journal's files and need no controller."""
 
 import enum
 import os
@@ -22,11 +22,14 @@ if TYPE_CHECKING:
     from gridctl.history.report.facts import Report
     from gridctl.history.report.source import Source
 
-Other = Annotated[str, typer.Argument(metavar="OTHER", help="Another.", autocompletion=complete.incidents)]
+Other = Annotated[
+    str,
+    typer.Argument(metavar="OTHER", help="Compare with this incident.", autocompletion=complete.incidents),
+]
 
 
 class Form(enum.StrEnum):
-    """Forms of a report."""
+    """Report formats."""
 
     md = "md"
     html = "html"
@@ -36,13 +39,14 @@ class Form(enum.StrEnum):
 def report(
     context: typer.Context,
     incident: Id,
-    form: Annotated[Form, typer.Option("--format", "-f", help="Form of the report.")] = Form.md,
-    out: Annotated[Path | None, typer.Option("--out", help="A file; left out, stdout.")] = None,
+    form: Annotated[Form, typer.Option("--format", "-f", help="Set the report's format.")] = Form.md,
+    out: Annotated[Path | None, typer.Option("--out", help="Write to this file instead of stdout.")] = None,
 ) -> None:
-    """Write a postmortem: what was seen, decided, rejected, done, what it cost, what is left to do.
+    """Write a postmortem of an incident.
 
-    Times are UTC and this machine's. Plots are in the HTML form, which is one file and opens offline;
-    where no telemetry of that time is kept it says so. Nothing is taken out of what nodes have printed.
+    Covers the findings, the decision and rejected alternatives, the actions, the cost and the follow-ups.
+    Times are in UTC and local time. The HTML format is one file that opens offline; it has plots, or says
+    that no telemetry of that time is stored. Node logs are not redacted.
     """
     from gridctl.history.report.document import document
 
@@ -51,7 +55,7 @@ def report(
 
 
 def compare(context: typer.Context, incident: Id, other: Other, output: Output = Format.table) -> None:
-    """Put two incidents side by side."""
+    """Compare two incidents side by side."""
     from gridctl.history.report.compare import Row
     from gridctl.history.report.compare import compare as rows
 
@@ -69,12 +73,13 @@ def compare(context: typer.Context, incident: Id, other: Other, output: Output =
 def record(
     context: typer.Context,
     incident: Id,
-    out: Annotated[Path, typer.Option("--out", help="A new file: .jsonl or .jsonl.gz.")],
+    out: Annotated[Path, typer.Option("--out", help="Create this file: .jsonl or .jsonl.gz.")],
 ) -> None:
-    """Cut a recording out of an incident: what is kept of its nodes around it, for `gridctl replay`.
+    """Extract a recording of an incident for `gridctl replay`.
 
-    It is made of the lines that findings quote, of samples and steps that are kept, and of the spool in
-    the incident's archive of evidence, if that lies where the journal says. Says what is not in it.
+    It covers the incident's nodes around that time: the log lines that findings quote, the stored samples
+    and steps, and the spool in the incident's evidence archive, if that is still where the journal says.
+    Prints what is missing.
     """
     from gridctl.ports.recording.writer import check_name
 
@@ -86,7 +91,7 @@ def record(
 
 
 def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str]]:
-    """Writes an incident's recording: how many records, what is not in it. `OSError`, `GridctlError`."""
+    """Write an incident's recording; return its record count and gaps. Raises `OSError`, `GridctlError`."""
     from gridctl.history.report.excerpt import excerpt
     from gridctl.history.report.source import read
     from gridctl.ports.recording.writer import Recorder
@@ -97,9 +102,9 @@ def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str
     recorder = Recorder(out, made.header, made.start_unix_s)
     try:
         with recorder:
-            for its in made.records:
-                recorder.write(its)
-    except BaseException as error:  # whole or not at all: half of it would pass for what there was
+            for stream_record in made.records:
+                recorder.write(stream_record)
+    except BaseException as error:  # all or nothing: a partial file would pass for a complete one
         out.unlink(missing_ok=True)
         if isinstance(error, OSError):
             error.filename = str(out)
@@ -108,7 +113,7 @@ def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str
 
 
 def _spooled(source: "Source") -> tuple[list["StreamRecord"], list[str]]:
-    """What the newest archive of the incident has; and why others could not be read."""
+    """Return the spool of the newest readable evidence archive, and why newer ones could not be read."""
     from gridctl.ports.archive import NotAsTold, spooled
 
     unread: list[str] = []
@@ -130,7 +135,7 @@ def _shown(value: object) -> str:
 
 
 def deliver(name: str, facts: object, document: "Document", form: Form, out: Path | None) -> None:
-    """Prints what was made out of the history, or writes it into a file. `facts`: what JSON has."""
+    """Print a report, or write it to `out`. `facts` is the value for the JSON format."""
     from gridctl.history.report import markdown, page
 
     if form is Form.json:
@@ -145,7 +150,7 @@ def deliver(name: str, facts: object, document: "Document", form: Form, out: Pat
 
 
 def history_of(home: Home) -> "History":
-    """This home's history. Raises `ConfigError` where no controller has ever run."""
+    """Return the home's history. Raises `ConfigError` if no controller has ever run there."""
     from gridctl.config import load_policy
     from gridctl.history import History
 
@@ -163,7 +168,7 @@ def _report(history: "History", incident: str) -> "Report":
 
 
 def _write(path: Path, text: str) -> None:
-    """Whole or not at all; what nodes have printed is for its owner to show around."""
+    """Write a file atomically with mode 0600: it quotes node logs, which only the owner should share."""
     draft = path.with_name(f".{path.name}.{os.getpid()}")
     try:
         descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)

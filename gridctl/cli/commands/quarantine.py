@@ -1,4 +1,4 @@
-"""`gridctl quarantine`: nodes that stay out until they have proven themselves."""
+"""`gridctl quarantine`: keep nodes out of service until they pass an acceptance test."""
 
 from typing import Annotated
 
@@ -13,7 +13,7 @@ from gridctl.cli.page import Output, age, listing, local, present
 from gridctl.model.maintenance import Case, Maintenance, Terms, UpkeepWish
 from gridctl.model.plans import Gate
 
-app = typer.Typer(no_args_is_help=True, help="Nodes that stay out until they have passed a test.")
+app = typer.Typer(no_args_is_help=True, help="Keep nodes out of service until they pass a test.")
 
 CASES = (
     Column("node", lambda c: c.node),
@@ -28,7 +28,7 @@ CASES = (
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
-    """Who is in, why, and until when the repair is due."""
+    """List quarantined nodes, with reasons and repair deadlines."""
     found = Console.of(context).controller.upkeep("quarantine/list", UpkeepWish(), list[Case])
     present(listing(found, CASES, "no node is in quarantine"), output)
 
@@ -37,10 +37,13 @@ def list_(context: typer.Context, output: Output = Format.table) -> None:
 def add(
     context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "", output: Output = Format.table
 ) -> None:
-    """Put a node in, and open its ticket. Ranks that are on it stay: `gridctl swap plan` moves them."""
-    wish = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
-    found = Console.of(context).controller.upkeep("quarantine/add", wish, list[Case])
-    present(listing([its for its in found if its.node == node], CASES, ""), output)
+    """Quarantine a node and open its ticket.
+
+    Ranks on the node keep running; move them with `gridctl swap plan`.
+    """
+    request = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
+    found = Console.of(context).controller.upkeep("quarantine/add", request, list[Case])
+    present(listing([case for case in found if case.node == node], CASES, ""), output)
 
 
 @app.command("return")
@@ -48,7 +51,7 @@ def return_(
     context: typer.Context,
     node: Node,
     replaced: Annotated[
-        bool, typer.Option("--replaced", help="Hardware is new; the serials must show it.")
+        bool, typer.Option("--replaced", help="Expect new hardware; the serial numbers must have changed.")
     ] = False,
     soak: Soak = None,
     yes: Yes = False,
@@ -56,18 +59,23 @@ def return_(
     detach: Detach = False,
     output: Output = Format.table,
 ) -> None:
-    """Test a repaired node, and open it if it passes. The same hardware has a limited number of attempts."""
+    """Test a repaired node and return it to service if it passes.
+
+    The same hardware gets a limited number of attempts.
+    """
     console = Console.of(context)
     terms = Terms(work="replace" if replaced else "repair", soak_s=Terms().soak_s if soak is None else soak)
-    wish = UpkeepWish(node=node, terms=terms, gate=_agreed(context, node, reason, yes=yes))
-    follow(console, console.controller.upkeep("quarantine/return", wish, Maintenance), output, detach=detach)
+    request = UpkeepWish(node=node, terms=terms, gate=_agreed(context, node, reason, yes=yes))
+    follow(
+        console, console.controller.upkeep("quarantine/return", request, Maintenance), output, detach=detach
+    )
 
 
 @app.command()
 def release(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
-    """End a quarantine without a test, on your word. The cordon stays."""
-    wish = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
-    Console.of(context).controller.upkeep("quarantine/release", wish, list[Case])
+    """End a quarantine without a test; the node stays cordoned."""
+    request = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
+    Console.of(context).controller.upkeep("quarantine/release", request, list[Case])
     say(f"{node} is released, untested. To open it: gridctl uncordon {node}")
 
 

@@ -1,4 +1,4 @@
-"""`gridctl record`: what the nodes tell, into a file that `gridctl replay` reads."""
+"""`gridctl record`: write the nodes' telemetry to a file for `gridctl replay`."""
 
 import re
 import signal
@@ -23,7 +23,7 @@ _UNITS_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "": 1.0}
 
 
 def _seconds(text: str) -> float:
-    """90, 90s, 10m, 2h, 1d. Raises `typer.BadParameter`."""
+    """Parse 90, 90s, 10m, 2h or 1d into seconds. Raises `typer.BadParameter`."""
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)([smhd]?)", text.strip())
     if not found or not (seconds := float(found[1]) * _UNITS_S[found[2]]):
         raise typer.BadParameter(f"{text!r} is no duration: write 90s, 10m, 2h or 1d")
@@ -32,17 +32,20 @@ def _seconds(text: str) -> float:
 
 def record(
     context: typer.Context,
-    out: Annotated[Path, typer.Option("--out", help="A new file: .jsonl or .jsonl.gz.")],
+    out: Annotated[Path, typer.Option("--out", help="Create this file: .jsonl or .jsonl.gz.")],
     node: Annotated[
         list[str] | None,
-        typer.Option("--node", "-n", help="Only this node; may be repeated.", autocompletion=complete.nodes),
+        typer.Option(
+            "--node", "-n", help="Record only this node; repeatable.", autocompletion=complete.nodes
+        ),
     ] = None,
-    lasts: Annotated[str, typer.Option("--for", help="How long: 90s, 10m, 2h. Left out, until Ctrl-C.")] = "",
+    lasts: Annotated[
+        str, typer.Option("--for", help="Stop after this time: 90s, 10m, 2h (default: at Ctrl-C).")
+    ] = "",
 ) -> None:
-    """Record what the nodes tell, from now on, until Ctrl-C.
+    """Record the nodes' telemetry from now until Ctrl-C.
 
-    The file is what `gridctl replay` reads. It holds log lines as the nodes have printed them:
-    nothing is taken out, only you can read it.
+    `gridctl replay` reads the file. Log lines are not redacted, so only you can read it.
     """
     from gridctl.ports.recording.writer import check_name
 
@@ -71,33 +74,33 @@ def _decode(line: bytes) -> Any:
 
 
 def _recorder(out: Path, first: bytes) -> "Recorder":
-    """The file with its header."""
+    """Create the recording file and write its header."""
     from datetime import UTC, datetime
 
     from gridctl.control.archive.taps import Beginning
     from gridctl.ports.recording.reader import Header, Job
     from gridctl.ports.recording.writer import Recorder
 
-    told = msgspec.json.decode(first, type=Beginning)
+    beginning = msgspec.json.decode(first, type=Beginning)
     header = Header(
         recording=1,
         name=out.name.partition(".jsonl")[0],
-        start=datetime.fromtimestamp(told.start_unix_s, UTC).isoformat(timespec="milliseconds"),
-        nodes=told.nodes,
-        jobs=[Job(id=name, ranks=ranks) for name, ranks in told.jobs.items()],
+        start=datetime.fromtimestamp(beginning.start_unix_s, UTC).isoformat(timespec="milliseconds"),
+        nodes=beginning.nodes,
+        jobs=[Job(id=name, ranks=ranks) for name, ranks in beginning.jobs.items()],
     )
-    say(f"recording {len(told.nodes)} nodes to {out}; Ctrl-C ends it")
-    return Recorder(out, header, told.start_unix_s)
+    say(f"recording {len(beginning.nodes)} nodes to {out}; Ctrl-C ends it")
+    return Recorder(out, header, beginning.start_unix_s)
 
 
 @contextmanager
 def _ends() -> Iterator[list[int]]:
-    """Signals that came: they end the recording after a whole line, and so the file as well."""
-    came: list[int] = []
+    """Collect SIGINT and SIGTERM in a list, so that the recording ends after a complete line."""
+    received: list[int] = []
     numbers = (signal.SIGINT, signal.SIGTERM)
-    before = [signal.signal(number, lambda number, _: came.append(number)) for number in numbers]
+    before = [signal.signal(number, lambda number, _: received.append(number)) for number in numbers]
     try:
-        yield came
+        yield received
     finally:
         for number, handler in zip(numbers, before, strict=True):
             signal.signal(number, handler)

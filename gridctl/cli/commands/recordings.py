@@ -1,4 +1,4 @@
-"""Recordings for the console: a file, or what is kept of an incident."""
+"""Open a recording for the console, from a file or from an incident's stored data."""
 
 import os
 import shutil
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 def player_of(home: Home, what: str) -> "Player":
-    """A player of a file, or of an incident by its id. Raises `GridctlError`."""
+    """Return a player for a file or an incident ID. Raises `GridctlError`."""
     from gridctl.tui.data.replay import Player
 
-    path = Path(os.path.expanduser(what))  # which leaves an unknown ~user as it is
+    path = Path(os.path.expanduser(what))  # unlike Path.expanduser, leaves an unknown ~user unchanged
     try:
         if path.exists() or not what.startswith("i-"):
             return Player(_story(home, path), path.name)
@@ -28,7 +28,7 @@ def player_of(home: Home, what: str) -> "Player":
 
 
 def _cut(home: Home, incident: str) -> "Player":
-    """Its recording lasts as long as it is played: to go back, it is read again."""
+    """Play an incident from a temporary file, kept until playback ends because rewinding rereads it."""
     from gridctl.cli.commands.postmortem import cut_out, history_of
     from gridctl.tui.data.replay import Player
 

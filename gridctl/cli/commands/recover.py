@@ -1,4 +1,4 @@
-"""`gridctl recover`: a job that has lost a rank, hangs or has diverged goes on; first as a plan."""
+"""`gridctl recover`: plan and apply the recovery of a job that lost a rank, hangs or has diverged."""
 
 from enum import StrEnum
 from typing import Annotated
@@ -13,12 +13,13 @@ from gridctl.cli.page import Output
 from gridctl.model.plans import ROLLBACK, Request
 
 app = typer.Typer(
-    no_args_is_help=True, help="Bring a job on that has lost a rank, hangs or has diverged: plan, then apply."
+    no_args_is_help=True,
+    help="Recover a job that lost a rank, hangs or diverged.\n\nMake a plan, then run `apply`.",
 )
 
 
 class Source(StrEnum):
-    """Of a rank's state."""
+    """Sources of a rank's state."""
 
     standby = "standby"
     replica = "replica"
@@ -27,12 +28,12 @@ class Source(StrEnum):
     remote = "remote"
 
 
-Job = Annotated[str, typer.Argument(help="The job.", autocompletion=complete.jobs)]
-Node = Annotated[str, typer.Argument(help="The node.", autocompletion=complete.nodes)]
+Job = Annotated[str, typer.Argument(help="Specify the job.", autocompletion=complete.jobs)]
+Node = Annotated[str, typer.Argument(help="Specify the node.", autocompletion=complete.nodes)]
 From = Annotated[
-    Source | None, typer.Option("--from", help="Where the state comes from; left out, what loses least.")
+    Source | None, typer.Option("--from", help="Take the state from this source (default: least loss).")
 ]
-Shrink = Annotated[bool, typer.Option("--shrink", help="Take no spare: other ranks take the batches on.")]
+Shrink = Annotated[bool, typer.Option("--shrink", help="Use no spare; other ranks take over the batches.")]
 
 
 @app.command()
@@ -44,10 +45,10 @@ def rank(
     shrink: Shrink = False,
     output: Output = Format.table,
 ) -> None:
-    """Plan new processes for the ranks that have died.
+    """Plan new processes for dead ranks.
 
-    Their node is not blamed: it is not cordoned, and a spare on it may take the rank. Where nobody has died
-    and only connections broke, the ranks connect anew.
+    Their node is not cordoned, and a spare on it may take the rank. If no rank died and only connections
+    broke, the ranks reconnect.
     """
     propose(
         context, Request(runbook="recover-rank", job=job, to=to, source=source or "", shrink=shrink), output
@@ -65,7 +66,7 @@ def node(
     assume_dead: AssumeDead = False,
     output: Output = Format.table,
 ) -> None:
-    """Plan new processes on other machines for the dead ranks of a node, which is cordoned."""
+    """Plan to move a node's dead ranks elsewhere and cordon it."""
     request = Request(
         runbook="recover-node",
         node=node,
@@ -82,12 +83,15 @@ def node(
 def device(
     context: typer.Context,
     node: Node,
-    gpu: Annotated[int, typer.Argument(min=0, help="Its GPU, e.g. 1 for gpu:1.")],
+    gpu: Annotated[int, typer.Argument(min=0, help="Evacuate this GPU, e.g. 1 for gpu:1.")],
     job: OfJob = "",
     to: To = "",
     output: Output = Format.table,
 ) -> None:
-    """Plan that one GPU is left: for a spare on another GPU of the node, or elsewhere."""
+    """Plan the evacuation of one GPU.
+
+    The spare may be on another GPU of the same node, or on another node.
+    """
     propose(
         context, Request(runbook="evacuate-device", node=node, devices=[f"gpu:{gpu}"], job=job, to=to), output
     )
@@ -98,13 +102,17 @@ def rollback(
     context: typer.Context,
     job: Job,
     step: Annotated[
-        int | None, typer.Option(min=0, help="Left out, the newest; the plan names the others.")
+        int | None,
+        typer.Option(min=0, help="Roll back to this step (default: the newest). The plan lists the others."),
     ] = None,
     source: From = None,
     to: To = "",
     output: Output = Format.table,
 ) -> None:
-    """Plan that all ranks go back to a snapshot (`gridctl replicate`). They keep their processes."""
+    """Plan a rollback of all ranks to a snapshot.
+
+    The ranks keep their processes. Snapshots come from `gridctl replicate`.
+    """
     request = Request(
         runbook=ROLLBACK, job=job, to=to, source=source or "", step=-1 if step is None else step
     )
@@ -116,13 +124,15 @@ def fence(
     context: typer.Context,
     node: Node,
     job: OfJob = "",
-    rank: Annotated[int | None, typer.Option(min=0, help="Left out, all of the job on that node.")] = None,
+    rank: Annotated[
+        int | None, typer.Option(min=0, help="Fence only this rank (default: all of the job on the node).")
+    ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Plan that a job stops waiting for a frozen process, or for a node that is cut off.
+    """Plan to fence a frozen process or an unreachable node.
 
-    Where the node answers, the process is killed; else the others break their connections. Then the job
-    stands.
+    The job stops waiting for it. If the node responds, the process is killed; otherwise the other ranks
+    break their connections. The job is then stalled.
     """
     propose(context, Request(runbook="fence", node=node, job=job, rank=-1 if rank is None else rank), output)
 

@@ -1,4 +1,4 @@
-"""`gridctl replay`: what the watchdog would have said of a recording. Needs no fleet and no controller."""
+"""`gridctl replay`: run the watchdog on a recording. Needs no fleet and no controller."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,10 +27,13 @@ COLUMNS = (
 
 def replay(
     context: typer.Context,
-    file: Annotated[Path, typer.Argument(help="A recording: .jsonl, .jsonl.gz or .jsonl.zst.")],
+    file: Annotated[Path, typer.Argument(help="Replay this recording: .jsonl, .jsonl.gz or .jsonl.zst.")],
     output: Output = Format.table,
 ) -> None:
-    """Say what the watchdog would have decided, in the recording's time; JSON is one object a line."""
+    """Show what the watchdog would have decided on a recording.
+
+    Times are those of the recording. JSON output has one object per line.
+    """
     from gridctl.ports.recording.reader import Recording
 
     recording = Recording(file)
@@ -59,7 +62,7 @@ def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:
 
 
 def _stream(lines: Iterator[dict[str, Any]]) -> None:
-    """Prints each line as it comes: a recording may be longer than memory."""
+    """Print each line as it is produced, since a recording may not fit in memory."""
     import sys
 
     encode = msgspec.json.Encoder().encode

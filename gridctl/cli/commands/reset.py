@@ -1,4 +1,4 @@
-"""`gridctl reset`: a GPU of a node that nobody uses is reset, or the node is rebooted; first as a plan."""
+"""`gridctl reset`: plan and apply a GPU reset or a reboot of an idle node."""
 
 from typing import Annotated
 
@@ -15,12 +15,12 @@ from gridctl.model.plans import Plan, Request
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Reset a GPU of a node that nobody uses, or reboot the node: plan, then apply.",
+    help="Reset a GPU of an idle node, or reboot the node.\n\nRun `plan`, then `apply`.",
 )
 
 
 def plan_page(plan: Plan) -> Page:
-    """A plan as a person reads it before confirming: what it destroys, and whether evidence comes first."""
+    """Return a plan's page for confirmation: what it destroys, and whether evidence is collected first."""
     facts = [
         ("plan", plan.id),
         ("runbook", plan.runbook),
@@ -36,26 +36,27 @@ def plan_page(plan: Plan) -> Page:
 @app.command()
 def plan(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="The node.", autocompletion=complete.nodes)],
-    gpu: Annotated[int | None, typer.Option(min=0, help="The GPU to reset, e.g. 1 for gpu:1.")] = None,
+    node: Annotated[str, typer.Argument(help="Specify the node.", autocompletion=complete.nodes)],
+    gpu: Annotated[int | None, typer.Option(min=0, help="Reset this GPU, e.g. 1 for gpu:1.")] = None,
     reboot: Annotated[bool, typer.Option("--reboot", help="Reboot the node.")] = False,
     without_evidence: Annotated[
-        str, typer.Option(metavar="WHY", help="Do not wait for evidence; the journal keeps why.")
+        str, typer.Option(metavar="WHY", help="Do not wait for evidence; record WHY in the journal.")
     ] = "",
     incident: Annotated[
         str,
         typer.Option(
-            help="Left out, the open one of the node, else a new one.", autocompletion=complete.incidents
+            help="Attach the plan to this incident. Default: the node's open incident, or a new one.",
+            autocompletion=complete.incidents,
         ),
     ] = "",
     output: Output = Format.table,
 ) -> None:
-    """Plan a reset of one GPU, or a reboot.
+    """Plan a GPU reset or a reboot; changes nothing.
 
-    Refused while a rank of any job or a parked spare is on the node, and where it does not answer. The
-    plan says what is destroyed. Unless evidence of the incident was taken already, that is its first step,
-    and nothing is reset without it. There is no way back. Nothing is changed by the plan itself; it opens
-    an incident where none is open, and expires after five minutes.
+    Refused if the node is unreachable, or has a rank of any job or a parked spare. The plan lists what
+    would be destroyed; a reset cannot be undone. Its first step collects evidence, unless the incident
+    already has some, and nothing is reset without it. Planning opens an incident if none is open. The plan
+    expires after five minutes.
     """
     if reboot == (gpu is not None):
         raise typer.BadParameter("one of --gpu N and --reboot is needed")
@@ -75,17 +76,17 @@ def plan(
 @app.command()
 def apply(
     context: typer.Context,
-    plan: Annotated[str, typer.Argument(help="The plan's id.", autocompletion=complete.plans)],
+    plan: Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)],
     yes: Yes = False,
     reason: Reason = "",
     dry_run: DryRun = False,
-    detach: Annotated[bool, typer.Option(help="Do not wait for the end.")] = False,
+    detach: Annotated[bool, typer.Option(help="Return without waiting for completion.")] = False,
     output: Output = Format.table,
 ) -> None:
-    """Carry out a plan, and follow it to its end: there is no way back from a reset.
+    """Apply a reset plan and follow it; cannot be undone.
 
-    On a terminal it asks for the node's name and a reason. Ctrl-C leaves the run going. The node stays
-    cordoned, `gridctl uncordon` opens it.
+    On a terminal, prompts for the node's name and a reason. Ctrl-C leaves the run going. The node stays
+    cordoned until `gridctl uncordon`.
     """
     console = Console.of(context)
     carry_out(console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)

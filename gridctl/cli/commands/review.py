@@ -1,4 +1,4 @@
-"""`gridctl review`: a week, for the people who look back at it."""
+"""`gridctl review`: write a weekly review."""
 
 import time
 from pathlib import Path
@@ -12,7 +12,7 @@ from gridctl.cli.context import Console
 
 
 class OwnParsing(TyperCommand):
-    """`--week` alone is the last one; Typer has no option whose value may be left out."""
+    """Treats a bare `--week` as last week; Typer has no option with an optional value."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         pairs = zip(args, [*args[1:], "-"], strict=False)
@@ -21,13 +21,16 @@ class OwnParsing(TyperCommand):
 
 def review(
     context: typer.Context,
-    week: Annotated[str, typer.Option("--week", help="2026-W48, last, or this (UTC, from Monday).")] = "last",
-    form: Annotated[Form, typer.Option("--format", "-f", help="Form of the review.")] = Form.md,
-    out: Annotated[Path | None, typer.Option("--out", help="A file; left out, stdout.")] = None,
+    week: Annotated[
+        str, typer.Option("--week", help="Select the week: 2026-W48, last or this (UTC, from Monday).")
+    ] = "last",
+    form: Annotated[Form, typer.Option("--format", "-f", help="Set the review's format.")] = Form.md,
+    out: Annotated[Path | None, typer.Option("--out", help="Write to this file instead of stdout.")] = None,
 ) -> None:
-    """Look back at a week: service levels, incidents, risk, spares, repeats, where people decided otherwise.
+    """Write a weekly review.
 
-    Out of the history's files, without a controller.
+    Covers service levels, incidents, risk, spares, repeated faults and operator overrides. Reads the
+    history's files and needs no controller.
     """
     from gridctl.config import load_policy
     from gridctl.history.review.document import document

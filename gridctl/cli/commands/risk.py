@@ -1,4 +1,4 @@
-"""`gridctl risk`: how likely faults are, what each number rests on, and what ought to be done."""
+"""`gridctl risk`: show fault probabilities, the basis of each, and the recommended action."""
 
 from typing import Annotated, Any
 
@@ -52,17 +52,20 @@ SKILL = (
 
 def risk(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="One node, in full.", autocompletion=complete.nodes)] = "",
+    node: Annotated[
+        str, typer.Argument(help="Show this node in detail.", autocompletion=complete.nodes)
+    ] = "",
     skill: Annotated[
-        bool, typer.Option("--skill", help="How good the forecasts were: each class against its base rate.")
+        bool, typer.Option("--skill", help="Score past forecasts against each class's base rate.")
     ] = False,
     where: Annotated[str, where_over(NODES)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """How likely each node is to fail within 1, 6 and 24 hours, and what ought to be done about it.
+    """Show each node's failure risk and the recommended action.
 
-    "base rate" means that nothing better is known: no signal comes before most faults.
+    Probabilities are for the next 1, 6 and 24 hours. "base rate" means that nothing better is known: most
+    faults come without warning.
     """
     from gridctl.assess.outlook import NodeRisk
 
@@ -82,7 +85,10 @@ def risk(
 
     def fetch() -> list[NodeRisk]:
         found = console.controller.view("risk", NodeRisk)
-        return sorted(found, key=lambda its: (-its.indices[0].index, -its.forecast.p_24h, its.node))
+        return sorted(
+            found,
+            key=lambda node_risk: (-node_risk.indices[0].index, -node_risk.forecast.p_24h, node_risk.node),
+        )
 
     read(fetch, lambda found: listing(found, NODES, "no nodes", where), output, watch)
 
@@ -115,7 +121,7 @@ def _chances(found: Any) -> str:
 
 
 def _skills(console: Console) -> list[Any]:
-    """Out of the journal itself: that of a long year takes a while, and holds up no controller."""
+    """Score the forecasts from the journal in this process: a year's takes too long for the controller."""
     from gridagent.journal import read as records
     from gridctl.assess.rates import tables
     from gridctl.assess.record import Entry, hindcast

@@ -1,4 +1,4 @@
-"""`gridctl run`: what was set going."""
+"""`gridctl run`: inspect and control runs."""
 
 from collections.abc import Callable
 from typing import Annotated
@@ -15,7 +15,7 @@ from gridctl.cli.page import Output, Watch, age, duration, listing, present, rea
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Run
 
-app = typer.Typer(no_args_is_help=True, help="Runs: list, show, attach; abort, roll back, resume.")
+app = typer.Typer(no_args_is_help=True, help="List, follow, abort, roll back or resume runs.")
 
 RUNS = (
     Column("id", lambda r: r.id),
@@ -29,7 +29,7 @@ RUNS = (
     Column("why", lambda r: r.text),
 )
 
-RunId = Annotated[str, typer.Argument(help="The run's id.", autocompletion=complete.runs)]
+RunId = Annotated[str, typer.Argument(help="Specify the run's ID.", autocompletion=complete.runs)]
 
 
 def _took(run: Run) -> float | None:
@@ -43,7 +43,7 @@ def list_(
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
-    """All runs, the newest last."""
+    """List all runs, oldest first."""
     console = Console.of(context)
     read(
         lambda: console.controller.view("runs", Run),
@@ -55,14 +55,14 @@ def list_(
 
 @app.command()
 def show(context: typer.Context, run: RunId, output: Output = Format.table, watch: Watch = False) -> None:
-    """One run with its steps."""
+    """Show a run and its steps."""
     console = Console.of(context)
     read(lambda: console.controller.one("run", run, Run), run_page, output, watch)
 
 
 @app.command()
 def attach(context: typer.Context, run: RunId, output: Output = Format.table) -> None:
-    """Follow a run to its end. Ctrl-C leaves it going."""
+    """Follow a run to its end; Ctrl-C leaves it going."""
     console = Console.of(context)
     follow(console, console.controller.one("run", run, Run), output)
 
@@ -76,7 +76,7 @@ def abort(
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Stop a run before its commit: the old members train on."""
+    """Abort a run before it commits; the old ranks keep training."""
     _act(context, "abort", run, yes, reason, dry_run, output)
 
 
@@ -89,7 +89,7 @@ def rollback(
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Undo a run's steps, the newest first."""
+    """Undo a run's steps, newest first."""
     _act(context, "rollback", run, yes, reason, dry_run, output)
 
 
@@ -102,7 +102,7 @@ def resume(
     dry_run: DryRun = False,
     output: Output = Format.table,
 ) -> None:
-    """Go on with a held or interrupted run, at its step."""
+    """Resume a held or interrupted run at its current step."""
     _act(context, "resume", run, yes, reason, dry_run, output)
 
 

@@ -1,4 +1,4 @@
-"""`gridctl simulate`: a recording of a fleet that does not exist, with its truth. Needs no fleet."""
+"""`gridctl simulate`: generate a recording of a simulated fleet, with its ground truth. Needs no fleet."""
 
 from pathlib import Path
 from typing import Annotated
@@ -10,20 +10,25 @@ from gridctl.errors import ConfigError, UsageError
 
 
 def simulate(
-    out: Annotated[Path | None, typer.Option(help="The recording to write: .jsonl or .jsonl.gz.")] = None,
-    nodes: Annotated[int, typer.Option(min=2, max=100_000, help="How many nodes, spares among them.")] = 64,
-    hours: Annotated[float, typer.Option(min=0.5, max=100_000, help="How long.")] = 24.0,
-    seed: Annotated[
-        int, typer.Option(help="Another number is another fleet; the same one, the same bytes.")
-    ] = 1,
+    out: Annotated[
+        Path | None, typer.Option(help="Write the recording to this file: .jsonl or .jsonl.gz.")
+    ] = None,
+    nodes: Annotated[
+        int, typer.Option(min=2, max=100_000, help="Simulate this many nodes, including spares.")
+    ] = 64,
+    hours: Annotated[float, typer.Option(min=0.5, max=100_000, help="Simulate this many hours.")] = 24.0,
+    seed: Annotated[int, typer.Option(help="Set the random seed; the same seed gives the same bytes.")] = 1,
     times: Annotated[
-        float, typer.Option(min=0.0, max=100_000, help="All rates of faults and noise, times this.")
+        float, typer.Option(min=0.0, max=100_000, help="Multiply all fault and noise rates by this factor.")
     ] = 1.0,
     incident: Annotated[
-        str, typer.Option(help="One known incident in the place of a fleet's life; `list` names them.")
+        str, typer.Option(help="Simulate one known incident instead; `list` names them.")
     ] = "",
 ) -> None:
-    """Write a recording of a simulated fleet, and NAME.truth.json beside it."""
+    """Generate a recording of a simulated fleet.
+
+    The ground truth is written next to it, as NAME.truth.json.
+    """
     from gridctl.ports.recording.reader import truth_path
     from gridctl.simulate.emit import play
     from gridctl.simulate.files import write
@@ -33,8 +38,8 @@ def simulate(
 
     if incident and incident not in INCIDENTS:
         unknown = ConfigError(f"there is no incident {incident!r}; there are:")
-        for name, one in INCIDENTS.items():
-            unknown.add_note(f"  {name}: {one.what}")
+        for name, scenario in INCIDENTS.items():
+            unknown.add_note(f"  {name}: {scenario.what}")
         raise unknown
     if out is None:
         raise UsageError("there is no file to write: --out FILE")

@@ -1,4 +1,4 @@
-"""`gridctl slurm`: what the scheduler has, and changes that respect what people have told it."""
+"""`gridctl slurm`: query Slurm, and change it without overriding what operators have set."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -15,13 +15,11 @@ from gridctl.model.hostlist import compress
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmWish
 from gridctl.runbook.slurm.drains import is_ours
 
-app = typer.Typer(
-    no_args_is_help=True, help="The scheduler: what it has; drains, reboots, reservations, signals."
-)
+app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or reserve nodes; signal jobs.")
 
-Nodes = Annotated[str, typer.Argument(help="As Slurm writes them: gpu[001-032],login1.")]
-Incident = Annotated[str, typer.Option(metavar="ID", help="The incident that this is for.")]
-CheckOnly = Annotated[bool, typer.Option("--dry-run", help="Say what would happen; do nothing.")]
+Nodes = Annotated[str, typer.Argument(help="Select nodes with a Slurm hostlist: gpu[001-032],login1.")]
+Incident = Annotated[str, typer.Option(metavar="ID", help="Attach the action to this incident.")]
+CheckOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would happen; change nothing.")]
 
 NODES = (
     Column("node", lambda n: n.name),
@@ -85,27 +83,34 @@ _changes("shrink", "Take a node out of the live job whose ranks have left it. It
 @app.command()
 def down(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="One node.")],
-    end_job: Annotated[list[int] | None, typer.Option(metavar="ID", help="This job may end by it.")] = None,
+    node: Annotated[str, typer.Argument(help="Specify one node.")],
+    end_job: Annotated[
+        list[int] | None, typer.Option(metavar="ID", help="Allow this job to be killed.")
+    ] = None,
     incident: Incident = "",
     yes: Yes = False,
     reason: Reason = "",
     dry_run: CheckOnly = False,
 ) -> None:
-    """Set a node DOWN at once, if that ends no job but those named. Else it says which, and drains."""
-    wish = SlurmWish(target=node, ends=end_job or [], incident=incident)
-    change(context, "down", wish, reason, yes=yes, dry_run=dry_run)
+    """Set a node DOWN immediately.
+
+    If that would kill a job that --end-job does not name, lists those jobs and drains the node instead.
+    """
+    request = SlurmWish(target=node, ends=end_job or [], incident=incident)
+    change(context, "down", request, reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
 def reserve(
     context: typer.Context,
     nodes: Nodes,
-    minutes: Annotated[int, typer.Option(min=1, max=525_600, help="For how long.")],
+    minutes: Annotated[int, typer.Option(min=1, max=525_600, help="Reserve for this many minutes.")],
     start: Annotated[
         datetime | None,
         typer.Option(
-            formats=["%Y-%m-%dT%H:%M%z"], metavar="TIME", help="As 2027-01-09T02:00+01:00; else now."
+            formats=["%Y-%m-%dT%H:%M%z"],
+            metavar="TIME",
+            help="Set the start, e.g. 2027-01-09T02:00+01:00 (default: now).",
         ),
     ] = None,
     incident: Incident = "",
@@ -113,31 +118,34 @@ def reserve(
     reason: Reason = "",
     dry_run: CheckOnly = False,
 ) -> None:
-    """Set nodes aside for maintenance: no job begins there that would not have ended by then."""
-    wish = SlurmWish(
+    """Reserve nodes for maintenance.
+
+    No job starts on them unless it would end before the reservation begins.
+    """
+    request = SlurmWish(
         target=nodes, incident=incident, minutes=minutes, start_unix_s=int(start.timestamp()) if start else 0
     )
-    change(context, "reserve", wish, reason, yes=yes, dry_run=dry_run)
+    change(context, "reserve", request, reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
 def unreserve(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="As in `gridctl slurm reservations`.")],
+    name: Annotated[str, typer.Argument(help="Specify a name from `gridctl slurm reservations`.")],
     incident: Incident = "",
     yes: Yes = False,
     reason: Reason = "",
     dry_run: CheckOnly = False,
 ) -> None:
-    """End a reservation that gridctl has made."""
+    """End a reservation that gridctl created."""
     change(context, "unreserve", SlurmWish(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
 def signal(
     context: typer.Context,
-    job: Annotated[str, typer.Argument(help="Slurm's id of it.")],
-    name: Annotated[str, typer.Argument(help="USR1, USR2, HUP, INT, TERM or CONT.")],
+    job: Annotated[str, typer.Argument(help="Specify the Slurm job ID.")],
+    name: Annotated[str, typer.Argument(help="Send this signal: USR1, USR2, HUP, INT, TERM or CONT.")],
     incident: Incident = "",
     yes: Yes = False,
     reason: Reason = "",
@@ -157,7 +165,7 @@ def signal(
 def change(
     context: typer.Context, verb: str, wish: SlurmWish, reason: str, *, yes: bool, dry_run: bool
 ) -> None:
-    """Says what would happen, asks, and has it done."""
+    """Preview a change to Slurm, ask for confirmation and apply it."""
     console = Console.of(context)
     if not dry_run:
         console.may_act("change anything in Slurm")

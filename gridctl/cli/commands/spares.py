@@ -1,4 +1,4 @@
-"""`gridctl spares`: parked processes, and the jobs of Slurm that hold them."""
+"""`gridctl spares`: parked processes, and the Slurm jobs that hold them."""
 
 from typing import Annotated
 
@@ -16,14 +16,17 @@ app.callback(invoke_without_command=True)(fleet.spares)
 @app.command()
 def hold(
     context: typer.Context,
-    count: Annotated[int, typer.Argument(min=1, max=100_000, help="Nodes that the pool is to have.")],
-    per_rack: Annotated[bool, typer.Option("--per-rack", help="So many in each rack.")] = False,
-    nodes: Annotated[str, typer.Option(help="Only among these: gpu[001-032].")] = "",
+    count: Annotated[int, typer.Argument(min=1, max=100_000, help="Fill the pool to this many nodes.")],
+    per_rack: Annotated[bool, typer.Option("--per-rack", help="Hold that many in each rack.")] = False,
+    nodes: Annotated[str, typer.Option(help="Choose only among these nodes: gpu[001-032].")] = "",
     yes: Yes = False,
     reason: Reason = "",
     dry_run: CheckOnly = False,
 ) -> None:
-    """Fill the pool up: on idle nodes, a job of Slurm each that parks spares."""
+    """Fill the spare pool from idle nodes.
+
+    Each node gets a Slurm job that parks spares.
+    """
     change(
         context,
         "hold",
@@ -37,10 +40,13 @@ def hold(
 @app.command()
 def release(
     context: typer.Context,
-    nodes: Annotated[str, typer.Argument(help="Left out, all.")] = "",
+    nodes: Annotated[str, typer.Argument(help="Release only these nodes (default: all).")] = "",
     yes: Yes = False,
     reason: Reason = "",
     dry_run: CheckOnly = False,
 ) -> None:
-    """Give nodes of the pool back to Slurm. One whose spare has taken a rank stays."""
+    """Return nodes of the spare pool to Slurm.
+
+    A node whose spare has taken over a rank is kept.
+    """
     change(context, "release", SlurmWish(target=nodes), reason, yes=yes, dry_run=dry_run)

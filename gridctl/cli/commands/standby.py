@@ -1,4 +1,4 @@
-"""`gridctl standby` and `gridctl replicate`: what keeps a rank's state before it dies."""
+"""`gridctl standby` and `gridctl replicate`: keep a copy of a rank's state in case it dies."""
 
 from typing import Annotated
 
@@ -17,7 +17,9 @@ from gridctl.model.fleet import Spare
 from gridctl.model.plans import Request
 
 app = typer.Typer(
-    no_args_is_help=True, help="Hot standbys: spares that follow a rank, and take over when it dies."
+    no_args_is_help=True,
+    help="Add, list or drop hot standbys.\n\n"
+    "A hot standby is a spare that follows a rank and takes over when it dies.",
 )
 
 STANDBYS = (
@@ -28,8 +30,8 @@ STANDBYS = (
     Column("why", lambda s: s.why or s.following.why, wraps=True),
 )
 
-Rank = Annotated[int, typer.Argument(min=0, help="Its rank.")]
-PlanOnly = Annotated[bool, typer.Option("--dry-run", help="Show the plan with its cost; do nothing.")]
+Rank = Annotated[int, typer.Argument(min=0, help="Specify the rank.")]
+PlanOnly = Annotated[bool, typer.Option("--dry-run", help="Show the plan and its cost; change nothing.")]
 
 
 @app.command()
@@ -43,9 +45,10 @@ def add(
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Let a parked spare follow a rank, equal to the bit at every step.
+    """Make a parked spare the hot standby of a rank.
 
-    Confirming it arms the take-over: when the rank dies, a controller that runs asks nobody.
+    It stays bit-identical to the rank at every step. Confirming also authorises the takeover: when the rank
+    dies, a running controller acts without asking.
     """
     plan_and_apply(
         context,
@@ -59,11 +62,16 @@ def add(
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table, watch: Watch = False) -> None:
-    """Which ranks have one: copying, hot, or orphaned (it hears nothing of its rank any more)."""
+    """List hot standbys and their state.
+
+    The state is copying, hot, or orphaned (it no longer receives anything from its rank).
+    """
     controller = Console.of(context).controller
 
     def standbys() -> list[Spare]:
-        return [its for its in controller.view("spares", Spare) if its.following and its.following.standby]
+        return [
+            spare for spare in controller.view("spares", Spare) if spare.following and spare.following.standby
+        ]
 
     read(
         standbys,
@@ -83,7 +91,7 @@ def drop(
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """End a rank's standby, and park a spare in its place."""
+    """Stop a rank's hot standby and park a spare in its place."""
     plan_and_apply(
         context, Request(runbook="standby-drop", job=job, rank=rank), reason, output, yes=yes, dry_run=dry_run
     )
@@ -93,21 +101,25 @@ def replicate(
     context: typer.Context,
     job: Job,
     every: Annotated[
-        int, typer.Option(min=0, metavar="STEPS", help="Into memory, here and on a buddy; 0 ends it.")
+        int,
+        typer.Option(min=0, metavar="STEPS", help="Snapshot to local and buddy memory this often; 0 stops."),
     ],
-    disk_every: Annotated[int, typer.Option(min=0, metavar="STEPS", help="Also onto the node's disk.")] = 0,
-    remote_every: Annotated[
-        int, typer.Option(min=0, metavar="STEPS", help="Also into the remote store.")
+    disk_every: Annotated[
+        int, typer.Option(min=0, metavar="STEPS", help="Also write to the node's disk this often.")
     ] = 0,
-    keep: Annotated[int, typer.Option(min=2, help="So many stay on disk and in the remote store.")] = 4,
+    remote_every: Annotated[
+        int, typer.Option(min=0, metavar="STEPS", help="Also write to the remote store this often.")
+    ] = 0,
+    keep: Annotated[int, typer.Option(min=2, help="Keep this many on disk and in the remote store.")] = 4,
     yes: Yes = False,
     reason: Reason = "",
     dry_run: PlanOnly = False,
     output: Output = Format.table,
 ) -> None:
-    """Let every rank of a job take snapshots that outlive its node.
+    """Make each rank take snapshots that survive its node.
 
-    A death without replica (FSDP2) then costs at most --every steps, and the job can be rolled back.
+    Losing a rank that has no replica (FSDP2) then costs at most --every steps, and the job can be rolled
+    back.
     """
     request = Request(runbook="replicate", job=job, cadence=Cadence(every, disk_every, remote_every, keep))
     plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
@@ -116,7 +128,7 @@ def replicate(
 def plan_and_apply(
     context: typer.Context, request: Request, reason: str, form: Format, *, yes: bool, dry_run: bool
 ) -> None:
-    """A runbook that moves no rank: its plan, the gate and its run in one command."""
+    """Plan, confirm and run a runbook that moves no rank, in one command."""
     if dry_run:
         propose(context, request, form)
         return

@@ -1,4 +1,4 @@
-"""`gridctl swap`: a node leaves its job; first as a plan, then for real."""
+"""`gridctl swap`: plan and apply the move of a node's ranks to spares."""
 
 from typing import Annotated
 
@@ -13,7 +13,9 @@ from gridctl.cli.output import Column, Format, say
 from gridctl.cli.page import Output, Page, duration, full, local, present, size
 from gridctl.model.plans import Cost, Plan, Request
 
-app = typer.Typer(no_args_is_help=True, help="Move the ranks of a node to warm spares: plan, then apply.")
+app = typer.Typer(
+    no_args_is_help=True, help="Move a node's ranks to warm spares.\n\nRun `plan`, then `apply`."
+)
 
 MOVES = (
     Column("rank", lambda m: m.rank),
@@ -43,21 +45,25 @@ SOURCES = (
 )
 
 To = Annotated[
-    str, typer.Option(help="The spare's node; left out, one is chosen.", autocompletion=complete.nodes)
+    str,
+    typer.Option(
+        help="Use the spare on this node (default: chosen automatically).", autocompletion=complete.nodes
+    ),
 ]
 OfJob = Annotated[
-    str, typer.Option(help="Needed only where several jobs run there.", autocompletion=complete.jobs)
+    str, typer.Option(help="Select the job, if several run on the node.", autocompletion=complete.jobs)
 ]
 AssumeDead = Annotated[
     bool,
     typer.Option(
-        help="The node does not answer, its job stands, and you know that nothing of the job lives there."
+        help="Treat an unreachable node as dead. Use only if its job is stalled and you know that no"
+        " process of the job is alive there."
     ),
 ]
 
 
 def plan_page(plan: Plan) -> Page:
-    """A plan as a person reads it before confirming: what moves, what it costs, what may differ."""
+    """Return a plan's page for confirmation: what moves, what it costs and what may differ."""
     facts = [
         ("plan", plan.id),
         ("runbook", plan.runbook),
@@ -83,7 +89,7 @@ def plan_page(plan: Plan) -> Page:
 
 
 def propose(context: typer.Context, request: Request, form: Format) -> None:
-    """Has a plan made and shows it."""
+    """Request a plan from the controller and print it."""
     made = Console.of(context).controller.plan(replace(request, who=who()))
     present(plan_page(made), form)
     say(f"Nothing has been done yet. To do it: {made.apply_command}")
@@ -119,32 +125,34 @@ def _now_or_later(cost: Cost) -> list[tuple[str, str]]:
 @app.command()
 def plan(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="The node to leave.", autocompletion=complete.nodes)],
+    node: Annotated[str, typer.Argument(help="Move the ranks off this node.", autocompletion=complete.nodes)],
     to: To = "",
     job: OfJob = "",
     device: Annotated[
         list[str] | None,
-        typer.Option(help="Move only the ranks on this device, e.g. gpu:1. May be repeated."),
+        typer.Option(help="Move only the ranks on this device, e.g. gpu:1; repeatable."),
     ] = None,
     incident: Annotated[
         str,
         typer.Option(
-            help="Left out, the open one of the node, else a new one.", autocompletion=complete.incidents
+            help="Attach the plan to this incident. Default: the node's open incident, or a new one.",
+            autocompletion=complete.incidents,
         ),
     ] = "",
     assume_dead: AssumeDead = False,
     shadow: Annotated[
         bool | None,
         typer.Option(
-            help="The spare follows first, so that no state moves in the pause; left out, where it is large."
+            help="Make the spare a hot standby first. No state then moves during the pause."
+            " Default: if the state is large."
         ),
     ] = None,
     output: Output = Format.table,
 ) -> None:
-    """Plan a hand-over: who moves, what it costs, what may differ.
+    """Plan a swap; changes nothing.
 
-    Nothing is changed on any node; it opens an incident where none is open. A plan expires after five
-    minutes.
+    Shows which ranks move, what it costs and what may differ. Opens an incident if none is open. The plan
+    expires after five minutes.
     """
     request = Request(
         node=node,
@@ -161,16 +169,16 @@ def plan(
 @app.command()
 def apply(
     context: typer.Context,
-    plan: Annotated[str, typer.Argument(help="The plan's id.", autocompletion=complete.plans)],
+    plan: Annotated[str, typer.Argument(help="Specify the plan's ID.", autocompletion=complete.plans)],
     yes: Yes = False,
     reason: Reason = "",
     dry_run: DryRun = False,
-    detach: Annotated[bool, typer.Option(help="Do not wait for the end.")] = False,
+    detach: Annotated[bool, typer.Option(help="Return without waiting for completion.")] = False,
     output: Output = Format.table,
 ) -> None:
-    """Carry out a plan, and follow it to its end.
+    """Apply a plan and follow its run to the end.
 
-    On a terminal it asks for the name of the node, or job, and a reason. Ctrl-C leaves the run going.
+    On a terminal, prompts for the name of the node or job, and a reason. Ctrl-C leaves the run going.
     """
     console = Console.of(context)
     carry_out(console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)

@@ -1,4 +1,4 @@
-"""`gridctl topology`: where nodes stand, and how far they are from each other."""
+"""`gridctl topology` and `gridctl latency`: where nodes are located, and the latency between them."""
 
 from collections.abc import Callable
 from typing import Annotated
@@ -30,18 +30,21 @@ PLACES = (
     Column("barred", lambda p: p.barred, wraps=True),
 )
 LATENCIES = (
-    Column("node", lambda its: its.node),
-    Column("peer", lambda its: its.peer),
-    Column("rtt_us", lambda its: its.rtt_us, _known(".0f")),
-    Column("slo_us", lambda its: its.slo_us, _known("g")),
-    Column("met", lambda its: its.met, {True: "met", False: "NOT MET", None: "unknown"}.__getitem__),
+    Column("node", lambda link: link.node),
+    Column("peer", lambda link: link.peer),
+    Column("rtt_us", lambda link: link.rtt_us, _known(".0f")),
+    Column("slo_us", lambda link: link.slo_us, _known("g")),
+    Column("met", lambda link: link.met, {True: "met", False: "NOT MET", None: "unknown"}.__getitem__),
 )
 
 
 def topology(
     context: typer.Context, where: Annotated[str, where_over(PLACES)] = "", output: Output = Format.table
 ) -> None:
-    """Racks, NVLink domains, switches and cooling zones, with head-room and load: spares rank by them."""
+    """Show racks, NVLink domains, switches and cooling zones.
+
+    Includes power headroom and load. Spares are ranked by all of these.
+    """
     found = Console.of(context).controller.view("places", Place)
     present(listing(found, PLACES, "no nodes: `gridctl enroll NODE` adds one", where), output)
 
@@ -49,11 +52,12 @@ def topology(
 def latency(
     context: typer.Context, where: Annotated[str, where_over(LATENCIES)] = "", output: Output = Format.table
 ) -> None:
-    """Time round trips between neighbours, in racks and across. Ends with 7 unless all meet the SLO.
+    """Measure the round-trip time between neighbouring nodes.
 
-    It is TCP between the agents' addresses, as their kernels time it: not RDMA.
+    Covers pairs within and across racks. This is the kernel's TCP round-trip time between the agents'
+    addresses, not RDMA. Exits with 7 unless all pairs meet the SLO.
     """
     found = Console.of(context).controller.latencies()
     present(listing(found, LATENCIES, "fewer than two nodes answer", where), output)
-    if not (found and all(its.met for its in found)):
+    if not (found and all(link.met for link in found)):
         raise typer.Exit(Exit.NOT_VERIFIED)

@@ -1,4 +1,4 @@
-"""`gridctl init`, `enroll`, `grant` and `revoke`: whom the fleet trusts."""
+"""`gridctl init`, `enroll`, `grant` and `revoke`: manage the fleet's certificates."""
 
 import getpass
 import json
@@ -40,7 +40,8 @@ class Role(StrEnum):
 PassphraseFile = Annotated[
     str,
     typer.Option(
-        help="Where no keyring runs: a file, or - for stdin, whose first line is the passphrase.",
+        help="Read the passphrase from this file's first line. Use - for stdin. For systems without a"
+        " keyring.",
         show_default=False,
     ),
 ]
@@ -62,16 +63,16 @@ def _trust_errors() -> Iterator[None]:
 
 def init(
     context: typer.Context,
-    fleet: Annotated[str, typer.Argument(help="The fleet's name; it stands in every certificate.")] = "fleet",
+    fleet: Annotated[str, typer.Argument(help="Name the fleet; the name is in every certificate.")] = "fleet",
     renew_issuer: Annotated[
-        bool, typer.Option("--renew-issuer", help="Replace the issuer of this fleet before its 90 days end.")
+        bool, typer.Option("--renew-issuer", help="Replace the fleet's issuer before its 90 days expire.")
     ] = False,
     passphrase_file: PassphraseFile = "",
 ) -> None:
-    """Make a fleet: a private CA and your certificate.
+    """Create a fleet: a private CA and your certificate.
 
-    The root key goes into the keyring of this system. Where no keyring service runs, it
-    goes to a file that only a passphrase opens.
+    The root key is stored in the system keyring or, if no keyring service runs, in a passphrase-protected
+    file.
     """
     console = Console.of(context)
     console.may_act("make a fleet")
@@ -95,19 +96,19 @@ def init(
 
 def enroll(
     context: typer.Context,
-    node: Annotated[str, typer.Argument(help="The node's name.")],
+    node: Annotated[str, typer.Argument(help="Name the node.")],
     address: Annotated[
-        str, typer.Option(help="HOST or HOST:PORT of its agent; left out, the name and port 7443.")
+        str, typer.Option(help="Set the agent's HOST or HOST:PORT (default: NODE:7443).")
     ] = "",
-    rack: Annotated[str, typer.Option(help="The rack that it stands in.")] = "",
+    rack: Annotated[str, typer.Option(help="Set the node's rack.")] = "",
     controller: Annotated[
-        str, typer.Option(help="URL where nodes join; left out, that of the controller that serves now.")
+        str, typer.Option(help="Join at this URL (default: the running controller's).")
     ] = "",
     output: Output = Format.table,
 ) -> None:
-    """Add a node: prints a one-time token for `gridagent join`.
+    """Add a node and print a one-time token for `gridagent join`.
 
-    The node is written to fleet.toml. The token is good for an hour.
+    The node is added to fleet.toml. The token is valid for one hour.
     """
     from gridctl.config import load_fleet
 
@@ -135,16 +136,20 @@ def enroll(
 
 def grant(
     context: typer.Context,
-    name: Annotated[str, typer.Argument(help="The colleague's name; it stands in the certificate.")],
-    folder: Annotated[Path, typer.Argument(help="A new folder, for the colleague to use as trust/.")],
-    role: Annotated[Role, typer.Option(help="What it allows: to act, or only to look.")] = Role.viewer,
-    days: Annotated[float, typer.Option(help="How long it is good for: 7 to 90.")] = 30.0,
+    name: Annotated[str, typer.Argument(help="Issue the certificate in this colleague's name.")],
+    folder: Annotated[
+        Path, typer.Argument(help="Create this directory, for the colleague to use as trust/.")
+    ],
+    role: Annotated[
+        Role, typer.Option(help="Set the role: an operator can act, a viewer only read.")
+    ] = Role.viewer,
+    days: Annotated[float, typer.Option(help="Set the validity in days, from 7 to 90.")] = 30.0,
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Give a colleague a certificate: fills a folder with a key of his own.
+    """Give a colleague a certificate and their own key.
 
-    Carry the folder over on a safe way and delete it here.
+    Transfer the directory securely, then delete it here.
     """
     console = Console.of(context)
     console.may_act("give a certificate")
@@ -173,13 +178,17 @@ def revoke(
     context: typer.Context,
     target: Annotated[
         str,
-        typer.Argument(help="A node, operator/NAME, viewer/NAME or a serial.", autocompletion=complete.nodes),
+        typer.Argument(
+            help="Specify a node, operator/NAME, viewer/NAME or a serial.", autocompletion=complete.nodes
+        ),
     ],
-    cause: Annotated[str, typer.Option(help="As in RFC 5280, e.g. keyCompromise.")] = "unspecified",
+    cause: Annotated[
+        str, typer.Option(help="Set the RFC 5280 reason code, e.g. keyCompromise.")
+    ] = "unspecified",
     yes: Yes = False,
     reason: Reason = "",
 ) -> None:
-    """Revoke every certificate and open token of a party."""
+    """Revoke a node's or person's certificates and unused tokens."""
     console = Console.of(context)
     console.may_act("revoke a certificate")
     agreed = consent(target, yes=yes, reason=reason)
@@ -200,9 +209,9 @@ def _ask(prompt: str) -> str:
 
 
 def _from_file(path: str) -> Callable[[str], str]:
-    """Answers every question with the first line of a file that nobody else can read."""
+    """Return a prompt function that answers with the first line of a file that only its owner can read."""
     if path == "-" and sys.stdin.isatty():
-        return _ask  # which does not show what is typed
+        return _ask  # does not echo
     if path == "-":
         line = sys.stdin.buffer.readline()
     else:
@@ -222,7 +231,7 @@ def _from_file(path: str) -> Callable[[str], str]:
 def _note(
     home: Home, what: "What", target: str, by: str = "", reason: str = "", serials: Sequence[str] = ()
 ) -> None:
-    """Leaves what was done for the journal: the controller takes it from the trust folder."""
+    """Record an action in the trust directory, from which the controller copies it to the journal."""
     from gridctl.trust.acts import Act, note
 
     act = Act(
@@ -237,12 +246,12 @@ def _note(
 
 
 def _toml(text: str) -> str:
-    """A basic string of TOML: JSON's escapes are the same, but for DEL."""
+    """Return a TOML basic string. JSON's escapes are the same, except for DEL."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _write(path: Path, text: str) -> None:
-    """Replaces the file at once, and never with something that is no TOML."""
+    """Replace a file atomically, after checking that `text` is valid TOML."""
     tomllib.loads(text)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     draft = path.with_suffix(f".{os.getpid()}")

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
     from gridctl.model.policy import Policy
 
 _PR_SET_PDEATHSIG = 1
-#: So many new objects before garbage is looked for. With Python's 700 it is a dozen times in each painting;
-#: with 50,000 it takes longer than a key may.
+#: Allocations between garbage collections. Python's default of 700 causes a dozen collections per repaint;
+#: at 50,000 one collection exceeds the latency budget of a key press.
 _GC_OBJECTS = 10_000
-#: Threads read keys and write to the terminal. With Python's 5 ms each waits so long, several times a key.
+#: GIL switch interval. At the default 5 ms, the input and output threads wait that long several times a key.
 _SWITCH_S = 0.0005
 
 
@@ -48,14 +48,14 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
 
 
 def _die_with_parent() -> None:
-    """A console whose server is gone would spin for ever."""
+    """Exit when the parent process does: without its server, the console would spin forever."""
     import ctypes
 
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def _die_with_terminal() -> None:
-    """Once it is gone there is nothing to put in order, and Textual would spin for ever, trying to."""
+    """Exit when the terminal hangs up: nothing is left to restore, and Textual would spin forever trying."""
     watched = select.poll()
     watched.register(sys.stdin, select.POLLHUP)
     if any(events & select.POLLHUP for _, events in watched.poll()):
@@ -63,7 +63,7 @@ def _die_with_terminal() -> None:
 
 
 def refuse_no_terminal() -> None:
-    """Raises `UsageError` where no console can be shown."""
+    """Raise `UsageError` if there is no terminal for the console."""
     if not on_terminal():
         raise UsageError("the console needs a terminal: in a pipe or a dumb one use `gridctl tui --plain`")
 
@@ -71,28 +71,33 @@ def refuse_no_terminal() -> None:
 def tui(
     context: typer.Context,
     theme: Annotated[
-        str, typer.Option(help="dark, light, high-contrast, colour-blind, mono, sixteen, or your own.")
+        str,
+        typer.Option(
+            help="Set the theme. One of dark, light, high-contrast, colour-blind, mono, sixteen, or your own."
+        ),
     ] = "",
-    mouse: Annotated[bool, typer.Option("--mouse", help="Take the mouse, too.")] = False,
+    mouse: Annotated[bool, typer.Option("--mouse", help="Enable the mouse.")] = False,
     replay: Annotated[
-        str, typer.Option(help="Begin with a recording, or with an incident.", metavar="FILE|INCIDENT")
+        str, typer.Option(help="Start by replaying a recording or an incident.", metavar="FILE|INCIDENT")
     ] = "",
     serve: Annotated[
-        bool, typer.Option("--serve", help="In a browser on this machine, behind a token that is printed.")
+        bool, typer.Option("--serve", help="Serve to a browser on this machine, behind a printed token.")
     ] = False,
-    port: Annotated[int, typer.Option(min=0, max=65535, help="For --serve; 0: any that is free.")] = 0,
+    port: Annotated[
+        int, typer.Option(min=0, max=65535, help="Set the port for --serve; 0 picks a free one.")
+    ] = 0,
     plain: Annotated[
-        bool, typer.Option("--plain", help="Line by line, for screen readers, dumb terminals and pipes.")
+        bool, typer.Option("--plain", help="Use line mode, for screen readers, dumb terminals and pipes.")
     ] = False,
-    ascii: Annotated[  # noqa: A002 (as the option is called)
-        bool, typer.Option("--ascii", help="Letters alone, no blocks or dots; so without UTF-8, too.")
+    ascii: Annotated[  # noqa: A002 (matches the option's name)
+        bool, typer.Option("--ascii", help="Draw with ASCII only; automatic without UTF-8.")
     ] = False,
 ) -> None:
-    """The console: the fleet, its nodes, jobs, incidents, spares and runs, as they are now.
+    """Open the console.
 
-    It begins read-only; A arms it, and every act asks before it is done. ? lists its keys.
-    Themes of your own are TOML files in the folder
-    `themes` beside fleet.toml, keys of your own stand in `keys.toml` there.
+    Shows the fleet, nodes, jobs, incidents, spares and runs live. It starts read-only: press A to enable
+    actions, each of which needs confirmation, and ? to list the keys. Custom themes are TOML files in the
+    `themes` directory next to fleet.toml; custom key bindings go in `keys.toml`, also next to fleet.toml.
     """
     if serve and plain:
         raise UsageError("--serve shows screens, --plain lines: one of them")
@@ -108,13 +113,13 @@ def tui(
     else:
         refuse_no_terminal()
         threading.Thread(target=_die_with_terminal, name="hang-up", daemon=True).start()
-        for name in ("COLUMNS", "LINES"):  # where a shell exports them, Textual would never see another size
+        for name in ("COLUMNS", "LINES"):  # if a shell exports them, Textual would never see a resize
             os.environ.pop(name, None)
     raise typer.Exit(_show(Console.of(context), theme, replay, mouse=mouse, ascii=ascii))
 
 
 class _Listener:
-    """What the controller tells. `ahead`: it makes its first picture while Textual is imported here."""
+    """The controller's live feed. With `ahead`, the first update is fetched while Textual is imported."""
 
     def __init__(self, home: Home, *, ahead: bool) -> None:
         self._home = home
@@ -133,15 +138,15 @@ class _Listener:
     def _begin(self, begun: "Future[Iterator[Live]]") -> None:
         lines = self._lines()
         try:
-            begun.set_result(chain(iter(list(islice(lines, 1))), lines))  # a list would be kept
+            begun.set_result(chain(iter(list(islice(lines, 1))), lines))  # iter(): chain would retain a list
         except Exception as error:
             begun.set_exception(error)
 
 
 def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
     os.environ.setdefault("TEXTUAL_ANIMATIONS", "none")  # read when Textual is imported
-    os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; none is made for nothing
-    gc.disable()  # imports make no garbage
+    os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; idle frames are not drawn
+    gc.disable()  # imports create no garbage
     sys.setswitchinterval(_SWITCH_S)
     listen = _Listener(console.home, ahead=not replay)
     from gridctl.tui.app import ConsoleApp, known_keys
@@ -150,7 +155,7 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     from gridctl.tui.settings.preferences import Seat
     from gridctl.tui.settings.themes import themes
 
-    gc.freeze()  # what was imported stays: no collection need look at it while a key waits
+    gc.freeze()  # imported objects are permanent: skip them, so that collections do not delay keys
     gc.set_threshold(_GC_OBJECTS)
     gc.enable()
     known = themes(console.home.config / "themes")

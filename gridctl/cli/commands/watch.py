@@ -1,4 +1,4 @@
-"""`gridctl watch`: the controller itself, in this terminal."""
+"""`gridctl watch`: run the controller in this terminal."""
 
 from typing import Annotated
 
@@ -12,13 +12,14 @@ def watch(
     listen: Annotated[
         str,
         typer.Option(
-            help="Let nodes join and renew here; HOST is the address that they call.", metavar="HOST:PORT"
+            help="Accept node joins and certificate renewals here. HOST is the address nodes connect to.",
+            metavar="HOST:PORT",
         ),
     ] = "",
 ) -> None:
-    """Be the controller, in this terminal, until Ctrl-C.
+    """Run the controller in this terminal until Ctrl-C.
 
-    Other commands find it by themselves, and start one of their own if none runs.
+    Other commands find it automatically, and start their own controller if none is running.
     """
     from gridctl.control import main
 
