@@ -1,6 +1,6 @@
-"""What was, as tables and views: the journal and what the nodes told, sealed as Parquet or not yet.
+"""The journal and node telemetry as SQL tables and views, whether or not yet archived as Parquet.
 
-`History` answers questions; `compact` and its fellows write the store. DuckDB is imported where it is used.
+`History` runs queries; the `storage` package writes the store. DuckDB is imported lazily.
 """
 
 from gridctl.history.query.reader import VIEWS, History, HistoryError

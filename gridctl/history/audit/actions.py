@@ -1,4 +1,4 @@
-"""Who did what: acts of people and programs, confirmations, and every hand-over of a rank's state."""
+"""Who did what: actions of people and programs, confirmations, and every handover of a rank's state."""
 
 import json
 from typing import Any
@@ -9,7 +9,7 @@ from gridctl.history.query.reader import History
 
 
 class Wish(msgspec.Struct, frozen=True, kw_only=True):
-    """What is asked for; empty: all."""
+    """A filter for actions; an empty field matches all."""
 
     actor: str = ""
     node: str = ""
@@ -19,7 +19,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
     until_unix_s: float | None = None
 
 
-#: A hand-over is one act: who confirmed it, where the state came from and went to, and what it was.
+#: A handover is one row: who confirmed it, the source and targets of the state, and its digests.
 _ACTS = """
     SELECT seq, t_unix_s, what, coalesce(who, actor) AS who, coalesce(a.node, i.node) AS node,
            NULL::VARCHAR[] AS to_nodes, incident, run, a.state,
@@ -51,13 +51,13 @@ _ACTS = """
 
 
 def acts(history: History, wish: Wish) -> list[dict[str, Any]]:
-    """The acts, the oldest first. Raises `HistoryError`."""
+    """Return the matching actions, oldest first. Raises `HistoryError`."""
     names, rows = history.query(f"SELECT * FROM ({_ACTS}) ORDER BY t_unix_s, seq NULLS LAST")
     found = (dict(zip(names, row, strict=True)) for row in rows)
     return [
-        {**act, **{name: json.loads(act[name]) for name in ("digests", "key_ids") if act[name]}}
-        for act in found
-        if _wished(act, wish)
+        {**action, **{name: json.loads(action[name]) for name in ("digests", "key_ids") if action[name]}}
+        for action in found
+        if _wished(action, wish)
     ]
 
 

@@ -1,4 +1,4 @@
-"""Questions are answered from sealed copies, which nobody signs. Do these say what the journal says?"""
+"""Compare the archive with the journal: queries are answered from the archive, which is not signed."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,15 +15,15 @@ _MEND = "if the journal is as it was signed, `gridctl history compact --rebuild`
 
 
 def first_unlike(journal: Path, records: int, history: History) -> tuple[int, str] | None:
-    """The first record of which the history tells something else, and what; it must have so many `records`.
+    """Return the number of the first record on which history and journal differ and a message, or None.
 
-    Raises `HistoryError` where a file of the history cannot be read.
+    The history must have the first `records` records. Raises `HistoryError` if a file of it is unreadable.
     """
     import duckdb
 
     try:
         with history.unlocked() as database:
-            # Read after it: whatever a writer has added for the history to know of, the journal has by now.
+            # Read the journal second, so that it has every record that the history has.
             hashes = {record.seq: record.hash for record in read(journal, damaged=True)}
             if (seq := _record(database, hashes, records)) is not None:
                 return seq, f"record {seq} was replaced in the journal or in the history beside it: {_MEND}"
@@ -33,18 +33,18 @@ def first_unlike(journal: Path, records: int, history: History) -> tuple[int, st
 
 
 def _record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
-    """Changed, put in or left out."""
+    """Return the number of the first record that was changed, inserted or omitted."""
     found = database.execute(f"SELECT {', '.join(RECORD)} FROM {RECORDS}")
-    unlike = []
+    mismatches = []
     while part := found.fetchmany(1000):
-        for its in part:
-            if None in its or not hashes.pop(its[0], None) == its[6] == line_of(*its[:6])[1]:
-                unlike.append(its[0] or 0)
-    return min((*unlike, *(seq for seq in hashes if seq <= records)), default=None)
+        for row in part:
+            if None in row or not hashes.pop(row[0], None) == row[6] == line_of(*row[:6])[1]:
+                mismatches.append(row[0] or 0)
+    return min((*mismatches, *(seq for seq in hashes if seq <= records)), default=None)
 
 
 def _row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | None:
-    """Rows are compared by digests: a year's do not fit into memory twice."""
+    """Return the first mismatch in table `name`, by digests: a year's rows do not fit in memory twice."""
     each = "SELECT coalesce(seq, 0) AS seq, sha256(to_json(its)) AS digest, {} AS n FROM ({}) its"
     both = f"{each.format(1, f'FROM row_{name}')} UNION ALL {each.format(-1, over(RECORDS, rows()[name]))}"
     ((seq,),) = database.execute(

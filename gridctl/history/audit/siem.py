@@ -1,7 +1,7 @@
-"""Records of the journal in the Elastic Common Schema, one JSON object each: what a SIEM takes in.
+"""Convert journal records to the Elastic Common Schema for a SIEM, one JSON object each.
 
-Names: elastic.co/docs/reference/ecs, version 8. What has no name there stands below `gridctl`, each name
-with one type, as an index needs it: `plan` is an id, `planned` the plan itself.
+Field names follow elastic.co/docs/reference/ecs, version 8. Fields that ECS lacks go under `gridctl`, each
+with a single type, as an index requires: `plan` is an ID, `planned` the plan itself.
 """
 
 from datetime import UTC, datetime
@@ -27,14 +27,14 @@ _OUTCOMES = {
 
 
 class Export:
-    """Records in their order. A step names only its run: who began it, and on which hosts, is added."""
+    """Converts records in order. A step names only its run, so the run's user and hosts are added to it."""
 
     def __init__(self) -> None:
-        self._plans: dict[str, list[str]] = {}  #: the newest ones, with their hosts
+        self._plans: dict[str, list[str]] = {}  #: recent plans -> their hosts
         self._runs: dict[str, tuple[str, list[str]]] = {}
 
     def ecs(self, record: Record) -> dict[str, Any]:
-        """The next record."""
+        """Convert the next record."""
         found, plan, run = ecs(record), record.data.get("plan"), str(record.data.get("run"))
         if isinstance(plan, dict):
             self._plans[str(plan.get("id"))] = found["related"]["hosts"]
@@ -50,10 +50,10 @@ class Export:
 
 
 def ecs(record: Record) -> dict[str, Any]:
-    """One record by itself. Members that it does not have are left out."""
+    """Convert one record without context. Missing fields are omitted."""
     data = record.data
-    told = data.get("plan")
-    plan: dict[str, Any] = told if isinstance(told, dict) else {}
+    raw_plan = data.get("plan")
+    plan: dict[str, Any] = raw_plan if isinstance(raw_plan, dict) else {}
     node = data.get("node") or plan.get("node")
     who = data.get("who") or plan.get("who")
     action = data.get("what") or data.get("type") or data.get("step") or record.kind
@@ -103,7 +103,7 @@ def _hosts(data: dict[str, Any], plan: dict[str, Any], node: Any) -> list[str]:
 
 
 def _joined(raw: Any) -> str | None:
-    """Lines of logs, in the one text that ECS has for them."""
+    """Join log lines into the single string that ECS expects."""
     return "\n".join(map(str, raw)) if raw and isinstance(raw, list) else None
 
 

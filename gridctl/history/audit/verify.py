@@ -1,4 +1,4 @@
-"""Is the journal whole, and was it ever longer? Its chain, its signed checkpoints and what was sealed."""
+"""Check the journal for damage and truncation, using its hash chain, its signatures and the archive."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,59 +17,67 @@ _SIGNED = ("seq", "hash", "t_unix_s", "fleet", "key", "public", "signature")
 
 
 class Audited(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found. `first_bad` is the number of the first record that is not what it was."""
+    """The result of an audit. `first_bad` is the number of the first altered record."""
 
     ok: bool
     path: str
-    records: int  #: sound ones, from the first on
+    records: int  #: valid records, counted from the first
     first_bad: int | None
     what: str
     segment: str
     offset: int
     head: str
-    checkpoints: int  #: whose signature holds
-    covered_seq: int  #: up to this record a checkpoint vouches for what is there
-    signed_unix_s: float | None  #: when that checkpoint was made
-    keys: list[str]  #: ids of the keys that signed
-    notes: list[str]  #: what is no damage, and worth knowing
+    checkpoints: int  #: valid signatures
+    covered_seq: int  #: a signature covers the records up to this one
+    signed_unix_s: float | None  #: when that signature was made
+    keys: list[str]  #: IDs of the signing keys
+    notes: list[str]  #: observations that are not damage
 
 
 def audit(journal: Path, files: Iterable[Path], public: str = "", history: History | None = None) -> Audited:
-    """Checks every byte. `public`: the only key whose checkpoints count; else each vouches for itself.
+    """Check every byte of the journal.
 
-    The history beside the journal is a witness too: nobody signs it, and it knows how far it has sealed.
-    `history`: every record and row that it would answer from is held against the journal as well.
+    The unsigned archive next to the journal is consulted too, since it records how far the journal reached.
+
+    Args:
+        files: Files of signatures.
+        public: The only key whose signatures count. If empty, each is checked against its own key.
+        history: If given, all its records and rows are also compared with the journal.
     """
     chain = verify(journal)
     try:
-        sealed = LocalStore(journal.parent / "history").catalog()
-    except CatalogError:  # `gridctl history` speaks of it
-        sealed = Catalog()
+        catalog = LocalStore(journal.parent / "history").catalog()
+    except CatalogError:  # `gridctl history` reports it
+        catalog = Catalog()
     found, bad = _checkpoints(journal, files)
     sound: list[Checkpoint] = []
     wrong: list[Checkpoint] = []
-    for one in found:
-        (sound if checkpoints.sound(one, public) else wrong).append(one)
+    for signature in found:
+        (sound if checkpoints.sound(signature, public) else wrong).append(signature)
     notes = [*_notes(chain), *([f"{bad} lines are no checkpoints"] if bad else [])]
     if wrong:
         notes.append(
             f"{len(wrong)} checkpoints do not count: not signed, or by another key (record {wrong[0].seq})"
         )
-    first, what = _contradiction(journal, chain, sound, sealed)
+    first, what = _contradiction(journal, chain, sound, catalog)
     if history is not None and chain.ok:
         try:
-            unlike = first_unlike(journal, chain.records, history)
+            mismatch = first_unlike(journal, chain.records, history)
         except HistoryError as error:
             what = what or f"{error}; `gridctl history compact --rebuild` makes them anew"
         else:
-            first, what = unlike if unlike and (first is None or unlike[0] < first) else (first, what)
+            first, what = mismatch if mismatch and (first is None or mismatch[0] < first) else (first, what)
     if public and not sound:
         what = what or "the key that was given has signed nothing of this journal"
     if not sound:
         none = "is signed by the key that was given" if public else "is known"
-        behind = f" behind record {sealed.sealed_seq}, the last one sealed," if sealed.sealed_seq else ""
+        behind = f" behind record {catalog.sealed_seq}, the last one sealed," if catalog.sealed_seq else ""
         notes.append(f"no checkpoint {none}: a loss at the end{behind} would not show")
-    newest = max((one for one in sound if one.seq <= chain.records), key=lambda one: one.seq, default=None)
+    newest = max(
+        (signature for signature in sound if signature.seq <= chain.records),
+        key=lambda signature: signature.seq,
+        default=None,
+    )
     return Audited(
         ok=not what,
         path=str(journal),
@@ -82,15 +90,15 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
         checkpoints=len(sound),
         covered_seq=newest.seq if newest else 0,
         signed_unix_s=newest.t_unix_s if newest else None,
-        keys=sorted({one.key for one in sound}),
+        keys=sorted({signature.key for signature in sound}),
         notes=notes,
     )
 
 
 def _checkpoints(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint], int]:
-    """Those of the files, and those that stand in the journal itself.
+    """Return the signatures in `files` and in the journal, and the number of malformed entries.
 
-    A forged one with the signature of a sound one does not take its place.
+    A forgery that copies a valid entry's signature does not replace that entry.
     """
     found: set[Checkpoint] = set()
     bad = 0
@@ -101,33 +109,37 @@ def _checkpoints(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint]
     for record in read(journal, damaged=True):
         if record.kind == "audit" and record.data.get("what") == "checkpoint":
             try:
-                one = msgspec.convert({name: record.data.get(name) for name in _SIGNED}, Checkpoint)
+                signature = msgspec.convert({name: record.data.get(name) for name in _SIGNED}, Checkpoint)
             except msgspec.ValidationError:
                 bad += 1
                 continue
-            found.add(one)
-    return sorted(found, key=lambda one: (one.seq, msgspec.json.encode(one))), bad
+            found.add(signature)
+    return sorted(found, key=lambda signature: (signature.seq, msgspec.json.encode(signature))), bad
 
 
 def _contradiction(
     journal: Path, chain: Verification, sound: list[Checkpoint], sealed: Catalog
 ) -> tuple[int | None, str]:
-    """The first record that is not as it was, and what is wrong there. Every witness must fit: one that
-    was added later, to a forged chain, takes nothing from the one before it."""
-    peer_probes = [(one.seq, one.hash, f"a checkpoint of {_when(one)}") for one in sound]
+    """Return the first altered record and what is wrong with it.
+
+    Every signature must match, so a later one on a forged chain cannot override an earlier one.
+    """
+    witnesses = [
+        (signature.seq, signature.hash, f"a checkpoint of {_when(signature)}") for signature in sound
+    ]
     if sealed.sealed_seq:
-        peer_probes.append((sealed.sealed_seq, sealed.sealed_hash, "the history beside it"))
-    wanted = {seq for seq, _, _ in peer_probes}
+        witnesses.append((sealed.sealed_seq, sealed.sealed_hash, "the history beside it"))
+    wanted = {seq for seq, _, _ in witnesses}
     hashes = {
         r.seq: r.hash for r in read(journal, damaged=True) if r.seq in wanted and r.seq <= chain.records
     }
-    hashes[0] = GENESIS  # of a chain that had no record yet
-    for seq, hash_, who in sorted(peer_probes):
+    hashes[0] = GENESIS  # the head of an empty chain
+    for seq, hash_, who in sorted(witnesses):
         if seq <= chain.records and hashes.get(seq) != hash_:
             return seq, f"record {seq} was replaced: {who} has another hash of it"
     if not chain.ok:
         return chain.first_bad, chain.what
-    seq, _, who = max(peer_probes, default=(0, "", ""))
+    seq, _, who = max(witnesses, default=(0, "", ""))
     if seq > chain.records:
         return (
             chain.records + 1,

@@ -1,11 +1,11 @@
-"""Saved questions: SQL with a header that says what it means, asked about a time and some nodes.
+"""Saved queries (`Question`): SQL with a descriptive header, run on a time range and a set of nodes.
 
 `questions/NAME.sql` begins with comments: `-- title:`, `subject:`, `meaning:`, `computed:`, `unknown:` and
-`columns:` (then one line a column). Its one SELECT may use every view, and two tables that are made here:
+`columns:` (then one line per column). Its single SELECT may use any view, and two tables defined here:
 
-    subject   the rows of the view that the header's `subject` names, those of the time and nodes asked about,
-              each with `scope` (what --by asks for) and what its node was then; those of `node_spans` are cut
-              to the time
+    subject   the rows of the view that the header's `subject` names, for the requested time and nodes, each
+              with `scope` (the --by value) and its node's attributes at the time; rows of `node_spans` are
+              clipped to the time range
     asked     one row: since_unix_s, until_unix_s, usd_per_gpu_h (null without a price), slo_NAME
 """
 
@@ -25,17 +25,17 @@ from gridctl.history.query.condition import condition
 from gridctl.model.filter import parser as where
 from gridctl.model.policy import Policy
 
-#: What answers can be asked by, besides the fleet as a whole.
+#: Columns that results can be grouped by; the default is the whole fleet.
 BY = ("node_class", "rack", "driver", "node")
-#: Of the subject's node as it was then: name in `subject` -> column of `node_spans`.
+#: The node's attributes at the time of a row: name in `subject` -> column of `node_spans`.
 _OF_NODE = {name: name for name in ("rack", "node_class", "nvlink_domain", "driver", "gpu_model")}
 _OF_NODE["node_gpus"] = "gpus"
-#: What is counted of an incident takes longer than all the rest of it.
+#: Aggregated columns of `incidents`, which take longer to compute than all the others.
 _COUNTED = frozenset(("findings", "decisions", "plans", "runs", "acked_unix_s"))
 _WORD = re.compile(r"\w+")
-#: The names of tables, where they are no columns.
+#: Table references, which must not be mistaken for columns.
 _TABLE = re.compile(r"(?<!\bdistinct )\b(?:from|join) \w+")
-#: All columns of something: a star that multiplies or counts none, FROM without SELECT.
+#: Syntax that selects all columns: a star other than a product or count(*), or FROM without SELECT.
 _STAR = re.compile(r"(?:\bselect(?:\s+distinct)?|,|\.)\s*\*|(?:^|\()\s*from\b|\bcolumns\s*\(", re.IGNORECASE)
 _NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,63}")
 _HEADER = ("title", "subject", "meaning", "computed", "unknown", "columns")
@@ -44,7 +44,7 @@ _UNIT_S = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 
 
 class Question(msgspec.Struct, frozen=True, kw_only=True):
-    """One saved question. Texts are one line each."""
+    """A saved query. Each description is one line."""
 
     name: str
     title: str
@@ -53,24 +53,23 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     unknown: str
     columns: dict[str, str]  #: name -> meaning and unit
     view: str  #: the subject
-    at: str  #: column of the view that says when; "" for `node_spans`
+    at: str  #: the view's time column; "" for `node_spans`
     sql: str
     source: str = "delivered"  #: or the path of the site's file
 
 
 class Asked(msgspec.Struct, frozen=True, kw_only=True):
-    """What a question is asked about."""
+    """The time range, filter and grouping of a query."""
 
     until_unix_s: float
     since_unix_s: float = 0.0
-    where: str = (
-        ""  #: a filter (gridctl.model.filter.parser) over the subject's columns and those of its node
-    )
-    by: str = ""  #: one of `BY`; "": the fleet as a whole
+    #: A filter (`gridctl.model.filter.parser`) on the columns of the subject and of its node.
+    where: str = ""
+    by: str = ""  #: one of `BY`, or "" for the whole fleet
 
 
 def questions(site: Path) -> dict[str, Question]:
-    """All saved questions by name, the site's own ones too. Raises `ConfigError` for a file that is none."""
+    """Return the built-in and the site's saved queries by name. Raises `ConfigError` for an invalid file."""
     found = {q.name: q for q in map(_delivered, (files(__package__) / "questions").iterdir())}
     for file in sorted(site.glob("*.sql")) if site.is_dir() else []:
         name = file.name.removesuffix(".sql")
@@ -88,7 +87,7 @@ def _delivered(file: Traversable) -> Question:
 
 
 def parse(name: str, text: str, source: str = "delivered") -> Question:
-    """A question out of its file. Raises `ValueError` that says what its header lacks."""
+    """Parse a query file. Raises `ValueError` naming what its header lacks."""
     if not _NAME.fullmatch(name):
         raise ValueError(f"{name!r} is no name of a question: lower case letters, digits and -")
     lines = text.splitlines()
@@ -126,7 +125,7 @@ def parse(name: str, text: str, source: str = "delivered") -> Question:
 
 
 def compose(history: History, question: Question, asked: Asked, policy: Policy) -> str:
-    """The question as one SELECT for `History.query`. Raises `UsageError` for a --where that is none."""
+    """Return the query as one SELECT for `History.query`. Raises `UsageError` for an invalid --where."""
     by = f"nullif({asked.by}, '')" if asked.by else "'fleet'"
     if asked.by not in ("", *BY):
         raise UsageError(f"--by {asked.by}: it is one of {', '.join(BY)}")
@@ -165,7 +164,7 @@ def _spans() -> str:
 
 
 def _rows(view: str, at: str, *, of_node: bool) -> str:
-    """`of_node`: with what the node was then, which takes as long to find as most answers."""
+    """Select the rows in the time range. `of_node` joins node attributes, as slow as most whole queries."""
     rows = f"""
         SELECT v.* FROM {view} v, asked a
         WHERE v.{at} >= a.since_unix_s AND v.{at} < a.until_unix_s"""
@@ -178,15 +177,15 @@ def _rows(view: str, at: str, *, of_node: bool) -> str:
 
 
 def _looks_at(columns: Set[str], sql: str) -> bool:
-    """May it use one of these columns: by its name, or by a star?"""
+    """Return whether `sql` may use one of `columns`, by name or through a star."""
     words = _WORD.findall(_TABLE.sub("", " ".join(sql.lower().split())))
     return not columns.isdisjoint(words) or _STAR.search(sql) is not None
 
 
 def expression(history: History, question: Question, asked: Asked) -> str:
-    """What is asked for by --where, as a condition of SQL. Raises `WhereError` and `UsageError`.
+    """Translate --where into an SQL condition. Raises `WhereError` and `UsageError`.
 
-    Its columns are those of the question's subject and of what the node was then; its ages are those at
+    It may use the subject's columns and the node's attributes at the time. Ages are relative to
     `until_unix_s`.
     """
     types = _types(history, question.view)
@@ -203,7 +202,7 @@ def _types(history: History, view: str) -> dict[str, str]:
 
 
 def moment(text: str, now_unix_s: float) -> float:
-    """What --since and --until take: `7d`, `12h`, `30m`, `2w` ago, or a date, in UTC where it names no zone.
+    """Parse --since or --until: `7d`, `12h`, `30m` or `2w` ago, or a date (UTC unless it has a zone).
 
     Raises `UsageError`.
     """
@@ -219,7 +218,7 @@ def moment(text: str, now_unix_s: float) -> float:
 
 
 def asked_about(since: str, until: str, where: str = "", by: str = "") -> Asked:
-    """What is meant as of now. Raises `UsageError` for times that are none or leave nothing between them."""
+    """Resolve the options relative to now. Raises `UsageError` for an invalid time or an empty range."""
     now_unix_s = time.time()
     begin = moment(since, now_unix_s) if since else 0.0
     end = moment(until, now_unix_s) if until else now_unix_s

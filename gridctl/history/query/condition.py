@@ -1,4 +1,4 @@
-"""A filter as a condition of SQL, which the same rows match as `gridctl.model.filter.parser` says."""
+"""Translate a filter into an SQL condition that matches the same rows as `gridctl.model.filter.parser`."""
 
 import re
 from collections.abc import Mapping
@@ -12,9 +12,9 @@ _NUMERIC = re.compile(r"U?(?:TINY|SMALL|BIG|HUGE)?INT(?:EGER)?|FLOAT|DOUBLE|DECI
 
 
 def condition(tree: Tree, types: Mapping[str, str], now_unix_s: float) -> str:
-    """The condition over columns of these types (DuckDB's), true or false and never null.
+    """Return an SQL condition, never null, over columns with these DuckDB types.
 
-    Ages are those of `now_unix_s`. Raises `UsageError` for a filter of text.
+    Ages are relative to `now_unix_s`. Raises `UsageError` for a free-text filter.
     """
     match tree:
         case Not(part):
@@ -30,7 +30,7 @@ def condition(tree: Tree, types: Mapping[str, str], now_unix_s: float) -> str:
 
 
 def literal(text: str) -> str:
-    """Text in SQL. Raises `UsageError` for what no column can hold."""
+    """Return an SQL string literal. Raises `UsageError` for text that no column can hold."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -43,16 +43,16 @@ def literal(text: str) -> str:
 def _comparison(compare: Compare, kind: str, now_unix_s: float) -> str:
     column = '"{}"'.format(compare.column.replace('"', '""'))
     if kind.endswith("[]"):
-        one = _element(compare, "x", kind.removesuffix("[]"), now_unix_s)
+        test = _element(compare, "x", kind.removesuffix("[]"), now_unix_s)
         each = f"unnest(CASE WHEN len({column}) > 0 THEN {column} ELSE [NULL] END) AS x"
-        found = f"EXISTS (SELECT 1 FROM (SELECT {each}) WHERE {one})"
+        found = f"EXISTS (SELECT 1 FROM (SELECT {each}) WHERE {test})"
     else:
         found = _element(compare, column, kind, now_unix_s)
     return f"(NOT {found})" if compare.operator in OPPOSITE else found
 
 
 def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
-    """The comparison of one value that is no list."""
+    """Return the SQL comparison for one scalar value."""
     wanted = compare.operand()
     numeric = _NUMERIC.fullmatch(kind) is not None
     text = f"CASE WHEN {value} THEN 'yes' ELSE 'no' END" if kind == "BOOLEAN" else f"{value}::VARCHAR"
@@ -86,7 +86,7 @@ def _order(operator: str, value: str, kind: str, wanted: Operand, now_unix_s: fl
         found = f"{_figure(now_unix_s - wanted.number)} {operator} {value}"
     else:
         found = f"{value} {operator} {_figure(wanted.number)}"
-    # DuckDB has nan above all numbers
+    # DuckDB orders nan above all numbers
     return f"NOT isnan({value}) AND {found}" if kind in ("FLOAT", "DOUBLE") else found
 
 

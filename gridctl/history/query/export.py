@@ -1,4 +1,4 @@
-"""The whole history as one .duckdb file that older and other tools open, and back."""
+"""Export the whole history to one .duckdb file that other tools and older versions open, and import it."""
 
 import os
 from collections.abc import Iterator
@@ -20,16 +20,16 @@ from gridctl.model.policy import Kept
 if TYPE_CHECKING:
     import duckdb
 
-#: DuckDB 1.2 and everything newer read it.
+#: Readable by DuckDB 1.2 and newer.
 STORAGE = "v1.2.0"
 
 
 class ExportError(GridctlError):
-    """A file cannot be written, or is no export of a history."""
+    """A file cannot be written, or is not a history export."""
 
 
 class Exported(msgspec.Struct, frozen=True, kw_only=True):
-    """What went over. `head`: hash of the last record."""
+    """A summary of an export or import. `head` is the hash of the last record."""
 
     file: str
     bytes: int
@@ -39,7 +39,7 @@ class Exported(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def export(place: Place, target: Path) -> Exported:
-    """Writes `target`: every table, sorted, and the views over them. Raises `ExportError`, `HistoryError`."""
+    """Write all tables, sorted, and their views to `target`. Raises `ExportError`, `HistoryError`."""
     import duckdb
 
     if target.exists():
@@ -77,9 +77,9 @@ def export(place: Place, target: Path) -> Exported:
 
 
 def take_in(place: Place, kept: Kept, source: Path) -> Exported:
-    """Writes the journal of an export byte by byte, checks its chain, and seals it with the telemetry.
+    """Restore an export's journal byte for byte, verify its chain, and archive it with the telemetry.
 
-    Raises `ExportError` where the home has a history, or the file is no export; the home is then as it was.
+    Raises `ExportError`, leaving the home unchanged, if it has a history or the file is not an export.
     """
     import duckdb
 
@@ -94,7 +94,7 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
         (samples,) = _one(database, "SELECT count(*) FROM export.samples")
         database.close()
         _write_telemetry(place, source)
-        _take_over(made, place.journal)  # last: until then the home has no history, and can try again
+        _take_over(made, place.journal)  # last: until then the home has no history, so a retry works
         compact(place, kept)
     except duckdb.Error as error:
         raise ExportError(f"{source} is no export of a history: {error}") from None
@@ -106,7 +106,7 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
 
 
 def _write_journal(journal: Path, database: "duckdb.DuckDBPyConnection") -> tuple[Path, str]:
-    """Beside the journal; with the hash of the last record. Raises `ExportError` where the chain breaks."""
+    """Stage the journal; return its path and last hash. Raises `ExportError` if the chain is broken."""
     made = journal.with_name(f"{journal.name}.part")
     made.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in segments(made):
@@ -132,7 +132,7 @@ def _take_over(made: Path, journal: Path) -> None:
 
 
 def _contents(database: "duckdb.DuckDBPyConnection") -> Iterator[bytes]:
-    """The segments of the journal. Raises `ExportError` at a record whose hash is another one."""
+    """Yield the journal's segments. Raises `ExportError` at a record whose hash does not match."""
     found = database.execute(f"SELECT {', '.join(RECORD)} FROM export.records ORDER BY seq")
     content = bytearray()
     while part := found.fetchmany(1000):
@@ -148,18 +148,18 @@ def _contents(database: "duckdb.DuckDBPyConnection") -> Iterator[bytes]:
 
 
 def _write_telemetry(place: Place, source: Path) -> None:
-    """Each table, day and tier as a file of the store."""
+    """Write one store file per table, day and tier."""
     with working(place) as (sealer, _, database):
         database.execute(f"ATTACH {quoted(str(source))} AS export (READ_ONLY)")
         new = []
-        for table, columns in (("samples", SAMPLE), ("progress", PROGRESS)):  # `compact` makes the rises
+        for table, columns in (("samples", SAMPLE), ("progress", PROGRESS)):  # `compact` derives `rises`
             span = "span_s" if table == "samples" else "1"
             day = "floor(t_unix_s / 86400)::BIGINT"
             found = database.execute(f"SELECT DISTINCT {day}, {span} FROM export.{table} ORDER BY ALL")
             for number, span_s in found.fetchall():
-                its = f"SELECT {', '.join(columns)} FROM export.{table} WHERE {day} = {number}"
+                select = f"SELECT {', '.join(columns)} FROM export.{table} WHERE {day} = {number}"
                 period = day_of(number * 86400.0)
-                new += sealer.write(table, period, f"{its} AND {span} = {span_s}", ORDERS[table], span_s)
+                new += sealer.write(table, period, f"{select} AND {span} = {span_s}", ORDERS[table], span_s)
         sealer.commit(new, [])
 
 

@@ -1,8 +1,8 @@
-"""Questions about what was, in SQL, over the journal and what the nodes' streams told.
+"""SQL queries over the journal and the nodes' telemetry.
 
-Sealed files and the journal's newest records are read as they are, without a lock, by any number of readers
-beside the writers. A line that is no record is left out, with a warning that the chain breaks there.
-Queries can only read, and see nothing but the tables and views that `views.sql` describes.
+Archived files and the journal's newest records are read without a lock, so any number of readers can run
+alongside the writers. A line that is not a record is skipped, with a warning that the chain breaks there.
+Queries are read-only and see only the tables and views that `views.sql` describes.
 """
 
 import logging
@@ -41,7 +41,7 @@ from gridctl.model.policy import Kept
 if TYPE_CHECKING:
     import duckdb
 
-#: What may be asked; `views.sql` says what is in each.
+#: The public views; `views.sql` describes each.
 VIEWS = tuple(
     "incidents events findings decisions plans runs steps gates handovers stands checkpoints nodes node_spans"
     " faults devices jobs progress spares audit samples rises".split()
@@ -53,7 +53,7 @@ _NO_OUTSIDE: dict[str, str | bool | int | float | list[str]] = {
     "allow_community_extensions": "false",
     "python_enable_replacements": "false",
 }
-#: A question that needs more ends with an error; the nodes that it is asked on have other work.
+#: A query that needs more fails, because the machine that runs it has other work.
 MEMORY_MAX = "1GB"
 _LOCK = "SET temp_directory = ''; SET enable_external_access = false; SET lock_configuration = true"
 
@@ -61,53 +61,53 @@ log = logging.getLogger("gridctl.history")
 
 
 class HistoryError(GridctlError):
-    """A question about the history that has no answer: wrong SQL, nothing of that name, a damaged file."""
+    """A history query failed: invalid SQL, an unknown name or a damaged file."""
 
 
 class History:
-    """Reads a journal's folder and its store; always as of the call. Safe to use from several threads.
+    """Reads a journal directory and its store, as of each call. Thread-safe.
 
-    `store`: the folder `history` beside the journal, unless it is another one. `spool`: likewise `spool`.
+    `store` and `spool` default to the directories `history` and `spool` next to the journal.
     """
 
     def __init__(self, journal: Path | str, store: Store | None = None, spool: Path | None = None) -> None:
         self._folder = Path(journal)
         self._store = store or LocalStore(self._folder.parent / "history")
         self._spool = spool or self._folder.parent / "spool"
-        self.damage = ""  #: where the chain of what is not sealed yet breaks, as of the last question
-        self._checked = (0, "")  #: the last record of which that is known not to be so, and its hash
+        self.damage = ""  #: where the chain of unarchived records breaks, as of the last query
+        self._checked = (0, "")  #: the last record known to be intact, and its hash
         self._guard = threading.Lock()
         self._seen: object = None
-        self._bad: set[str] = set()  #: paths of sealed files that are not what the catalog says
+        self._bad: set[str] = set()  #: paths of archived files that do not match the catalog
         self._database: duckdb.DuckDBPyConnection | None = None
-        self._known: dict[str, str] = {}  #: table or view -> the statement that makes it
-        self._made: set[str] = set()  #: those that the database has already
-        self._asked: set[duckdb.DuckDBPyConnection] = set()  #: cursors that answer something just now
+        self._known: dict[str, str] = {}  #: table or view -> the statement that creates it
+        self._made: set[str] = set()  #: those already created in the database
+        self._asked: set[duckdb.DuckDBPyConnection] = set()  #: cursors that are running a query
 
     @classmethod
     def of(cls, home: Home, kept: Kept) -> "History":
-        """A home's, with the store that its policy names. Raises `StoreError` for one that cannot be."""
+        """Return a home's history, with the store its policy names. Raises `StoreError` if it is unusable."""
         return cls(home.journal, store_at(kept.store or str(home.history)), home.spool)
 
     def query(self, sql: str, rows_max: int | None = None) -> tuple[list[str], list[tuple[Any, ...]]]:
-        """Names of the columns, and the rows (the first `rows_max`), of one SELECT over the views.
+        """Run one SELECT over the views; return the column names and up to `rows_max` rows.
 
-        Raises `HistoryError` for anything else: writes, files, extensions, settings, wrong SQL.
+        Raises `HistoryError` for anything else: writes, files, extensions, settings, invalid SQL.
         """
         return self._run(sql, None, rows_max)
 
     def interrupt(self) -> None:
-        """Ends what other threads ask just now: their calls raise `HistoryError`."""
+        """Cancel the queries that other threads are running; their calls raise `HistoryError`."""
         with self._guard:
             for cursor in self._asked:
                 cursor.interrupt()
 
     def incidents(self) -> list[dict[str, Any]]:
-        """All incidents, the newest first: rows of the view `incidents`."""
+        """Return the rows of the view `incidents`, newest first."""
         return self._rows("FROM incidents ORDER BY opened_unix_s DESC, incident")
 
     def incident(self, incident: str) -> dict[str, Any]:
-        """An incident with `runs` and `timeline` (its events, in order). Raises `HistoryError` if unknown."""
+        """Return an incident with its `runs` and ordered `timeline`. Raises `HistoryError` if unknown."""
         found = self._one("FROM incidents WHERE incident = $id", incident, "incident")
         found["timeline"] = self._rows(
             "SELECT seq, t_unix_s, kind, actor, data FROM events WHERE incident = $id ORDER BY seq", incident
@@ -116,11 +116,11 @@ class History:
         return found
 
     def runs(self) -> list[dict[str, Any]]:
-        """All runs, the newest first: rows of the view `runs`."""
+        """Return the rows of the view `runs`, newest first."""
         return self._rows("FROM runs ORDER BY started_unix_s DESC, run")
 
     def run(self, run: str) -> dict[str, Any]:
-        """A run with its `steps`, in order. Raises `HistoryError` if unknown."""
+        """Return a run with its `steps`, in order. Raises `HistoryError` if unknown."""
         found = self._one("FROM runs WHERE run = $id", run, "run")
         found["steps"] = self._rows("FROM steps WHERE run = $id ORDER BY position, started_unix_s", run)
         return found
@@ -147,7 +147,7 @@ class History:
             try:
                 return self._fetch(sql, values, rows_max)
             except duckdb.Error as error:
-                # A file was replaced since, or is damaged: then the journal is read in its place.
+                # A file was replaced meanwhile, or is damaged and the journal is read instead.
                 if not (about_files(error) and self._look_again()):
                     raise
                 return self._fetch(sql, values, rows_max)
@@ -169,7 +169,7 @@ class History:
             return columns, cursor.fetchall() if rows_max is None else cursor.fetchmany(rows_max)
 
     def _look_again(self) -> bool:
-        """Is there anything new to be read after a file could not be?"""
+        """Recheck the store after a read error; return whether a retry would see anything new."""
         with self._guard:
             before = self._seen
             catalog, _ = self._catalog()
@@ -182,13 +182,13 @@ class History:
 
     @contextmanager
     def _cursor(self, sql: str) -> "Iterator[duckdb.DuckDBPyConnection]":
-        """A cursor of its own for this call, on a database that has all of the history for `sql`."""
+        """Yield a private cursor on an up-to-date database that has the views that `sql` needs."""
         with self._guard:
             seen = self._stamp()
             if self._database is None or seen != self._seen:
                 self._database, self._seen, self._made = self._load(), seen, set()
             for name, statement in needed(sql, self._known).items():
-                if name not in self._made:  # to make a view takes as long as to read some of it
+                if name not in self._made:  # lazily: creating a view costs as much as a small read
                     self._database.execute(statement)
                     self._made.add(name)
             cursor = self._database.cursor()
@@ -208,16 +208,16 @@ class History:
         database, self._known = self._begun(exact=False)
         self._known |= each_view()
         folders = (self._store.url(""), f"{self._spool}/")
-        # An ASOF join of few rows by a loop takes twice as long as by sorting.
+        # Even for few rows, an ASOF join by nested loop takes twice as long as by sorting.
         database.execute("SET GLOBAL asof_loop_join_threshold = 0")
-        database.execute("SET parquet_metadata_cache = true")  # most questions look at a file several times
+        database.execute("SET parquet_metadata_cache = true")  # most queries read a file several times
         database.execute(f"SET memory_limit = {quoted(MEMORY_MAX)}")
         database.execute(f"SET allowed_directories = [{', '.join(map(quoted, folders))}]")
         database.execute(_LOCK)
         return database
 
     def unlocked(self) -> "duckdb.DuckDBPyConnection":
-        """A new database with every table as of now, exact to the byte, without views or a lock: for exports.
+        """Return a new database for exports: all current tables, byte-exact, without views or lockdown.
 
         Raises `duckdb.Error`.
         """
@@ -227,7 +227,7 @@ class History:
         return database
 
     def _begun(self, *, exact: bool) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str]]":
-        """A database with the tail of the journal, and the statements that make all other tables."""
+        """Return a database with the journal's tail, and the statements that create all other tables."""
         import duckdb
 
         catalog, error = self._catalog()
@@ -243,7 +243,7 @@ class History:
         return database, {**self._of_journal(catalog, bad), **self._of_telemetry(catalog, bad, error)}
 
     def _check_tail(self, catalog: Catalog) -> None:
-        """What is sealed was checked then. Nobody takes answers from the rest for sound if it is not."""
+        """Verify the unarchived records and warn of damage. The others were verified when archived."""
         seq, head = max(self._checked, (catalog.sealed_seq, catalog.sealed_hash))
         try:
             for record, _ in sound(self._folder, seq, head):
@@ -256,7 +256,7 @@ class History:
             self.damage = ""
 
     def _catalog(self) -> tuple[Catalog, str]:
-        """The catalog, or what is wrong with it: then the journal has everything but telemetry."""
+        """Return the catalog, or an empty one and the error; the journal still has all but telemetry."""
         try:
             return self._store.catalog(), ""
         except CatalogError as damage:
@@ -269,7 +269,7 @@ class History:
             same = catalog.made_by.get(name, "") == digest(name) and not set(bad).intersection(found)
             if same or not catalog.sealed_seq:
                 made[f"row_{name}"] = _view(f"row_{name}", self._sealed(found), over("tail", select))
-            else:  # not sealed like this, or damaged: slower, and right
+            else:  # archived by another SELECT, or damaged: derive from the records, slower but correct
                 made[f"row_{name}"] = _view(f"row_{name}", "", over(RECORDS, select))
         return made
 
@@ -284,7 +284,7 @@ class History:
                 made[table] = _view(table, "", empty(columns, why))
             else:
                 made[table] = _view(table, self._sealed(catalog.of(table)), fresh[table])
-        if not (catalog.risen or error):  # slower, and right
+        if not (catalog.risen or error):  # derive from the samples, slower but correct
             made["rises"] = _view("rises", "", rising("samples"))
         return made
 

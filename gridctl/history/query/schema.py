@@ -1,4 +1,4 @@
-"""What `views.sql` says of its views: columns, meanings and units, with the types that DuckDB gives."""
+"""The schema of the views: meanings and units from `views.sql`, types from DuckDB."""
 
 import re
 from importlib.resources import files
@@ -15,18 +15,18 @@ class ViewColumn(msgspec.Struct, frozen=True, kw_only=True):
     """A column of a public view. `meaning` has the unit where the name does not."""
 
     view: str
-    rows: str  #: what a row of the view is
+    rows: str  #: what one row of the view represents
     column: str
     type: str
     meaning: str
 
 
 def schema(history: History) -> list[ViewColumn]:
-    """Every column of every public view, in order."""
-    told = meanings()
+    """Return every column of every public view, in order."""
+    descriptions = meanings()
     found = []
     for view in VIEWS:
-        rows, columns = told[view]
+        rows, columns = descriptions[view]
         for name, kind, *_ in history.query(f"DESCRIBE FROM {view}")[1]:
             found.append(
                 ViewColumn(view=view, rows=rows, column=name, type=kind, meaning=columns.get(name, ""))
@@ -35,7 +35,7 @@ def schema(history: History) -> list[ViewColumn]:
 
 
 def meanings() -> dict[str, tuple[str, dict[str, str]]]:
-    """View -> what its rows are, and column -> its meaning and unit."""
+    """Return view -> (description of its rows, column -> meaning and unit)."""
     found: dict[str, tuple[str, dict[str, str]]] = {}
     columns: dict[str, str] = {}
     for line in (files("gridctl.history") / "views.sql").read_text(encoding="utf-8").splitlines():

@@ -1,5 +1,5 @@
-"""A postmortem of one incident out of the journal's files; needs no controller.
+"""Build the postmortem of an incident from the journal's files; needs no controller.
 
-`source.py` reads, `derive.py` says what a report says, `markdown.py` and `page.py` write it down. All but the
+`source.py` reads, `derive.py` computes the report, and `markdown.py` and `page.py` render it. All but the
 first are pure: the same journal gives the same bytes.
 """

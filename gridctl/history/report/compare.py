@@ -1,4 +1,4 @@
-"""Two incidents side by side. Pure."""
+"""Compare two incidents side by side. Pure."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -10,7 +10,7 @@ UNKNOWN = "unknown"
 
 
 class Row(NamedTuple):
-    """One thing of both. Numbers are seconds, GPU-hours or dollars, as the name says; None is not known."""
+    """One attribute of both incidents. Numbers are seconds, GPU-hours or USD, by name; None is unknown."""
 
     what: str
     a: str | float | None
@@ -18,12 +18,12 @@ class Row(NamedTuple):
 
 
 def compare(a: Report, b: Report) -> list[Row]:
-    """What they are, how long each took, what each cost, and which signals they have in common."""
+    """Compare the attributes, durations, costs and signals of two incidents."""
     clock = Clock(None)
     return [
         Row("opened", clock.one(a.incident.opened_unix_s), clock.one(b.incident.opened_unix_s)),
-        *(Row(name, one, other) for (name, one), (_, other) in zip(_told(a), _told(b), strict=True)),
-        *(Row(name, one, other) for (name, one), (_, other) in zip(_took(a), _took(b), strict=True)),
+        *(Row(name, first, other) for (name, first), (_, other) in zip(_told(a), _told(b), strict=True)),
+        *(Row(name, first, other) for (name, first), (_, other) in zip(_took(a), _took(b), strict=True)),
         *_signals(a, b),
     ]
 
@@ -38,7 +38,7 @@ def _told(report: Report) -> Iterator[tuple[str, str]]:
     yield "node class", node.node_class or UNKNOWN
     yield "rack", node.rack or UNKNOWN
     yield "driver", node.driver or UNKNOWN
-    yield "decided", ", ".join(dict.fromkeys(its.decision for its in report.decisions)) or "nothing"
+    yield "decided", ", ".join(dict.fromkeys(decision.decision for decision in report.decisions)) or "nothing"
     yield "runs", ", ".join(f"{run.id} {run.state}" for run in report.runs) or "none"
 
 
@@ -55,7 +55,7 @@ def _took(report: Report) -> Iterator[tuple[str, float | None]]:
 
 
 def _signals(a: Report, b: Report) -> Iterator[Row]:
-    """By their kind: on which device, and with which words, is each incident's own."""
+    """Compare signals by kind only; devices and messages are specific to each incident."""
     mine, other = ({found.kind for found in report.evidence} for report in (a, b))
     yield Row("signals in common", *[", ".join(sorted(mine & other)) or "none"] * 2)
     yield Row("signals of its own", ", ".join(sorted(mine - other)), ", ".join(sorted(other - mine)))

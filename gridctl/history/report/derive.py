@@ -1,4 +1,4 @@
-"""What a report says, out of its records. Pure; a record that says something else than written is counted."""
+"""Compute a report from its records. Pure; malformed records are skipped and counted."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
@@ -20,12 +20,12 @@ T = TypeVar("T")
 
 HOUR_S = 3600.0
 CLOCKS_DIFFER_S = 60.0
-#: What a record that says something else than written leads to.
+#: Exceptions that a malformed record can cause.
 _MISREAD = (LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError)
 
 
 def report(source: Source) -> facts.Report:
-    """Equal sources give equal reports."""
+    """Build the report. Equal sources give equal reports."""
     folded = _Folded(source)
     incident = folded.incident
     cuts = list(_cuts(folded))
@@ -71,7 +71,7 @@ def report(source: Source) -> facts.Report:
 
 
 class _Folded:
-    """The records as the controller folds them."""
+    """The state that results from applying the records as the controller does."""
 
     def __init__(self, source: Source) -> None:
         self.records = source.records
@@ -103,12 +103,14 @@ class _Folded:
             runs[name] = (plan_id, progress.fold(state, record.kind, record.data, record.t_unix_s))
 
     def each(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
-        """One for each record of a kind that says what it must."""
-        its = (r for r in self.records if r.kind == kind and (not of_type or r.data.get("type") == of_type))
-        return [made for record in its if (made := self.one(record, make)) is not None]
+        """Return `make(record)` for each well-formed record of a kind."""
+        matching = (
+            r for r in self.records if r.kind == kind and (not of_type or r.data.get("type") == of_type)
+        )
+        return [made for record in matching if (made := self.one(record, make)) is not None]
 
     def one(self, record: Record, make: Callable[[Record], T]) -> T | None:
-        """None where the record says something else than written."""
+        """Return `make(record)`, or None if the record is malformed."""
         try:
             made = make(record)
             msgspec.convert(msgspec.to_builtins(made), type(made))
@@ -119,8 +121,8 @@ class _Folded:
 
 
 def _when(record: Record) -> float:
-    told = record.data.get("t_unix_s")
-    return float(told) if isinstance(told, int | float) else record.t_unix_s
+    timestamp = record.data.get("t_unix_s")
+    return float(timestamp) if isinstance(timestamp, int | float) else record.t_unix_s
 
 
 def _evidence(record: Record) -> facts.Evidence:
@@ -145,13 +147,13 @@ def _suppressed(record: Record) -> facts.Suppressed:
 
 
 def _raw(data: dict[str, Any]) -> list[str]:
-    """Records of earlier versions have none."""
-    told = data.get("raw")
-    return [*map(str, told)] if isinstance(told, list) else []
+    """Return the raw log lines; records of earlier versions have none."""
+    raw = data.get("raw")
+    return [*map(str, raw)] if isinstance(raw, list) else []
 
 
 def _weightless(record: Record) -> facts.Suppressed:
-    """A finding of no incident: it did not weigh enough to open one."""
+    """Convert a finding that was too minor to open an incident."""
     found = _suppressed(record)
     return msgspec.structs.replace(found, lines=[*found.lines, "it does not weigh enough for an incident"])
 
@@ -185,7 +187,7 @@ def _choice(record: Record) -> facts.Choice:
 
 
 def _option(choice: dict[str, Any], option: dict[str, Any]) -> facts.Option:
-    """An alternative that was not taken was refused, or another one was chosen."""
+    """Convert an alternative. If not taken, it was either refused or another one was chosen."""
     cost, action = option["cost"], option["action"]
     rejected = str(option.get("refused", ""))
     if not rejected and action != choice["action"]:
@@ -229,9 +231,9 @@ def _plans(folded: _Folded) -> Iterator[facts.Planned]:
 
 def _cuts(folded: _Folded) -> Iterator[facts.Cut]:
     for run in folded.runs:
-        told = [value for step in run.steps for value in step.values if isinstance(value, dict)]
-        watched = next((value for value in told if "step_s_before" in value), {})
-        for value in (value for value in told if "cut_ms" in value):
+        values = [value for step in run.steps for value in step.values if isinstance(value, dict)]
+        watched = next((value for value in values if "step_s_before" in value), {})
+        for value in (value for value in values if "cut_ms" in value):
             try:
                 yield _cut(run, value, watched, folded.plans[run.plan][1])
             except _MISREAD:
@@ -240,7 +242,7 @@ def _cuts(folded: _Folded) -> Iterator[facts.Cut]:
 
 def _cut(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -> facts.Cut:
     ranks = len({member.rank for member in plan.members})
-    said = {
+    fields = {
         "run": run.id,
         "outcome": value.get("outcome", ""),
         "boundary_step": value.get("boundary_step", -1),
@@ -258,27 +260,29 @@ def _cut(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -
         "ranks": ranks,
         "gpus": ranks * max([1, *(len(move.gpus) for move in plan.moves[:1])]),
     }
-    return msgspec.convert(said, facts.Cut)
+    return msgspec.convert(fields, facts.Cut)
 
 
 def _attestation(plan: Plan) -> dict[str, str]:
-    """Plans of earlier versions say nothing of it."""
-    told = {move.target.node: plan.relied_on.get(f"attestation of {move.target.node}") for move in plan.moves}
-    return {node: str(said) for node, said in told.items() if said is not None}
+    """Return each target node's attestation; plans of earlier versions have none."""
+    attested = {
+        move.target.node: plan.relied_on.get(f"attestation of {move.target.node}") for move in plan.moves
+    }
+    return {node: str(attestation) for node, attestation in attested.items() if attestation is not None}
 
 
 def _phases(records: Iterable[Record]) -> list[facts.Phase]:
-    """In the order in which each was told of first."""
-    told: dict[tuple[str, str], list[float]] = {}
+    """Return the handover phases, in the order of their first report."""
+    times: dict[tuple[str, str], list[float]] = {}
     for record in records:
         if record.kind == "note" and "phase" in record.data:
             key = (str(record.data.get("run", "")), str(record.data["phase"]))
-            told.setdefault(key, []).append(_when(record))
+            times.setdefault(key, []).append(_when(record))
     found = [
         facts.Phase(run=run, phase=phase, first_unix_s=min(at), last_unix_s=max(at), told=len(at))
-        for (run, phase), at in told.items()
+        for (run, phase), at in times.items()
     ]
-    return sorted(found, key=lambda its: (its.first_unix_s, its.last_unix_s, its.phase))
+    return sorted(found, key=lambda phase: (phase.first_unix_s, phase.last_unix_s, phase.phase))
 
 
 def _times(folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut]) -> facts.Times:
@@ -289,7 +293,7 @@ def _times(folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut
     decided = next((r.t_unix_s for r in folded.records if r.kind == "decision" and _decides(r)), None)
     started = min((run.started_unix_s for run in folded.runs if run.started_unix_s), default=None)
     done = [run.ended_unix_s for run in folded.runs if run.state == "done"]
-    stood = [
+    resumed = [
         cut.to_unix_s
         for cut in cuts
         if folded.plans[_run(folded, cut.run).plan][1].standing and cut.to_unix_s
@@ -300,12 +304,12 @@ def _times(folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut
         act_s=_lasted(decided, started),
         resolve_s=_lasted(begin, max(done, default=None)),
         pause_s=sum(cut.pause_s for cut in cuts) if cuts else None,
-        stood_s=_lasted(begin, max(stood, default=None)),
+        stood_s=_lasted(begin, max(resumed, default=None)),
     )
 
 
 def _lasted(begin_unix_s: float | None, end_unix_s: float | None) -> float | None:
-    """Clocks differ by some seconds; by more, one was set in between, and how long it was is unknown."""
+    """Return the duration, or None if unknown. Going back by more than normal skew means a clock was set."""
     if begin_unix_s is None or end_unix_s is None or end_unix_s < begin_unix_s - CLOCKS_DIFFER_S:
         return None
     return max(0.0, end_unix_s - begin_unix_s)
@@ -335,7 +339,7 @@ def _cost(cuts: list[facts.Cut], choices: list[facts.Choice], stood_s: float | N
 
 
 def _loss(row: dict[str, Any], cuts: list[facts.Cut]) -> facts.Loss:
-    """Beside the cut that is nearest."""
+    """Place a step before or after the nearest cutover."""
     near = min(cuts, key=lambda cut: abs(cut.boundary_step - row["step"]))
     side = "before" if row["step"] < near.boundary_step else "after"
     return facts.Loss(step=row["step"], side=side, loss=row["loss"], step_s=row["step_s"])
@@ -349,12 +353,12 @@ def _node(told: dict[str, Any]) -> facts.Facts:
 def _summary(
     folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut], times: facts.Times
 ) -> Iterator[str]:
-    """In short, for whoever reads no further."""
+    """Yield the lines of the summary at the top of the report."""
     incident = folded.incident
     yield f"{incident.title}" + (f"; job {incident.job}" if incident.job else "")
-    weighs = next((found for found in evidence if found.lines), None)
-    if weighs:
-        yield f"first seen: {weighs.lines[0]}"
+    first = next((found for found in evidence if found.lines), None)
+    if first:
+        yield f"first seen: {first.lines[0]}"
     for run in folded.runs:
         why = f" ({run.text})" if run.text else ""
         yield f"run {run.id} of {run.who or 'somebody'}: {run.state}{why}"

@@ -1,4 +1,4 @@
-"""A report as sections of plain blocks: what is said in Markdown and in HTML, and in which order. Pure."""
+"""Lay out a report as sections of plain blocks, which are rendered as Markdown or HTML. Pure."""
 
 import datetime
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,7 +10,7 @@ from gridctl.history.report.plots import NOT_KEPT
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import StepRun
 
-#: Characters of an entry of the timeline.
+#: Maximum characters of a timeline entry.
 WORDS_MAX = 600
 SET_BACK = "not known: a clock was set"
 
@@ -28,26 +28,26 @@ class Items(msgspec.Struct, frozen=True):
 
 
 class Raw(msgspec.Struct, frozen=True):
-    """Lines as they came."""
+    """Verbatim lines."""
 
     lines: Sequence[str]
 
 
 class Table(msgspec.Struct, frozen=True):
-    """Rows of texts. Without heads, the first column is one."""
+    """Rows of text. Without `heads`, the first column is the header."""
 
     heads: Sequence[str]
     rows: Sequence[Sequence[str]]
 
 
 class Links(msgspec.Struct, frozen=True):
-    """Addresses that people gave: (text, address)."""
+    """Links that users added: (text, URL)."""
 
     links: Sequence[tuple[str, str]]
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """A plot with the moments that it shows."""
+    """A plot and the events marked on it."""
 
     plot: Plot
     marks: Sequence[tuple[float, str]]
@@ -57,44 +57,44 @@ Block = Text | Items | Raw | Table | Links | Figure
 
 
 class Section(msgspec.Struct, frozen=True):
-    """A heading and what stands below it."""
+    """A heading and its blocks."""
 
     title: str
     blocks: list[Block]
 
 
 class Document(msgspec.Struct, frozen=True):
-    """The whole."""
+    """A title and its sections."""
 
     title: str
     sections: list[Section]
 
 
 class Clock:
-    """Moments in UTC and in the time of whoever reads; None: this machine's."""
+    """Formats timestamps in UTC and in the reader's zone; None is this machine's zone."""
 
     def __init__(self, zone: datetime.tzinfo | None) -> None:
         self._zone = zone
 
     def both(self, t_unix_s: float) -> tuple[str, str]:
-        """UTC to the millisecond, and local time with its offset; empty where there was no such moment."""
+        """Return UTC to the millisecond, and local time with its offset; both are empty for time 0."""
         if not t_unix_s:
             return "", ""
         try:
             utc = datetime.datetime.fromtimestamp(t_unix_s, datetime.UTC)
             here = utc.astimezone(self._zone)
-        except (ValueError, OverflowError, OSError):  # a node's clock may say anything
+        except (ValueError, OverflowError, OSError):  # a node's clock can have any value
             return f"{t_unix_s!r} s", ""
         return f"{utc:%Y-%m-%d %H:%M:%S}.{utc.microsecond // 1000:03d}", f"{here:%Y-%m-%d %H:%M:%S %z}"
 
     def one(self, t_unix_s: float) -> str:
-        """Both in one text."""
+        """Return UTC and local time in one string."""
         utc, here = self.both(t_unix_s)
         return f"{utc} UTC ({here})" if here else utc
 
 
 def document(report: Report, zone: datetime.tzinfo | None) -> Document:
-    """Equal reports give equal documents, in one time zone."""
+    """Lay out a report. Equal reports and zones give equal documents."""
     clock = Clock(zone)
     made = (
         Section("In short", [Items([(line, "") for line in report.summary])]),
@@ -186,7 +186,7 @@ def _timeline(report: Report, clock: Clock) -> Table:
 
 
 def _short(text: str) -> str:
-    """A note may be long: it stands below in full."""
+    """Truncate a timeline entry. Long notes appear in full in a later section."""
     return text if len(text) <= WORDS_MAX else f"{text[:WORDS_MAX]}…"
 
 
@@ -263,10 +263,10 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
         ),
     )
     for plan in report.plans:
-        told = [*plan.accepted, *plan.notes, *plan.comparison]
-        if plan.run and told:
+        lines = [*plan.accepted, *plan.notes, *plan.comparison]
+        if plan.run and lines:
             yield Text(f"What plan {plan.id} said when it was confirmed:")
-            yield Raw(told)
+            yield Raw(lines)
     yield from _table(
         ["UTC", "local", "who", "how", "reason", "plan", "run"],
         ([*clock.both(g.t_unix_s), g.who, g.how, g.reason, g.plan, g.run] for g in report.gates),
@@ -329,19 +329,19 @@ def _cut(cut: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
             ", ".join(f"{key} (rank {rank})" for rank, key in sorted(cut.key_ids.items())),
         )
     if cut.attestation:
-        yield "attestation", ", ".join(f"{node}: {said}" for node, said in sorted(cut.attestation.items()))
+        yield "attestation", ", ".join(f"{node}: {text}" for node, text in sorted(cut.attestation.items()))
     yield "parts", ", ".join(f"{name} {ms:.3f} ms" for name, ms in sorted(cut.parts_ms.items()))
 
 
 def _losses(report: Report) -> Iterator[Block]:
     for cut in report.cuts:
-        told = [
+        durations = [
             f"{name} {value:.4f} s"
             for name, value in (("before", cut.step_s_before), ("after", cut.step_s_after))
             if value is not None
         ]
-        if told:
-            yield Text(f"A step took, as run {cut.run} measured it: {', '.join(told)}.")
+        if durations:
+            yield Text(f"A step took, as run {cut.run} measured it: {', '.join(durations)}.")
     if report.cuts and not report.losses:
         yield Text(f"Losses: {NOT_KEPT}.")
     heads = ["step", "side", "loss (mean of the ranks)", "step time"]
@@ -349,12 +349,12 @@ def _losses(report: Report) -> Iterator[Block]:
         heads,
         (
             [
-                str(its.step),
-                its.side,
-                "not known" if its.loss is None else f"{its.loss:.9g}",
-                "not known" if its.step_s is None else f"{its.step_s:.4f} s",
+                str(loss.step),
+                loss.side,
+                "not known" if loss.loss is None else f"{loss.loss:.9g}",
+                "not known" if loss.step_s is None else f"{loss.step_s:.4f} s",
             ]
-            for its in report.losses
+            for loss in report.losses
         ),
     )
 
@@ -368,7 +368,9 @@ def _people(report: Report, clock: Clock) -> Iterator[Block]:
 
 
 def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
-    rows = ([its.incident, *clock.both(its.opened_unix_s), its.kind] for its in report.earlier)
+    rows = (
+        [earlier.incident, *clock.both(earlier.opened_unix_s), earlier.kind] for earlier in report.earlier
+    )
     yield from _table(["incident", "UTC", "local", "kind"], rows)
 
 

@@ -1,7 +1,7 @@
-"""A recording cut out of an incident: what is kept of its nodes, as records that `gridctl replay` plays.
+"""Extract a recording for `gridctl replay` from the stored data of an incident's nodes.
 
-Nothing is made up: what a finding rests on and is not kept as a line or a value stands in the recording as a
-note, and whatever is not in it is said. Without heartbeats a replay says nothing of silence.
+Nothing is invented: a finding whose log line or value is not stored becomes a note, and every gap is listed.
+There are no heartbeats, so a replay cannot detect a silent node.
 """
 
 import ast
@@ -23,18 +23,18 @@ from gridctl.model.findings import WatchedNode
 from gridctl.model.plans import Plan
 from gridctl.ports.recording.reader import Header, Job
 
-#: What a node has told in so long is asked for at once: a day of it would not fit into memory.
+#: Time span per query; a day of a node's telemetry would not fit in memory.
 CHUNK_S = 300.0
-#: What lasts longer is cut out by its beginning.
+#: Only the beginning of a longer incident is extracted.
 CUT_MAX_S = 3600.0
 MARGIN_S = 600.0
 
-#: How detection writes down an Xid of which it quotes the text.
+#: How a finding quotes the text of an Xid.
 _XID = re.compile(r"""Xid ([0-9]{1,5}): .*: ('(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""", re.DOTALL)
 
 
 class Excerpt(msgspec.Struct, frozen=True, kw_only=True):
-    """A recording to be. `records` can be walked through once; `lacking` is complete after that."""
+    """A recording to write. `records` can be iterated once; `lacking` is complete only after that."""
 
     header: Header
     start_unix_s: float
@@ -43,9 +43,9 @@ class Excerpt(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -> Excerpt:
-    """`spooled`: what an archive of evidence has of the incident's node, in order.
+    """Extract a recording. `spooled` has the node's records from an evidence archive, in order.
 
-    Raises `HistoryError` where the journal cannot be asked.
+    Raises `HistoryError` if the journal cannot be queried.
     """
     begin, end = source.from_unix_s, min(source.to_unix_s, source.from_unix_s + CUT_MAX_S + 2 * MARGIN_S)
     opened = next(record.data for record in source.records if record.kind == "incident")
@@ -54,10 +54,10 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
     nodes = sorted({node, *ranks.values()} - {""})
     lacking = ["heartbeats, probes and notes of nodes are kept nowhere: nothing is said of silence"]
     known = _span(spooled)
-    said = [r for r in _said(source, node) if not known[0] <= r.t_unix_s <= known[1]]
-    if unquoted := sum(record.kind == "note" for record in said):
+    logged = [r for r in _said(source, node) if not known[0] <= r.t_unix_s <= known[1]]
+    if unquoted := sum(record.kind == "note" for record in logged):
         lacking.append(f"{unquoted} findings quote no line of a log: they stand in it as notes")
-    if kept := sum(record.kind == "log" for record in said):
+    if kept := sum(record.kind == "log" for record in logged):
         lacking.append(
             f"{kept} lines are those of findings, cut where long; earlier versions left out the process"
         )
@@ -73,7 +73,7 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
         ),
         start_unix_s=begin,
         records=heapq.merge(
-            said,
+            logged,
             [record for record in spooled if begin <= record.t_unix_s <= end],
             _samples(history, nodes, (begin, end), {node: known}, lacking),
             _steps(history, job, (begin, end), {node: known}, lacking),
@@ -84,7 +84,7 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
 
 
 def _start(begin_unix_s: float) -> str:
-    """Raises `HistoryError` for a time that no clock shows."""
+    """Format the start time. Raises `HistoryError` if it is out of range."""
     try:
         begin = datetime.datetime.fromtimestamp(begin_unix_s, datetime.UTC)
     except (ValueError, OverflowError, OSError):
@@ -93,7 +93,7 @@ def _start(begin_unix_s: float) -> str:
 
 
 def _plan(records: Iterable[Record]) -> Plan | None:
-    """The newest plan for ranks to leave the node."""
+    """Return the newest plan that moves ranks off the node."""
     found = None
     for record in records:
         if record.kind == "plan":
@@ -104,7 +104,7 @@ def _plan(records: Iterable[Record]) -> Plan | None:
 
 
 def _ranks(plan: Plan) -> dict[str, str]:
-    """Where the job's ranks were before the plan was applied."""
+    """Return rank -> node, as it was before the plan was applied."""
     members = {str(member.rank): member.node for member in plan.members if member.role == "survivor"}
     return {**members, **{str(move.rank): move.origin or move.source.node for move in plan.moves}}
 
@@ -122,26 +122,26 @@ def _watched(name: str, told: dict[str, Any]) -> WatchedNode:
 
 
 def _span(records: Sequence[StreamRecord]) -> tuple[float, float]:
-    """From when to when these tell; nowhen, if there are none."""
+    """Return the time range of the records; an empty range if there are none."""
     times = [record.t_unix_s for record in records]
     return (min(times), max(times)) if times else (0.0, -1.0)
 
 
 def _said(source: Source, node: str) -> list[StreamRecord]:
-    """The lines that findings quote, as the driver has printed them; the others as notes."""
+    """Rebuild the log lines that findings quote, as the driver printed them; other findings become notes."""
     found = [r for r in (*source.records, *source.around) if r.data.get("type") in ("finding", "suppressed")]
     pcis = {_place(r, node): str(r.data["pci"]) for r in found if r.data.get("pci")}
     made: dict[tuple[float, str], StreamRecord] = {}
-    told = set[tuple[str, str]]()
+    seen = set[tuple[str, str]]()
     for record in found:
         data = record.data
         t, place = float(data.get("t_unix_s", record.t_unix_s)), _place(record, node)
         of = place[0]
         lines = _lines(data, data.get("pci") or pcis.get(place) or "")
         for line in lines:
-            if line == lines[-1] or (of, line) not in told:  # those before its own belong to what came before
+            if line == lines[-1] or (of, line) not in seen:  # earlier lines may repeat a previous finding's
                 made.setdefault((t, line), _record(t, of, "log", {"source": "kmsg", "line": line}))
-                told.add((of, line))
+                seen.add((of, line))
         if not lines:
             text = f"{data.get('type')} {data.get('kind')} on {data.get('device')}: {data.get('why')}"
             made.setdefault((t, text), _record(t, of, "note", {"text": text}))
@@ -153,7 +153,7 @@ def _said(source: Source, node: str) -> list[StreamRecord]:
 
 
 def _lines(data: dict[str, Any], pci: str) -> list[str]:
-    """The lines of the kernel's log that a finding rests on; of an earlier version, out of what it quotes."""
+    """Return a finding's kernel log lines; for an earlier version's record, rebuild them from its quotes."""
     raw = data.get("raw")
     if isinstance(raw, list) and raw and not str(data.get("rule")).startswith("source."):
         return [*map(str, raw)]
@@ -162,7 +162,7 @@ def _lines(data: dict[str, Any], pci: str) -> list[str]:
 
 
 def _place(record: Record, node: str) -> tuple[str, str]:
-    """The node and the device that a finding is about."""
+    """Return the node and the device of a finding."""
     return str(record.data.get("node") or node), str(record.data.get("device"))
 
 
@@ -177,7 +177,7 @@ def _samples(
     known: dict[str, tuple[float, float]],
     lacking: list[str],
 ) -> Iterator[StreamRecord]:
-    """The last value of every metric in each span that is kept; a span of a minute is one value."""
+    """Yield each metric's last value per stored span; a one-minute span gives one value."""
     names, spans, count = ", ".join(map(quoted, nodes)) or "''", set[float](), 0
     sql = (
         'SELECT t_unix_s, span_s, node, device, metric, "last" AS value FROM samples'
@@ -231,7 +231,7 @@ def _covers(known: dict[str, tuple[float, float]], node: str, t: float) -> bool:
 def _chunks(
     history: History, sql: tuple[str, str], window: tuple[float, float], table: str, lacking: list[str]
 ) -> Iterator[list[dict[str, Any]]]:
-    """The rows of one piece of time after another; none where the history has no such table."""
+    """Yield the rows of each time chunk; nothing if the history lacks the table."""
     begin, end = window
     while begin < end:
         until = min(begin + CHUNK_S, end)

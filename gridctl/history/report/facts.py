@@ -1,4 +1,4 @@
-"""What a report of an incident says, as data: `-f json` prints this. Times are seconds since 1970 UTC."""
+"""The data of an incident report, as `-f json` prints it. Times are seconds since 1970 UTC."""
 
 import msgspec
 
@@ -6,7 +6,7 @@ from gridctl.model.runs import Incident, Moment, Run
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that was seen: what it rests on, and the lines as they came where a log had told it."""
+    """A finding, with its reasons and, if it came from a log, the original lines."""
 
     t_unix_s: float
     seq: int
@@ -17,11 +17,11 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     layer: str
     rule: str
     lines: list[str]
-    raw: list[str]  #: of a log, in full
+    raw: list[str]  #: complete log lines
 
 
 class Suppressed(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that was seen and not acted on; the last of `lines` says for what reason."""
+    """A finding that was not acted on; the last of `lines` gives the reason."""
 
     t_unix_s: float
     seq: int
@@ -29,15 +29,15 @@ class Suppressed(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     rule: str
     lines: list[str]
-    raw: list[str]  #: of a log, in full
+    raw: list[str]  #: complete log lines
 
 
 class Archive(msgspec.Struct, frozen=True, kw_only=True):
-    """A collection of evidence."""
+    """An evidence archive."""
 
     t_unix_s: float
     node: str
-    state: str  #: asked, collected or failed
+    state: str  #: `asked`, `collected` or `failed`
     who: str
     file: str
     sha256: str
@@ -45,7 +45,7 @@ class Archive(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
-    """What detection decided."""
+    """A decision of the watchdog."""
 
     t_unix_s: float
     seq: int
@@ -56,17 +56,17 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Option(msgspec.Struct, frozen=True, kw_only=True):
-    """An alternative with what it was expected to cost."""
+    """An alternative action and its expected cost."""
 
     action: str
     gpu_h: float
     usd: float | None
-    rejected: str  #: why it was not taken; "": it was
+    rejected: str  #: why it was not taken; "" if it was
     parts: list[str]
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """What ought to have been done, as it was weighed at that moment."""
+    """The recommended action, as assessed at the time."""
 
     t_unix_s: float
     seq: int
@@ -81,7 +81,7 @@ class Choice(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Gate(msgspec.Struct, frozen=True, kw_only=True):
-    """Who answered for a run."""
+    """The confirmation of a run."""
 
     t_unix_s: float
     who: str
@@ -92,42 +92,42 @@ class Gate(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Planned(msgspec.Struct, frozen=True, kw_only=True):
-    """A plan, and what became of it."""
+    """A plan, and the run that applied it."""
 
     id: str
     t_unix_s: float
     who: str
     what: str
-    run: str  #: "": it was never applied
+    run: str  #: "" if it was never applied
     pause_s: float
     comparison: list[str]
-    accepted: list[str]  #: what its maker warned of
+    accepted: list[str]  #: blockers that the planner warned of
     notes: list[str]
 
 
 class Cut(msgspec.Struct, frozen=True, kw_only=True):
-    """The moment at which ranks changed their process."""
+    """A cutover: the pause in which ranks moved to other processes."""
 
     run: str
     outcome: str
     boundary_step: int
     epoch: int
-    pause_s: float  #: from the first rank that waits to the first that goes on
+    pause_s: float  #: from the first rank pausing to the first rank resuming
     from_unix_s: float
     to_unix_s: float
     state_bytes: int
     parts_ms: dict[str, float]
     digests: dict[str, dict[str, str]]  #: rank -> part of its state -> SHA-256
-    key_ids: dict[str, str]  #: rank -> which keys its state was sealed with
-    attestation: dict[str, str]  #: node that took ranks -> what its agent said of it for the plan
+    key_ids: dict[str, str]  #: rank -> IDs of the keys that encrypted its state
+    attestation: dict[str, str]  #: target node -> the attestation its agent reported for the plan
     step_s_before: float | None
     step_s_after: float | None
-    ranks: int  #: that waited
+    ranks: int  #: ranks that waited
     gpus: int  #: of those ranks, as the view `handovers` counts them
 
 
 class Phase(msgspec.Struct, frozen=True, kw_only=True):
-    """A phase of a hand-over: when the first and the last process told of it."""
+    """A handover phase, and when the first and the last process reported it."""
 
     run: str
     phase: str
@@ -137,27 +137,27 @@ class Phase(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Times(msgspec.Struct, frozen=True, kw_only=True):
-    """How long it took; None where it did not come to that."""
+    """Durations; None if the stage was not reached."""
 
-    detect_s: float | None = None  #: from the first line to its record
+    detect_s: float | None = None  #: from the first log line to its journal record
     decide_s: float | None = None  #: from there to the first decision
-    act_s: float | None = None  #: from there to the begin of the first run
-    resolve_s: float | None = None  #: from the first line to the end of the last run that was done
-    pause_s: float | None = None  #: all hand-overs of it
-    stood_s: float | None = None  #: a job that stood: from the first line until it went on
+    act_s: float | None = None  #: from there to the start of the first run
+    resolve_s: float | None = None  #: from the first log line to the end of the last completed run
+    pause_s: float | None = None  #: total over all handovers
+    stood_s: float | None = None  #: for a stalled job, from the first log line until it resumed
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
-    """What the ranks that waited took; `usd` where a price is known."""
+    """The cost of the ranks' waiting; `usd` only if a price is known."""
 
-    gpu_h: float  #: of the pause; where the job stood, of all that time
+    gpu_h: float  #: of the pause or, if the job stalled, of the whole stall
     how: str
     usd: float | None
     usd_per_gpu_h: float | None
 
 
 class Loss(msgspec.Struct, frozen=True, kw_only=True):
-    """A step beside the boundary: means over the ranks that told of it."""
+    """A step near the boundary, averaged over the ranks that reported it."""
 
     step: int
     side: str  #: before or after
@@ -166,7 +166,7 @@ class Loss(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Earlier(msgspec.Struct, frozen=True, kw_only=True):
-    """Another incident of the same node, before this one."""
+    """An earlier incident of the same node."""
 
     incident: str
     kind: str
@@ -174,7 +174,7 @@ class Earlier(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FollowUp(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that the journal says is not done."""
+    """A task that is still open according to the journal."""
 
     what: str
     command: str = ""
@@ -188,17 +188,17 @@ class Series(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plot(msgspec.Struct, frozen=True, kw_only=True):
-    """What was measured around the event. `missing`: why there is nothing, which says nothing of the node."""
+    """Telemetry around the event. `missing` is why there is none, which implies nothing about the node."""
 
     title: str
     unit: str
     series: list[Series] = []
-    left_out: int = 0  #: lines beyond those that a plot can show
+    left_out: int = 0  #: series omitted for lack of room
     missing: str = ""
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """What the node was at that time; "" is not known."""
+    """The node's attributes at the time; "" means unknown."""
 
     rack: str = ""
     node_class: str = ""
@@ -208,9 +208,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """All of it. `first_seq`, `last_seq` and `last_hash` name the records that it was made from."""
+    """The whole report. `first_seq`, `last_seq` and `last_hash` identify its source records."""
 
-    report: int = 1  #: version of this form
+    report: int = 1  #: format version
     incident: Incident
     node: Facts
     summary: list[str]
@@ -230,9 +230,9 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     earlier: list[Earlier]
     follow_ups: list[FollowUp]
     timeline: list[Moment]
-    marks: list[tuple[float, str]]  #: moments that a plot shows
+    marks: list[tuple[float, str]]  #: events marked on the plots
     plots: list[Plot]
-    unread: int  #: records of it that say something else than written
+    unread: int  #: malformed records of the incident
     first_seq: int
     last_seq: int
     last_hash: str

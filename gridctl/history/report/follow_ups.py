@@ -1,4 +1,4 @@
-"""What the journal says is not done yet. It knows no more: elsewhere it may have been done."""
+"""List the tasks that are still open according to the journal. They may have been done outside gridctl."""
 
 from collections.abc import Iterator, Sequence
 
@@ -9,7 +9,7 @@ from gridctl.runbook.engine.evidence import LOST_BY, newest
 
 
 def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record]) -> Iterator[FollowUp]:
-    """In the order in which they matter. `records`: of the incident and of its node."""
+    """Yield follow-ups, most important first. `records` are those of the incident and of its node."""
     yield from _unended(incident, runs)
     yield from _cordons(records)
     yield from _evidence(incident)
@@ -45,8 +45,8 @@ def _unended(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
 
 
 def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
-    """Nodes that a run has cordoned and nobody has opened again."""
-    cordoned, left = dict[str, str](), dict[str, str]()  # node -> run, run -> the node that it leaves
+    """Yield a follow-up for each node that a run cordoned and nobody has uncordoned."""
+    cordoned, left = dict[str, str](), dict[str, str]()  # node -> run, run -> the node that it evacuates
     for record in sorted(records, key=lambda record: record.seq):
         data = record.data
         run = str(data.get("run", ""))
@@ -69,7 +69,7 @@ def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
 def _evidence(incident: Incident) -> Iterator[FollowUp]:
     if newest(incident) is not None:
         return
-    asked = (str(found.get("action")) for found in (incident.decision, *incident.findings))
-    losing = next((action for action in asked if action in LOST_BY), "")
+    actions = (str(found.get("action")) for found in (incident.decision, *incident.findings))
+    losing = next((action for action in actions if action in LOST_BY), "")
     loses = f"; {losing} takes away {LOST_BY[losing]}" if losing else ""
     yield FollowUp(what=f"no evidence was taken{loses}", command=f"gridctl collect {incident.id}")

@@ -1,11 +1,11 @@
-"""A document as Markdown (CommonMark with tables). It has no plots, and says where they are. Pure."""
+"""Render a document as Markdown (CommonMark with tables). Plots become pointers to the HTML form. Pure."""
 
 from gridctl.history.report.document import Block, Document, Figure, Items, Links, Raw, Table, Text
 from gridctl.history.report.escape import address, code, fenced, markdown
 
 
 def write(document: Document) -> str:
-    """The file's text."""
+    """Return the document as Markdown."""
     parts = [f"# {markdown(document.title)}"]
     for section in document.sections:
         blocks = [_block(block) for block in section.blocks if not isinstance(block, Figure)]
@@ -27,7 +27,7 @@ def _block(block: Block) -> str:
         case Raw(lines):
             return fenced([*lines])
         case Links(links):
-            return "\n".join(f"* {markdown(text)}: {_link(told)}" for text, told in links)
+            return "\n".join(f"* {markdown(text)}: {_link(url)}" for text, url in links)
         case Table(heads, rows):
             head = [markdown(text) for text in heads] or [""] * len(rows[0])
             body = [[markdown(text) for text in row] for row in rows]

@@ -1,4 +1,4 @@
-"""A document as one HTML file that opens offline: no script, no font and no picture from anywhere. Pure."""
+"""Render a document as one HTML file that opens offline: no external scripts, fonts or images. Pure."""
 
 import pkgutil
 from collections.abc import Iterator, Sequence
@@ -10,7 +10,7 @@ from gridctl.history.report.plot import legend, svg
 
 
 def write(document: Document) -> str:
-    """The file's text."""
+    """Return the document as HTML."""
     policy = "default-src 'none'; style-src 'unsafe-inline'"
     parts = [
         "<!doctype html>",
@@ -48,7 +48,7 @@ def _block(block: Block) -> str:
         case Raw(lines):
             return f"<pre>{chr(10).join(map(markup, lines))}</pre>"
         case Links(links):
-            return f"<ul>{''.join(_link(text, told) for text, told in links)}</ul>"
+            return f"<ul>{''.join(_link(text, url) for text, url in links)}</ul>"
         case Table(heads, rows):
             return "\n".join(_table(heads, rows))
         case Figure():

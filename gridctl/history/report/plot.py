@@ -1,4 +1,4 @@
-"""A plot as SVG: lines that differ in colour and in dash, moments, axes. Pure."""
+"""Render a plot as SVG: series that differ in colour and dash pattern, event marks and axes. Pure."""
 
 import datetime
 import math
@@ -10,15 +10,15 @@ from gridctl.history.report.facts import Plot, Series
 
 WIDTH, HEIGHT = 760, 220
 LEFT, RIGHT, TOP, BOTTOM = 72, 12, 12, 28
-#: A line is broken where nothing was measured for longer than so many of its usual distances.
+#: A line is broken at a gap of more than this many median sample intervals.
 GAP = 3.0
 _X_TICKS, _Y_TICKS = 5, 4
-#: The width of a mark's word.
+#: The width of a mark's label.
 _WORD = 70
 
 
 class _Scale:
-    """From seconds and values to the plot's own units."""
+    """Maps times and values to SVG coordinates."""
 
     def __init__(self, plot: Plot) -> None:
         points = [point for line in plot.series for point in line.points]
@@ -35,7 +35,7 @@ class _Scale:
 
 
 def svg(figure: Figure) -> str:
-    """The drawing of a figure that has lines."""
+    """Return the SVG of a figure, which must have a series."""
     plot, scale = figure.plot, _Scale(figure.plot)
     title = markup(f"{plot.title}{f', {plot.unit}' if plot.unit else ''}")
     parts = [
@@ -49,7 +49,7 @@ def svg(figure: Figure) -> str:
 
 
 def legend(plot: Plot) -> str:
-    """What each line is, as a list of HTML."""
+    """Return the legend as an HTML list."""
     items = [
         f'<li><svg class="key" viewBox="0 0 28 8"><path class="s{place}" d="M0 4H28"/></svg>'
         f" {markup(series.name)}</li>"
@@ -72,7 +72,7 @@ def _axes(scale: _Scale) -> Iterator[str]:
 
 
 def _round_values(low: float, high: float) -> Iterator[float]:
-    """About `_Y_TICKS` values between the two that people like to read: 1, 2 or 5 of some power of ten."""
+    """Yield about `_Y_TICKS` round values in the range, spaced 1, 2 or 5 times a power of ten apart."""
     rough = (high - low) / _Y_TICKS
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= rough * (1 - 1e-9))
@@ -81,7 +81,7 @@ def _round_values(low: float, high: float) -> Iterator[float]:
 
 
 def _marks(scale: _Scale, marks: Sequence[tuple[float, str]]) -> Iterator[str]:
-    """Moments that lie within what was measured; their words below each other, so that none hides another."""
+    """Draw the marks within the measured range, staggering their labels so that none overlap."""
     shown = sorted((scale.x(t), name) for t, name in marks if scale.t0 <= t <= scale.t1)
     for place, (x, name) in enumerate(shown):
         y = TOP + 11 + 12 * (place % 4)
@@ -106,4 +106,4 @@ def _line(scale: _Scale, place: int, series: Series) -> Iterator[str]:
 
 
 def _hour(t: float) -> str:
-    return f"{datetime.datetime.fromtimestamp(t % 86400, datetime.UTC):%H:%M:%S}Z"  # of any day there may be
+    return f"{datetime.datetime.fromtimestamp(t % 86400, datetime.UTC):%H:%M:%S}Z"  # % keeps any t in range

@@ -1,4 +1,4 @@
-"""What was measured around the event, as lines. What is not kept is missing, which is not quiet."""
+"""Build the plots of telemetry around the event. Data that is not stored shows as missing, not as healthy."""
 
 import math
 from collections.abc import Callable
@@ -14,7 +14,7 @@ _TEMPERATURES = ("temp_c", "mem_temp_c")
 
 
 def plots(source: Source) -> list[Plot]:
-    """Loss, step time, temperature, memory errors: always these, with lines or with the reason for none."""
+    """Return the loss, step time, temperature and memory error plots, each with data or why it has none."""
     temperatures = [row for row in source.samples if row["metric"] in _TEMPERATURES]
     errors = [row for row in source.samples if row["metric"] not in _TEMPERATURES]
     return [
@@ -56,6 +56,6 @@ def _plot(
 
 
 def _weight(points: list[tuple[float, float]]) -> tuple[float, float]:
-    """Lines that move come first, then the high ones: a plot has room for few."""
+    """Return a sort key: widest range first, then highest value. A plot has room for few series."""
     values = [value for _, value in points]
     return -(max(values) - min(values)), -max(values)

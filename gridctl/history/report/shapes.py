@@ -1,6 +1,6 @@
-"""What the records of a journal must say for a report to read them; `gridctl.model.runs` says what it means.
+"""The fields that a report needs in journal records; `gridctl.model.runs` documents their meaning.
 
-A journal is a file, and may have been written by anybody: what has another shape is left out and counted.
+Anyone may have written the journal's files, so a record of another shape is skipped and counted.
 """
 
 from typing import Any
@@ -11,7 +11,7 @@ from gridagent.journal import Record
 
 
 class _Any(msgspec.Struct):
-    """What any record may have."""
+    """Fields that any record may have."""
 
     incident: str = ""
     t_unix_s: float = 0.0
@@ -32,7 +32,7 @@ class _Incident(_Any, kw_only=True):
 
 
 class _Said(_Any, kw_only=True):
-    """Of detection."""
+    """A finding or decision of the watchdog."""
 
     type: str
     kind: str
@@ -105,7 +105,7 @@ _SHAPES: dict[str, type[_Any]] = {
 
 
 def sound(record: Record) -> bool:
-    """Whether a record has the shape of its kind."""
+    """Return whether a record has the shape of its kind."""
     shape = _SHAPES.get(record.kind, _Any)
     if record.data.get("what") == "evidence":
         shape = _Evidence

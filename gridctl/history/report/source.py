@@ -1,4 +1,4 @@
-"""What a report reads: the incident's records, what else was said of its node then, and what was measured."""
+"""Read a report's input: the incident's records, its node's other records of that time, and telemetry."""
 
 import json
 from typing import Any
@@ -11,14 +11,14 @@ from gridctl.history import History, HistoryError
 from gridctl.history.report.shapes import sound
 from gridctl.history.storage.tables import BOUNDARY_STEPS, quoted
 
-#: A plot shows so much before the first line and after the last record.
+#: A plot extends this far before the first log line and after the last record.
 MARGIN_S = 600.0
-#: What lasts longer is shown by its beginning: a plot of a week shows no cut.
+#: Only the beginning of a longer incident is plotted: a cutover is invisible in a plot of a week.
 SHOWN_MAX_S = 6 * 3600.0
 POINTS_MAX = 400
-#: Other records of the node belong to the story from so long before.
+#: The node's other records are included from this long before the plotted window.
 BEFORE_S = 3600.0
-#: A node that was away may tell of a phase so long after the incident was closed.
+#: A node that was unreachable may report a phase this long after the incident was closed.
 LATE_S = 86400.0
 _SPAN_MAX_S = 3600.0
 EARLIER_MAX = 10
@@ -37,11 +37,11 @@ METRICS = (
 
 
 class Source(msgspec.Struct, frozen=True, kw_only=True):
-    """Raw material of a report. `blind`: why a table of measurements has nothing; "" where it has."""
+    """A report's input. `blind` maps an empty telemetry table to its read error, or "" if there was none."""
 
     incident: str
     records: list[Record]  #: of the incident, in order
-    around: list[Record]  #: of its node and of no incident: what was suppressed, and who opened it again
+    around: list[Record]  #: of its node but no incident: suppressed findings and uncordons
     earlier: list[Row]
     merged: list[str]
     facts: Row
@@ -49,15 +49,15 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
     to_unix_s: float
     samples: list[Row] = []
     progress: list[Row] = []
-    boundary: list[Row] = []  #: steps beside the cuts
+    boundary: list[Row] = []  #: steps near the cutovers
     blind: dict[str, str] = {}
-    unread: int = 0  #: records of the incident that have another shape than theirs
+    unread: int = 0  #: malformed records of the incident
 
 
 def read(history: History, incident: str) -> Source:
-    """Raises `Refused` for an unknown incident, `HistoryError` where the journal cannot be asked."""
-    told = _of(history, incident)
-    records = [record for record in told if sound(record)]
+    """Read a report's input. Raises `Refused` for an unknown incident, `HistoryError` if a query fails."""
+    all_records = _of(history, incident)
+    records = [record for record in all_records if sound(record)]
     opened = [record for record in records if record.kind == "incident"]
     if not opened:
         raise Refused(
@@ -83,17 +83,19 @@ def read(history: History, incident: str) -> Source:
         progress=_measured(history, "progress", _progress(job, window), blind),
         boundary=_measured(history, "progress", _beside(job, window, _cuts(records)), blind),
         blind=blind,
-        unread=len(told) - len(records),
+        unread=len(all_records) - len(records),
     )
 
 
 def _of(history: History, incident: str) -> list[Record]:
-    """All records of an incident, in order."""
-    its = f"incident = {quoted(incident)}"
-    states = rows(history, f"SELECT seq, recorded_unix_s, state FROM row_incidents WHERE {its} ORDER BY seq")
+    """Return all records of an incident, in order."""
+    condition = f"incident = {quoted(incident)}"
+    states = rows(
+        history, f"SELECT seq, recorded_unix_s, state FROM row_incidents WHERE {condition} ORDER BY seq"
+    )
     if not states:
         return []
-    few = rows(history, f"SELECT seq FROM row_audit WHERE {its}")
+    few = rows(history, f"SELECT seq FROM row_audit WHERE {condition}")
     then = f"data ->> '$.incident' = {quoted(incident)} AND seq >= {states[0]['seq']}"
     if states[-1]["state"] == "closed":
         then += f" AND t_unix_s <= {states[-1]['recorded_unix_s'] + LATE_S!r}"
@@ -104,7 +106,7 @@ def _of(history: History, incident: str) -> list[Record]:
 
 
 def _numbered(history: History, found: list[Row]) -> list[Record]:
-    """The records that these rows were made of: a record is read whole only where it is wanted."""
+    """Return the full records behind these rows; full records are read only when needed."""
     seqs = ", ".join(str(row["seq"]) for row in found)
     return _records(history, f"seq IN ({seqs})") if seqs else []
 
@@ -118,7 +120,7 @@ def _records(history: History, where: str) -> list[Record]:
 
 
 def rows(history: History, sql: str) -> list[Row]:
-    """Each row by the names of its columns. Raises `HistoryError`."""
+    """Run a query and return its rows as dicts. Raises `HistoryError`."""
     columns, found = history.query(sql)
     return [dict(zip(columns, row, strict=True)) for row in found]
 
@@ -129,27 +131,27 @@ def _data(text: Any) -> Row:
 
 
 def _when(record: Record) -> float:
-    """When it happened, by its node's clock, unless that is off by more than a day."""
-    told = record.data.get("t_unix_s")
-    if isinstance(told, int | float) and abs(told - record.t_unix_s) < LATE_S:
-        return float(told)
+    """Return the event's time by its node's clock, unless that is off by more than a day."""
+    timestamp = record.data.get("t_unix_s")
+    if isinstance(timestamp, int | float) and abs(timestamp - record.t_unix_s) < LATE_S:
+        return float(timestamp)
     return record.t_unix_s
 
 
 def _of_people(record: Record) -> bool:
-    """What people say of an incident may come a month later; it ends nothing."""
+    """Return whether a person made the record. It may come a month later, so it does not mark the end."""
     return record.kind == "audit" or (record.kind == "incident" and "who" in record.data)
 
 
 def _job(records: list[Record]) -> str:
-    """The job of the incident; else that of its plans."""
+    """Return the incident's job, or else that of its plans."""
     named = [record.data.get("job") for record in records]
     planned = [plan.get("job") for r in records if isinstance(plan := r.data.get("plan"), dict)]
     return str(next(filter(None, [*named, *planned]), ""))
 
 
 def _cuts(records: list[Record]) -> list[int]:
-    """The steps at which ranks changed their process."""
+    """Return the boundary steps of the cutovers."""
     values = [
         value for record in records for value in record.data.get("values") or [] if isinstance(value, dict)
     ]
@@ -157,19 +159,19 @@ def _cuts(records: list[Record]) -> list[int]:
 
 
 def _around(history: History, node: str, begin: float, end: float) -> list[Record]:
-    """What belongs to no incident: it is of this one's story where it is of its node and its time."""
-    its = f"node = {quoted(node)} AND coalesce(incident, '') = '' AND recorded_unix_s >= {begin!r}"
-    then = f"{its} AND recorded_unix_s <= {end + MARGIN_S!r}"
+    """Return the node's records of that time that belong to no incident."""
+    condition = f"node = {quoted(node)} AND coalesce(incident, '') = '' AND recorded_unix_s >= {begin!r}"
+    then = f"{condition} AND recorded_unix_s <= {end + MARGIN_S!r}"
     found = rows(
         history,
         f"SELECT seq FROM row_findings WHERE {then} UNION SELECT seq FROM row_decisions WHERE {then}"
-        f" UNION SELECT seq FROM row_audit WHERE what = 'uncordon' AND {its}",
+        f" UNION SELECT seq FROM row_audit WHERE what = 'uncordon' AND {condition}",
     )
     return [record for record in _numbered(history, found) if sound(record)]
 
 
 def _earlier(history: History, node: str, incident: str, begin: float) -> list[Row]:
-    """The newest first. Out of the few records that open and close: a view that folds all is slower."""
+    """Return the node's earlier incidents, newest first. `row_incidents` is faster than the full view."""
     return rows(
         history,
         "SELECT incident, coalesce(arg_max(kind, seq), '') AS kind, min(t_unix_s) AS opened_unix_s"
@@ -180,7 +182,7 @@ def _earlier(history: History, node: str, incident: str, begin: float) -> list[R
 
 
 def _merged(history: History, incident: str) -> list[str]:
-    """Those whose last word is that they are a part of this one."""
+    """Return the incidents that are currently merged into this one."""
     found = rows(
         history,
         "SELECT incident FROM row_incidents WHERE incident IS NOT NULL GROUP BY incident"
@@ -200,7 +202,7 @@ def _facts(history: History, node: str, begin: float) -> Row:
 
 
 def _measured(history: History, table: str, sql: str, blind: dict[str, str]) -> list[Row]:
-    """Rows of a table of measurements, which a history need not have."""
+    """Query a telemetry table, which a history may lack."""
     try:
         found = rows(history, sql)
     except HistoryError as error:
@@ -222,7 +224,7 @@ def _within(window: tuple[float, float]) -> str:
 
 def _samples(node: str, window: tuple[float, float]) -> str:
     names = ", ".join(map(quoted, METRICS))
-    # A row of an hour may have begun before the window.
+    # A one-hour row may start before the window.
     then = f"{_within((window[0] - _SPAN_MAX_S, window[1]))} AND t_unix_s + span_s > {window[0]!r}"
     t = f"floor(greatest(t_unix_s, {window[0]!r}) / {_bucket_s(window)!r}) * {_bucket_s(window)!r}"
     return (

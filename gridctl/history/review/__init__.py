@@ -1,6 +1,4 @@
-"""The week in review, out of the history.
+"""Build the weekly review from the history: incidents, actions, their cost, and operator overrides.
 
-What came, what was done and what it cost, and where people knew better:
-
-`source.py` asks the history, `movers.py` says whose risk has changed, `document.py` how it is told.
+`source.py` queries the history, `movers.py` finds nodes whose risk changed, `document.py` lays it out.
 """

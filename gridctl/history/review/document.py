@@ -1,4 +1,4 @@
-"""A review as sections of plain blocks, which Markdown and HTML are written from. Pure."""
+"""Lay out a review as sections of plain blocks, which are rendered as Markdown or HTML. Pure."""
 
 import datetime
 
@@ -9,7 +9,7 @@ _ROWS_MAX = 20
 
 
 def document(review: Review, zone: datetime.tzinfo | None) -> Document:
-    """Equal reviews give equal documents, in one time zone."""
+    """Lay out a review. Equal reviews and zones give equal documents."""
     clock = Clock(zone)
     sections = [
         Section("In short", [Items([(line, "") for line in _summary(review, clock)])]),
@@ -31,10 +31,10 @@ def _summary(review: Review, clock: Clock) -> list[str]:
         if moves.pause_ms_median is None
         else (f"; pauses: median {moves.pause_ms_median:.0f} ms, longest {moves.pause_ms_max:.0f} ms")
     )
-    said = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in review.verdicts.items())
+    verdicts = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in review.verdicts.items())
     lines = [
         f"from {clock.one(review.from_unix_s)} to {clock.one(review.until_unix_s)}",
-        f"incidents: {review.opened} opened, {review.closed} closed" + (f" ({said})" if said else ""),
+        f"incidents: {review.opened} opened, {review.closed} closed" + (f" ({verdicts})" if verdicts else ""),
         f"faults of nodes: {review.faults}",
         f"hand-overs: {moves.committed} committed, {moves.turned_back} turned back or not reached,"
         f" {moves.by_policy} begun without a person{pause}; steps lost: {moves.steps_lost}",
@@ -50,7 +50,7 @@ def _table(heads: list[str], rows: list[list[str]], none: str) -> list[Block]:
 
 
 def _targets(review: Review) -> list[Block]:
-    rows = [[one.name, one.target, one.was, one.budget_left] for one in review.targets]
+    rows = [[target.name, target.target, target.was, target.budget_left] for target in review.targets]
     return _table(["objective", "target", "was", "budget left"], rows, "no figures of this week are kept")
 
 
@@ -60,14 +60,22 @@ def _kinds(review: Review) -> list[Block]:
 
 def _open(review: Review, clock: Clock) -> list[Block]:
     rows = [
-        [one.incident, one.kind, one.node, clock.one(one.opened_unix_s), "yes" if one.acked else "no"]
-        for one in review.left_open
+        [
+            incident.incident,
+            incident.kind,
+            incident.node,
+            clock.one(incident.opened_unix_s),
+            "yes" if incident.acked else "no",
+        ]
+        for incident in review.left_open
     ]
     return _table(["incident", "kind", "node", "since", "acknowledged"], rows, "none")
 
 
 def _movers(review: Review) -> list[Block]:
-    rows = [[one.node, str(one.before), str(one.after), "; ".join(one.why[:3])] for one in review.movers]
+    rows = [
+        [mover.node, str(mover.before), str(mover.after), "; ".join(mover.why[:3])] for mover in review.movers
+    ]
     return _table(["node", "index before", "index now", "because of"], rows, "no index has changed")
 
 
@@ -85,10 +93,16 @@ def _spares(review: Review) -> list[Block]:
 
 
 def _repeats(review: Review) -> list[Block]:
-    rows = [[one.node, str(one.in_week), str(one.faults), ", ".join(one.kinds)] for one in review.repeats]
+    rows = [
+        [repeat.node, str(repeat.in_week), str(repeat.faults), ", ".join(repeat.kinds)]
+        for repeat in review.repeats
+    ]
     return _table(["node", "faults in the week", "in 30 days", "kinds"], rows, "none")
 
 
 def _overrides(review: Review, clock: Clock) -> list[Block]:
-    rows = [[clock.one(one.t_unix_s), one.incident, one.node, one.what] for one in review.overrides]
+    rows = [
+        [clock.one(override.t_unix_s), override.incident, override.node, override.what]
+        for override in review.overrides
+    ]
     return _table(["when", "incident", "node", "what"], rows, "never, as far as the journal says")

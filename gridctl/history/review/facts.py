@@ -1,19 +1,19 @@
-"""What a review says. Times are seconds since 1970 UTC."""
+"""The data of a weekly review. Times are seconds since 1970 UTC."""
 
 import msgspec
 
 
 class Mover(msgspec.Struct, frozen=True, kw_only=True):
-    """A node whose risk index is another one at the end of the week."""
+    """A node whose risk index changed during the week."""
 
     node: str
     before: int  #: 0 to 100, when the week began
     after: int
-    why: list[str]  #: the parts of the index that changed it, the weightiest first
+    why: list[str]  #: the parts of the index that changed, largest first
 
 
 class Override(msgspec.Struct, frozen=True, kw_only=True):
-    """A person decided otherwise than gridctl."""
+    """A case in which an operator overrode gridctl."""
 
     t_unix_s: float
     incident: str
@@ -31,7 +31,7 @@ class Repeat(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Spares(msgspec.Struct, frozen=True, kw_only=True):
-    """Processes that waited for a rank; None where the history has no facts of nodes."""
+    """Spare counts; None if the history has no node facts."""
 
     nodes_at_end: int | None
     nodes_least: int | None  #: at any time within the week
@@ -39,7 +39,7 @@ class Spares(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Moves(msgspec.Struct, frozen=True, kw_only=True):
-    """Hand-overs that began within the week."""
+    """Handovers that started within the week."""
 
     committed: int
     turned_back: int
@@ -60,7 +60,7 @@ class Open(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Target(msgspec.Struct, frozen=True, kw_only=True):
-    """A service level: what was promised, what came of it, and how much of the error budget is left."""
+    """A service level objective: its target, the result, and the remaining error budget."""
 
     name: str
     target: str
@@ -77,7 +77,7 @@ class Review(msgspec.Struct, frozen=True, kw_only=True):
     unended: bool  #: the week is not over yet
     opened: int  #: incidents
     closed: int
-    verdicts: dict[str, int]  #: what people said of those that were closed; "unmarked": nothing
+    verdicts: dict[str, int]  #: closed incidents by verdict; "unmarked" if they have none
     kinds: list[tuple[str, int]]  #: of incidents that were opened, the most frequent first
     faults: int
     moves: Moves

@@ -1,4 +1,4 @@
-"""Service levels of a time, as `gridctl ask slo` answers."""
+"""Service levels for a period, as `gridctl ask slo` computes them."""
 
 from pathlib import Path
 
@@ -13,9 +13,9 @@ _LIMITS = {"recover": "{:g} s", "pause": "{:g} ms"}
 def levels(
     history: History, policy: Policy, site: Path, from_unix_s: float, until_unix_s: float
 ) -> list[Target]:
-    """What was promised, what came of it, what is left of each error budget. Raises `HistoryError`."""
-    asked = Asked(since_unix_s=from_unix_s, until_unix_s=until_unix_s)
-    names, rows = history.query(compose(history, questions(site)["slo"], asked, policy))
+    """Return each objective's target, result and remaining error budget. Raises `HistoryError`."""
+    period = Asked(since_unix_s=from_unix_s, until_unix_s=until_unix_s)
+    names, rows = history.query(compose(history, questions(site)["slo"], period, policy))
     found = (dict(zip(names, row, strict=True)) for row in rows)
     return [
         Target(

@@ -1,4 +1,4 @@
-"""Whose risk index is another one than a week ago, out of the journal's records alone. Pure."""
+"""Find the nodes whose risk index changed during the week, from journal records alone. Pure."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -23,7 +23,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) -> list[Mover]:
-    """Those whose index changed between the two moments, the greatest change first. `entries`: in order."""
+    """Return the nodes whose index changed in the period, largest change first. `entries` are in order."""
     record = FleetRecord(tables())
     before: dict[str, tuple[int, list[Part]]] | None = None
     for entry in entries:

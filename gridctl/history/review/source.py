@@ -1,4 +1,4 @@
-"""What a review is made of, asked of the history."""
+"""Query the history for a review's data."""
 
 import json
 from typing import Any
@@ -8,7 +8,7 @@ from gridctl.history.review.facts import Moves, Open, Override, Repeat, Review, 
 from gridctl.history.review.movers import Entry, movers
 
 _MONTH_S = 30 * 86400.0
-#: Who confirms what a site has armed.
+#: The confirming user of runs that the site's policy starts automatically.
 _POLICY = "policy"
 _MOVING = ("swap_now", "evacuate_device", "swap_in_window")
 
@@ -23,25 +23,25 @@ def read(
     now_unix_s: float,
     targets: list[Target],
 ) -> Review:
-    """A week's review. Raises `HistoryError`."""
-    asked = _Asked(history, from_unix_s, min(until_unix_s, now_unix_s))
+    """Return a week's review. Raises `HistoryError`."""
+    queries = _Asked(history, from_unix_s, min(until_unix_s, now_unix_s))
     return Review(
         week=name,
         from_unix_s=from_unix_s,
         until_unix_s=until_unix_s,
         unended=now_unix_s < until_unix_s,
-        opened=asked.number("SELECT count(*) FROM incidents WHERE {opened_unix_s}"),
-        closed=asked.number("SELECT count(*) FROM incidents WHERE {closed_unix_s}"),
-        verdicts=asked.verdicts(),
-        kinds=[(row["kind"], row["n"]) for row in asked.rows(_KINDS)],
-        faults=asked.number("SELECT count(*) FROM faults WHERE {t_unix_s}"),
-        moves=asked.moves(),
+        opened=queries.number("SELECT count(*) FROM incidents WHERE {opened_unix_s}"),
+        closed=queries.number("SELECT count(*) FROM incidents WHERE {closed_unix_s}"),
+        verdicts=queries.verdicts(),
+        kinds=[(row["kind"], row["n"]) for row in queries.rows(_KINDS)],
+        faults=queries.number("SELECT count(*) FROM faults WHERE {t_unix_s}"),
+        moves=queries.moves(),
         targets=targets,
-        movers=movers(asked.entries(), from_unix_s, asked.end),
-        spares=asked.spares(),
-        repeats=asked.repeats(),
-        overrides=sorted(asked.overrides(), key=lambda one: (one.t_unix_s, one.incident)),
-        left_open=[_left(row) for row in asked.rows(_OPEN)],
+        movers=movers(queries.entries(), from_unix_s, queries.end),
+        spares=queries.spares(),
+        repeats=queries.repeats(),
+        overrides=sorted(queries.overrides(), key=lambda override: (override.t_unix_s, override.incident)),
+        left_open=[_left(row) for row in queries.rows(_OPEN)],
     )
 
 
@@ -89,7 +89,7 @@ _REPEATS = """
     HAVING count(*) > 1 AND count(*) FILTER ({t_unix_s}) > 0
     ORDER BY faults DESC, node
 """
-#: The last word of the assessor on an incident before anything was done about it.
+#: Each incident's last recommended action of the week, and its first handover.
 _CHOSEN = """
     WITH chosen AS (
         SELECT incident, arg_max(action, seq) AS action, max(t_unix_s) AS t_unix_s
@@ -120,7 +120,7 @@ class _Asked:
         self.end = end
 
     def rows(self, sql: str) -> list[Row]:
-        """Rows by their columns. {end}, {month}, {policy} stand for values, {COLUMN}: it is in the week."""
+        """Run `sql`. {end}, {month} and {policy} expand to values, {COLUMN} to "COLUMN is in the week"."""
         values = {"end": repr(self.end), "month": repr(self.end - _MONTH_S), "policy": _POLICY}
         columns = ("t_unix_s", "a.t_unix_s", "opened_unix_s", "closed_unix_s", "started_unix_s")
         for name in columns:
@@ -134,8 +134,8 @@ class _Asked:
         return int(next(iter(self.rows(sql)[0].values())) or 0)
 
     def verdicts(self) -> dict[str, int]:
-        said = "coalesce(verdict, 'unmarked') AS verdict"
-        sql = f"SELECT {said}, count(*) AS n FROM incidents WHERE {{closed_unix_s}} GROUP BY 1 ORDER BY 1"
+        verdict = "coalesce(verdict, 'unmarked') AS verdict"
+        sql = f"SELECT {verdict}, count(*) AS n FROM incidents WHERE {{closed_unix_s}} GROUP BY 1 ORDER BY 1"
         return {row["verdict"]: row["n"] for row in self.rows(sql)}
 
     def moves(self) -> Moves:
@@ -182,7 +182,7 @@ class _Asked:
         return found
 
     def entries(self) -> list[Entry]:
-        """Findings, decisions and opened nodes up to the end, in order."""
+        """Return the findings, decisions and uncordons up to the end, in order."""
         sql = """
             SELECT kind, data, t_unix_s FROM events
             WHERE (kind IN ('finding', 'decision') OR (kind = 'audit' AND data ->> '$.what' = 'uncordon'))

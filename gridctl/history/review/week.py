@@ -1,4 +1,4 @@
-"""Weeks as people count them: ISO 8601, in UTC."""
+"""ISO 8601 weeks, in UTC."""
 
 import datetime
 import re
@@ -7,7 +7,7 @@ WEEK_S = 7 * 86400.0
 
 
 def week(text: str, now_unix_s: float) -> tuple[str, float, float]:
-    """The name, begin and end of "2026-W48", of "last" or of "this" week. Raises `ValueError`."""
+    """Return the name, start and end of week "2026-W48", "last" or "this". Raises `ValueError`."""
     if text in ("this", "last"):
         at_unix_s = now_unix_s - (WEEK_S if text == "last" else 0.0)
         year, number, _ = datetime.datetime.fromtimestamp(at_unix_s, datetime.UTC).isocalendar()

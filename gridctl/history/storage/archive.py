@@ -1,7 +1,7 @@
-"""Journal segments -> Parquet. The segments stay; what is sealed is a copy, checked byte by byte.
+"""Archive journal segments as Parquet. The segments stay; the archive is a copy, verified byte by byte.
 
-Every file is of one UTC day and sorted by seq. A day that goes on is written anew with what came since; row
-tables, which every question reads, have one file a month once the month is over.
+Each file holds one UTC day, sorted by seq. The current day's file is rewritten with the new records. Row
+tables, which every query reads, are merged into one file per month once the month is over.
 """
 
 import hashlib
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
     import duckdb
 
 RECORDS = "records"
-#: So much of the journal is sealed at a time; a killed compactor loses no more than that work.
+#: Journal bytes archived per commit; a killed compactor loses at most this much work.
 BATCH_BYTES = 64 << 20
-#: A record does not say what its line said, or the line was written by something else.
+#: A record does not round-trip to its line, or another program wrote the line.
 _UNLIKE = "record {seq}: Parquet would not give its line back byte by byte; it was not sealed"
 
 
 class SealError(GridctlError):
-    """The journal cannot be sealed any further; what was sealed before stays."""
+    """The journal cannot be archived any further; the existing archive is kept."""
 
 
 class _Raw(msgspec.Struct, frozen=True, kw_only=True):
-    """A record whose data is left as it stands in its line."""
+    """A record whose data keeps the bytes of its line."""
 
     seq: int
     t_unix_s: float
@@ -44,7 +44,7 @@ class _Raw(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Line(msgspec.Struct, frozen=True, kw_only=True):
-    """A record with its data as a string, as a database takes it in unchanged."""
+    """A record with its data as a string, which the database ingests unchanged."""
 
     seq: int
     t_unix_s: float
@@ -60,7 +60,7 @@ _encode = msgspec.json.Encoder(order="deterministic").encode
 
 
 def line_of(seq: int, t_unix_s: float, kind: str, actor: str, data: str, prev: str) -> tuple[bytes, str]:
-    """The line of a record as the journal has it, and its hash."""
+    """Return a record's journal line and its hash."""
     raw = msgspec.Raw(data.encode())
     body = _encode(_Raw(seq=seq, t_unix_s=t_unix_s, kind=kind, actor=actor, data=raw, prev=prev))
     digest = hashlib.sha256(body).hexdigest()
@@ -68,7 +68,7 @@ def line_of(seq: int, t_unix_s: float, kind: str, actor: str, data: str, prev: s
 
 
 class Archiver:
-    """Seals into a store, within its `writing()`. `database`: of this thread alone."""
+    """Archives into a store; use it inside the store's `writing()`. `database` is private to this thread."""
 
     def __init__(self, store: Store, making: Path, database: "duckdb.DuckDBPyConnection") -> None:
         self._store = store
@@ -78,7 +78,7 @@ class Archiver:
         self.catalog = Catalog()  #: what the next commit builds on
 
     def seal(self, journal: Path) -> None:
-        """Seals all whole records above what is sealed. Raises `SealError`, `StoreError`."""
+        """Archive all complete records that are not yet archived. Raises `SealError`, `StoreError`."""
         check_same(self.catalog, journal)
         self._remake()
         batch: list[_Line] = []
@@ -99,7 +99,7 @@ class Archiver:
             raise SealError(f"sealed up to record {self.catalog.sealed_seq}, no further: {error}")
 
     def _add(self, batch: list[_Line]) -> None:
-        """Seals records that follow each other, and commits."""
+        """Archive a batch of consecutive records and commit."""
         catalog = self.catalog
         lines = self._making / "records.jsonl"
         with lines.open("wb") as file:
@@ -122,8 +122,8 @@ class Archiver:
             for period, source in _sources(days, period_of).items():
                 before = [file for file in catalog.of(table) if period_of(file.period) == period]
                 files = [self._store.url(file.path) for file in before]
-                its = over(source, select)
-                whole = f"FROM {parquet(files)} UNION ALL BY NAME ({its})" if files else its
+                fresh = over(source, select)
+                whole = f"FROM {parquet(files)} UNION ALL BY NAME ({fresh})" if files else fresh
                 new += self.write(table, period, whole, "seq")
                 old += before
         made_by = {name: digest(name) for name in rows()}
@@ -131,7 +131,7 @@ class Archiver:
         self.commit(new, old, sealed_seq=last.seq, sealed_hash=last.hash, made_by=made_by)
 
     def _check(self, seq: int, head: str, last: _Line) -> None:
-        """Raises `SealError` unless the table `fresh` continues the chain byte by byte up to `last`."""
+        """Raise `SealError` unless the table `fresh` continues the chain byte by byte up to `last`."""
         for record in self._each(f"SELECT {', '.join(RECORD)} FROM fresh ORDER BY seq"):
             seq += 1
             if record[0] != seq or record[5] != head or line_of(*record[:6])[1] != record[6]:
@@ -146,7 +146,7 @@ class Archiver:
             yield from part
 
     def _remake(self) -> None:
-        """Row tables that another SELECT has made, or none yet, are made from the sealed records."""
+        """Rebuild, from the archived records, the row tables that are missing or whose SELECT has changed."""
         catalog = self.catalog
         stale = [name for name in rows() if catalog.made_by.get(name) != digest(name)]
         gone = catalog.made_by.keys() - rows().keys()
@@ -161,7 +161,7 @@ class Archiver:
         self.commit(new, old, made_by={name: digest(name) for name in rows()})
 
     def _by_month(self) -> None:
-        """One file for each row table and month that is over."""
+        """Merge each row table's files into one per completed month."""
         new: list[File] = []
         old: list[File] = []
         for name in rows():
@@ -174,7 +174,7 @@ class Archiver:
             self.commit(new, old)
 
     def write(self, table: str, period: str, select: str, order: str, span_s: int = 0) -> list[File]:
-        """One new file with all rows of `select`, sorted by `order`; none where it has no rows."""
+        """Write the rows of `select` to one new file, sorted by `order`. Return it, or [] without rows."""
         self._made += 1
         made = self._making / f"{self._made}.parquet"
         key = "seq" if order == "seq" else "t_unix_s"
@@ -190,7 +190,7 @@ class Archiver:
             made.unlink()
             return []
         digest_ = sha256(made)
-        # Named by content: a file that was begun, left behind and made again is the same one.
+        # Content-addressed, so an abandoned file that is written again gets the same path.
         path = f"{table}/{period}{f'-{span_s}s' if span_s else ''}-{digest_[:16]}.parquet"
         size = made.stat().st_size
         self._store.put(path, made)
@@ -202,19 +202,19 @@ class Archiver:
         ]  # fmt: skip
 
     def commit(self, new: list[File], old: list[File], **changes: Any) -> None:
-        """What readers see from now on: `new` in the place of `old`, and these `changes`."""
+        """Publish a catalog with `new` in place of `old`, and with `changes` applied."""
         catalog = msgspec.structs.replace(self.catalog, **changes).with_files(new, old, time.time())
         self._store.replace(catalog)
         self.catalog = catalog
 
     def forget(self, more: list[File]) -> None:
-        """Drops what is sealed of the journal, and `more`: readers go to the journal, `seal` begins anew."""
+        """Drop the journal's archive and `more`. Readers fall back to the journal, and `seal` starts over."""
         old = [file for file in self.catalog.files if file.table not in TELEMETRY]
         risen = self.catalog.risen and not any(file.table == "rises" for file in more)
         self.commit([], old + more, sealed_seq=0, sealed_hash=GENESIS, made_by={}, risen=risen)
 
     def tidy(self, grace_s: float = GRACE_S) -> None:
-        """Deletes what was replaced long enough ago, and what a killed writer has put and named nowhere."""
+        """Delete files replaced over `grace_s` ago, and unreferenced files that a killed writer left."""
         catalog = self.catalog
         known = {file.path for file in catalog.files} | {gone.path for gone in catalog.replaced}
         due = [gone for gone in catalog.replaced if gone.t_unix_s + grace_s < time.time()]
@@ -227,7 +227,7 @@ class Archiver:
 
 
 def check_same(catalog: Catalog, journal: Path, *, whole: bool = False) -> None:
-    """Raises `SealError` unless the journal has the record up to which it was sealed, and all, if `whole`."""
+    """Raise `SealError` unless the journal has the last archived record; with `whole`, all of them."""
     if not catalog.sealed_seq:
         return
     if whole:
@@ -252,14 +252,14 @@ def check_same(catalog: Catalog, journal: Path, *, whole: bool = False) -> None:
 
 
 def _sources(days: dict[str, list[int]], period_of: Callable[[str], str]) -> dict[str, str]:
-    """For each period the records of the table `fresh` that were written in it. `days`: day -> their seq."""
+    """Return period -> SQL for that period's records in the table `fresh`. `days` maps a day to its seqs."""
     periods: dict[str, list[int]] = {}
     for day, seqs in days.items():
         periods.setdefault(period_of(day), []).extend(seqs)
     found = {}
     for period, seqs in periods.items():
         first, last = min(seqs), max(seqs)
-        # A clock that jumped may have put the records of a period apart.
+        # After a clock jump, a period's records may not be contiguous.
         whole = len(seqs) == last - first + 1
         which = f"BETWEEN {first} AND {last}" if whole else f"IN ({', '.join(map(str, seqs))})"
         found[period] = f"fresh WHERE seq {which}"
@@ -287,14 +287,14 @@ def _periods(files: list[File]) -> dict[str, list[File]]:
 
 
 def _period(period: str) -> str:
-    """The month of a day whose month is over, else the day."""
+    """Return the day's month if that month is over, otherwise the day."""
     month = period[:7]
     return month if month < day_of(time.time())[:7] else period
 
 
 def day_of(t_unix_s: float) -> str:
-    """The UTC day of a moment."""
+    """Return the UTC date of a timestamp."""
     try:
         return time.strftime("%Y-%m-%d", time.gmtime(t_unix_s))
-    except (ValueError, OverflowError, OSError):  # a clock of another age
+    except (ValueError, OverflowError, OSError):  # timestamp out of range
         return "1970-01-01"

@@ -1,4 +1,4 @@
-"""Where the Parquet files and their catalog lie: a folder, or object storage in the same layout."""
+"""Storage for the Parquet files and their catalog: a directory, or object storage with the same layout."""
 
 import contextlib
 import errno
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     import duckdb
 
 
-#: So much of a disk, or a tenth of a small one, history leaves to the journal.
+#: Disk space that the history leaves free for the journal; a tenth of the disk if that is less.
 FREE_BYTES = 256 << 20
 
 
@@ -27,47 +27,47 @@ class StoreError(GridctlError):
 
 
 class Store(Protocol):
-    """A place for files. Only one process at a time writes: within `writing()`."""
+    """A file store. Only one process writes at a time, inside `writing()`."""
 
-    where: str  #: for people
-    guarded: bool  #: does it guard by itself against content that changes?
+    where: str  #: location, for messages
+    guarded: bool  #: whether the store itself protects against corruption
 
     def catalog(self) -> Catalog:
-        """An empty one where nothing was sealed yet. Raises `CatalogError`, `StoreError`."""
+        """Return the catalog; empty if nothing is archived yet. Raises `CatalogError`, `StoreError`."""
 
     def stamp(self) -> object:
-        """Another value whenever the catalog is another one."""
+        """Return a value that changes whenever the catalog does."""
 
     def replace(self, catalog: Catalog) -> None:
-        """Puts a catalog in the place of the last one. Raises `StoreError` where somebody else has."""
+        """Replace the catalog. Raises `StoreError` if another writer already has."""
 
     def put(self, path: str, source: Path) -> None:
-        """Takes a finished file over. Raises `StoreError`."""
+        """Move a finished file into the store. Raises `StoreError`."""
 
     def delete(self, path: str) -> None:
-        """No error where it is gone."""
+        """Delete a file; a missing one is not an error."""
 
     def paths(self, *, young: bool = False) -> list[str]:
-        """Every Parquet file, named by a catalog or not; `young`: one that was just put, too."""
+        """Return all Parquet files, in the catalog or not. `young` includes recently written ones."""
 
     def url(self, path: str) -> str:
-        """What DuckDB reads it by; of all of the store for an empty path."""
+        """Return the URL by which DuckDB reads `path`; the store's root for an empty path."""
 
     def whole(self, file: File) -> bool:
-        """Is it there, as long as it was? A quick look."""
+        """Return whether the file exists and has its recorded size; a quick check."""
 
     def sound(self, file: File) -> bool:
-        """Is it what was written? All of it is read."""
+        """Return whether the file matches its digest; reads all of it."""
 
     def attach(self, database: "duckdb.DuckDBPyConnection") -> None:
-        """Lets a database read this store's files, also once it may read nothing else."""
+        """Let a database read this store's files, even after its external access is disabled."""
 
     def writing(self) -> contextlib.AbstractContextManager[Path]:
-        """A local folder for files in the making. Raises `StoreError` where another writer is at work."""
+        """Yield a local staging directory. Raises `StoreError` if another writer is active."""
 
 
 class LocalStore:
-    """A folder. Everything in it is readable by its owner only."""
+    """A store in a directory, readable only by its owner."""
 
     guarded = False
 
@@ -79,7 +79,7 @@ class LocalStore:
         """See `Store`."""
         path = self.root / NAME
         try:
-            # Not blocking: a pipe in its place is an empty file then.
+            # Non-blocking, so that a FIFO at this path reads as an empty file.
             with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
                 content = file.read() or b""
         except (FileNotFoundError, NotADirectoryError):
@@ -173,20 +173,20 @@ class LocalStore:
 
 
 def check_room(folder: Path) -> None:
-    """Raises `OSError` where the disk has no more than what the journal beside it may need."""
+    """Raise `OSError` if only the disk space reserved for the journal is left."""
     disk = os.statvfs(folder)
     if disk.f_bavail * disk.f_frsize < min(FREE_BYTES, disk.f_blocks * disk.f_frsize // 10):
         raise OSError(errno.ENOSPC, "what is left of the disk is kept free for the journal")
 
 
 def sha256(path: Path) -> str:
-    """The digest of a file's content."""
+    """Return the SHA-256 hex digest of a file."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def flush(path: Path) -> None:
-    """Returns once a file's content, or a folder's entries, would outlive a power cut. Raises `OSError`."""
+    """Fsync a file or directory, so that it survives a power cut. Raises `OSError`."""
     fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(fd)

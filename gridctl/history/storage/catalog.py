@@ -1,8 +1,7 @@
-"""The catalog of a store: which files there are and how far the journal is sealed.
+"""A store's catalog: its files, and how much of the journal is archived.
 
-The one writer replaces it as a whole; a reader reads it, then the files that it names. A file is never
-written twice and never changed. One that was replaced stays for a while, for those who have read an older
-catalog.
+The single writer replaces it atomically; a reader reads it, then the files that it lists. Files are
+immutable. A replaced file is kept for a while, for readers of an older catalog.
 """
 
 from collections.abc import Iterable
@@ -15,7 +14,7 @@ from gridctl.errors import GridctlError
 
 VERSION = 2
 NAME = "catalog.json"
-#: So long a replaced file stays: no question takes longer.
+#: How long a replaced file is kept; no query takes longer.
 GRACE_S = 900.0
 
 
@@ -24,29 +23,29 @@ class CatalogError(GridctlError):
 
 
 class NewerCatalog(CatalogError):
-    """Only a newer gridctl reads it."""
+    """The catalog needs a newer gridctl."""
 
 
-#: A catalog that somebody changed names nothing outside its store: what it names is read, and deleted.
+#: Keeps a tampered catalog from naming paths outside its store, since listed files are read and deleted.
 Inside = Annotated[str, msgspec.Meta(pattern=r"\A[a-z_]+/[A-Za-z0-9-]+\.parquet\Z")]
 
 
 class File(msgspec.Struct, frozen=True, kw_only=True):
-    """One Parquet file. `first` and `last`: seq of a table of the journal, else t_unix_s."""
+    """One Parquet file. `first` and `last` are seq for a journal table, otherwise t_unix_s."""
 
     table: str  #: records, a row table, samples, progress or rises
-    path: Inside  #: below the store
-    period: str  #: what it is of, in UTC: a day, 2026-03-01, or a month, 2026-03
+    path: Inside  #: relative to the store
+    period: str  #: the UTC day (2026-03-01) or month (2026-03) that it covers
     rows: int
     bytes: int
     sha256: str
     first: float
     last: float
-    span_s: int = 0  #: how long a time one row of telemetry is of
+    span_s: int = 0  #: time covered by one telemetry row
 
 
 class Replaced(msgspec.Struct, frozen=True, kw_only=True):
-    """A file that no catalog names any more since `t_unix_s`."""
+    """A file that was dropped from the catalog at `t_unix_s`."""
 
     path: Inside
     t_unix_s: float
@@ -60,19 +59,19 @@ class Catalog(msgspec.Struct, frozen=True, kw_only=True):
     sealed_seq: int = 0
     sealed_hash: str = GENESIS
     spooled: int = 0  #: spool files up to this number are in Parquet
-    made_by: dict[str, str] = {}  #: row table -> digest of the SELECT that made its files
-    risen: bool = False  #: rises were made of all samples; an earlier version made none
+    made_by: dict[str, str] = {}  #: row table -> digest of the SELECT that produced its files
+    risen: bool = False  #: whether `rises` covers all samples; an earlier version did not compute it
     files: tuple[File, ...] = ()
     replaced: tuple[Replaced, ...] = ()
 
     def of(self, table: str) -> list[File]:
-        """The files of a table, in order."""
+        """Return the files of a table, in order."""
         return sorted((file for file in self.files if file.table == table), key=lambda file: file.first)
 
     def with_files(self, new: Iterable[File], old: Iterable[File], now_unix_s: float) -> "Catalog":
-        """The next catalog: `new` in the place of `old`."""
+        """Return the next catalog, with `new` in place of `old`."""
         new = tuple(new)
-        # Paths name their content: what was made again with the same rows is the same file.
+        # Paths are content-addressed: rewriting the same rows gives the same file.
         made = {file.path for file in new}
         gone = {file.path for file in old} - made
         return msgspec.structs.replace(
@@ -87,7 +86,7 @@ class Catalog(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse(content: bytes, where: str) -> Catalog:
-    """Raises `CatalogError`."""
+    """Parse a catalog, migrating older versions. Raises `CatalogError`."""
     try:
         found = msgspec.json.decode(content)
         version = found["version"]
@@ -108,12 +107,12 @@ def parse(content: bytes, where: str) -> Catalog:
 
 
 def text(catalog: Catalog) -> bytes:
-    """The catalog as it is stored."""
+    """Serialise the catalog."""
     return msgspec.json.encode(catalog)
 
 
 def _from_1(found: dict[str, Any]) -> dict[str, Any]:
-    """Version 1 named a file's time `day` and knew no months."""
+    """Migrate from version 1, which called `period` `day` and had no monthly files."""
     files = [{**file, "period": file["day"]} for file in found.get("files", [])]
     return {**found, "version": 2, "files": files}
 

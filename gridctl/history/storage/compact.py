@@ -1,4 +1,4 @@
-"""What keeps a store: sealing the journal, taking telemetry in, thinning it, deleting what was replaced."""
+"""Maintain a store: archive the journal, ingest and downsample telemetry, and delete replaced files."""
 
 import time
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Place:
-    """What belongs to one home: the journal, the spool, and the store that both go into."""
+    """A home's journal and spool, and the store that both are archived to."""
 
     journal: Path
     spool: Path
@@ -33,49 +33,53 @@ class Place:
 
     @classmethod
     def of(cls, home: Home, kept: Kept) -> "Place":
-        """A home's, with the store that its policy names. Raises `StoreError` for one that cannot be."""
+        """Return a home's place, with the store its policy names. Raises `StoreError` if it is unusable."""
         return cls(home.journal, home.spool, store_at(kept.store or str(home.history)))
 
 
 class Compacted(msgspec.Struct, frozen=True, kw_only=True):
-    """What a compaction found and left behind."""
+    """The result of a compaction."""
 
-    records: int  #: sealed now for the first time
+    records: int  #: newly archived
     sealed_seq: int
-    samples: int  #: rows of telemetry that were taken in
+    samples: int  #: telemetry rows ingested
     files: int
     bytes: int
-    problem: str = ""  #: why the journal could be sealed only so far
-    damaged: tuple[str, ...] = ()  #: files that were not what was written; made anew where that can be
+    problem: str = ""  #: why the journal could not be archived further
+    damaged: tuple[str, ...] = ()  #: corrupt files; rebuilt where possible
 
 
 def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
-    """Does all that is due. `rebuild`: all of the journal is made anew, and what is damaged is left out.
+    """Run all pending maintenance. With `rebuild`, archive the whole journal again and drop damaged files.
 
-    Raises `StoreError` where another one compacts or nothing can be written, `SealError` where a rebuild
-    would lose something, `CatalogError` for one that cannot be read; what was there before stays.
+    On error, the existing data is kept.
+
+    Raises:
+        StoreError: another process is compacting, or the store is not writable.
+        SealError: a rebuild would lose records.
+        CatalogError: the catalog cannot be read.
     """
     import duckdb
 
-    with working(place) as (sealer, telemetry, database):
-        _take_up(place.store, sealer, database, rebuild)
-        before = sealer.catalog
-        damaged = _start_anew(place, sealer) if rebuild or _rotten(place.store, before) else []
+    with working(place) as (archiver, telemetry, database):
+        _take_up(place.store, archiver, database, rebuild)
+        before = archiver.catalog
+        damaged = _start_anew(place, archiver) if rebuild or _rotten(place.store, before) else []
         telemetry.clear(place.spool, time.time() - GRACE_S)
         try:
-            problem = _seal(sealer, place.journal)
+            problem = _seal(archiver, place.journal)
         except duckdb.Error as error:
-            if not about_files(error) or not (found := _start_anew(place, sealer)):
+            if not about_files(error) or not (found := _start_anew(place, archiver)):
                 raise
             damaged += found
-            problem = _seal(sealer, place.journal)
+            problem = _seal(archiver, place.journal)
         telemetry.rises()
-        rows = _telemetry_rows(sealer.catalog)
+        rows = _telemetry_rows(archiver.catalog)
         telemetry.take_in(place.spool)
-        taken = _telemetry_rows(sealer.catalog) - rows
+        taken = _telemetry_rows(archiver.catalog) - rows
         telemetry.thin(kept, time.time())
-        sealer.tidy()
-    catalog = sealer.catalog
+        archiver.tidy()
+    catalog = archiver.catalog
     damaged += [file for file in catalog.files if not place.store.whole(file)]
     return Compacted(
         records=max(0, catalog.sealed_seq - before.sealed_seq),
@@ -89,18 +93,18 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
 
 
 def retain(place: Place, kept: Kept) -> list[tuple[File, int]]:
-    """Puts telemetry into the tiers of its age; returns what was not in its tier. Raises like `compact`."""
-    with working(place) as (sealer, telemetry, database):
-        _take_up(place.store, sealer, database, rebuild=False)
-        found = due(sealer.catalog, kept, time.time())
+    """Downsample telemetry by age; return the files that were due. Raises like `compact`."""
+    with working(place) as (archiver, telemetry, database):
+        _take_up(place.store, archiver, database, rebuild=False)
+        found = due(archiver.catalog, kept, time.time())
         telemetry.thin(kept, time.time())
-        sealer.tidy()
+        archiver.tidy()
     return found
 
 
 @contextmanager
 def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBPyConnection]]":
-    """A place as its one writer, with the database that both parts work through. Raises `StoreError`."""
+    """Become the store's writer; yield both workers and their shared database. Raises `StoreError`."""
     import duckdb
 
     with place.store.writing() as making:
@@ -108,8 +112,8 @@ def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBP
         try:
             database.execute(f"SET temp_directory = {quoted(str(making / 'temp'))}; SET memory_limit = '1GB'")
             place.store.attach(database)
-            sealer = Archiver(place.store, making, database)
-            yield sealer, Telemetry(place.store, sealer, database), database
+            archiver = Archiver(place.store, making, database)
+            yield archiver, Telemetry(place.store, archiver, database), database
         except duckdb.Error as error:
             raise StoreError(f"{place.store.where}: {error}") from None
         except OSError as error:
@@ -119,7 +123,7 @@ def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBP
 
 
 def _seal(sealer: Archiver, journal: Path) -> str:
-    """What is wrong with the journal behind what could be sealed."""
+    """Archive the journal; return why it stopped early, or ""."""
     try:
         sealer.seal(journal)
     except SealError as error:
@@ -128,7 +132,7 @@ def _seal(sealer: Archiver, journal: Path) -> str:
 
 
 def _take_up(store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
-    """The sealer builds on the store's catalog; where that is lost, on what the files say of themselves."""
+    """Load the store's catalog into `sealer`; if it is lost, reconstruct it from the files."""
     try:
         sealer.catalog = store.catalog()
     except CatalogError as error:
@@ -139,16 +143,16 @@ def _take_up(store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnectio
 
 
 def _rotten(store: Store, catalog: Catalog) -> bool:
-    """Is a file of the journal's not what was written? Parquet itself does not notice every changed bit.
+    """Return whether an archived journal file is corrupt. Parquet itself does not detect every bit flip.
 
-    They are small; telemetry is not, and has no second copy.
+    Telemetry is not checked: it is large, and has no second copy.
     """
-    mine = (file for file in catalog.files if file.table not in ORDERS)
-    return not store.guarded and not all(store.sound(file) for file in mine)
+    files = (file for file in catalog.files if file.table not in ORDERS)
+    return not store.guarded and not all(store.sound(file) for file in files)
 
 
 def _start_anew(place: Place, sealer: Archiver) -> list[File]:
-    """Forgets what is sealed of the journal, and damaged telemetry; returns every damaged file."""
+    """Drop the journal's archive and damaged telemetry; return all damaged files."""
     check_same(sealer.catalog, place.journal, whole=True)
     damaged = [file for file in sealer.catalog.files if not place.store.sound(file)]
     sealer.forget([file for file in damaged if file.table in ORDERS])
@@ -156,5 +160,5 @@ def _start_anew(place: Place, sealer: Archiver) -> list[File]:
 
 
 def _telemetry_rows(catalog: Catalog) -> int:
-    """Without `rises`, which are made of the others."""
+    """Count telemetry rows, excluding the derived table `rises`."""
     return sum(file.rows for file in catalog.files if file.table in ("samples", "progress"))

@@ -6,7 +6,7 @@ from gridctl.history.storage.base import LocalStore, Store
 
 
 def store_at(where: str) -> Store:
-    """The store in a folder, or at the URL of object storage. Raises `StoreError`."""
+    """Return the store in a directory or at an object storage URL. Raises `StoreError`."""
     if "://" in where:
         from gridctl.history.storage.object_store import ObjectStore
 

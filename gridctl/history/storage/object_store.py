@@ -1,8 +1,8 @@
-"""The store in object storage: the same layout as a folder's. `pip install '.[objects]'` in a clone.
+"""A store in object storage, with a directory's layout. Needs `pip install '.[objects]'` in a clone.
 
-obstore speaks to S3, GCS and Azure and takes credentials from the environment as their own tools do. The
-catalog is replaced only as long as it is the one that was read (a conditional put), so two that compact never
-lose each other's work: the second one is told, and begins anew the next time.
+obstore supports S3, GCS and Azure, and reads credentials from the environment as their own tools do. The
+catalog is replaced only if it is unchanged since it was read (a conditional put), so concurrent compactions
+never lose each other's work: the second one gets an error and starts over next time.
 """
 
 import contextlib
@@ -19,12 +19,12 @@ from gridctl.history.storage.catalog import NAME, Catalog, File, parse, text
 if TYPE_CHECKING:
     import duckdb
 
-#: What lies there without a name for so long was left behind: no compaction takes as long.
+#: An unreferenced file older than this was abandoned: no compaction takes that long.
 STRAY_S = 86_400.0
 
 
 class ObjectStore:
-    """A bucket's folder, by its URL. Raises `StoreError` where it cannot be spoken to."""
+    """A bucket prefix, given by its URL. Raises `StoreError` if it cannot be accessed."""
 
     guarded = True
 
@@ -34,7 +34,7 @@ class ObjectStore:
         except ImportError:
             raise StoreError(f"{where}: object storage needs `pip install '.[objects]'` in a clone") from None
         self.where = where.rstrip("/")
-        self._e_tag = ""  #: of the catalog that was read last; empty where there is none
+        self._e_tag = ""  #: of the last catalog read; empty if there is none
         with self._speaking(""):
             self._store = from_url(self.where)
 
@@ -90,16 +90,16 @@ class ObjectStore:
             obstore.delete(self._store, path)
 
     def paths(self, *, young: bool = False) -> list[str]:
-        """See `Store`: another writer may be about to name a young one."""
+        """See `Store`. Another writer may be about to add a recent file to the catalog."""
         import obstore
 
         with self._speaking(""):
-            found = [its for part in obstore.list(self._store) for its in part]
+            found = [entry for part in obstore.list(self._store) for entry in part]
         before = float("inf") if young else time.time() - STRAY_S
         return [
-            its["path"]
-            for its in found
-            if its["path"].endswith(".parquet") and its["last_modified"].timestamp() < before
+            entry["path"]
+            for entry in found
+            if entry["path"].endswith(".parquet") and entry["last_modified"].timestamp() < before
         ]
 
     def url(self, path: str) -> str:
@@ -107,7 +107,7 @@ class ObjectStore:
         return f"{self.where}/{path}"
 
     def whole(self, file: File) -> bool:
-        """See `Store`: an object is put as a whole or not at all, and asking for each would take long."""
+        """See `Store`. Always true: puts are atomic, and checking each object would be slow."""
         return True
 
     def sound(self, file: File) -> bool:
@@ -124,14 +124,14 @@ class ObjectStore:
         return digest.hexdigest() == file.sha256
 
     def attach(self, database: "duckdb.DuckDBPyConnection") -> None:
-        """See `Store`: DuckDB's own way, httpfs, would have to be downloaded."""
+        """See `Store`. Uses fsspec, because DuckDB's httpfs extension would have to be downloaded."""
         from obstore.fsspec import FsspecStore
 
         database.register_filesystem(FsspecStore(self.where.partition("://")[0]))  # type: ignore[call-overload]
 
     @contextlib.contextmanager
     def writing(self) -> Iterator[Path]:
-        """See `Store`: who is second is told when it replaces the catalog."""
+        """See `Store`. A second writer is only detected when it replaces the catalog."""
         with tempfile.TemporaryDirectory(prefix="gridctl-") as folder:
             yield Path(folder)
 
@@ -142,5 +142,7 @@ class ObjectStore:
         try:
             yield
         except (BaseError, OSError) as error:
-            told = str(error).splitlines()[0][:300]
-            raise StoreError(f"{self.url(path)}: {told}; the journal has everything all the same") from None
+            message = str(error).splitlines()[0][:300]
+            raise StoreError(
+                f"{self.url(path)}: {message}; the journal has everything all the same"
+            ) from None

@@ -1,4 +1,4 @@
-"""For a store that has lost its catalog: telemetry has no second copy, but its files say what they are."""
+"""Recover a lost catalog's telemetry entries from the files themselves; telemetry has no second copy."""
 
 import re
 from typing import TYPE_CHECKING
@@ -10,14 +10,14 @@ from gridctl.history.storage.tables import parquet, quoted
 if TYPE_CHECKING:
     import duckdb
 
-#: As `Archiver.write` names them. Rises, and all of the journal, are made anew.
+#: File names as `Archiver.write` creates them. `rises` and the journal's tables are rebuilt instead.
 _NAME = re.compile(
     r"(?P<table>samples|progress)/(?P<period>[0-9-]+)-(?P<span_s>[0-9]+)s-(?P<digest>[0-9a-f]{16})\.parquet"
 )
 
 
 def salvaged(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
-    """Every sound file of telemetry, but those that had been replaced by a coarser or a longer one."""
+    """Return all intact telemetry files, except those superseded by a coarser or longer one."""
     files = []
     for name in filter(None, map(_NAME.fullmatch, sorted(store.paths(young=True)))):
         url = store.url(name[0])
@@ -35,7 +35,7 @@ def salvaged(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
             )
         )  # fmt: skip
     thinned = [file for file in files if file.span_s > 1]
-    return [file for file in files if not any(_holds(its, file) for its in thinned)]
+    return [file for file in files if not any(_holds(coarser, file) for coarser in thinned)]
 
 
 def _holds(thinned: File, file: File) -> bool:

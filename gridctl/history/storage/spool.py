@@ -1,8 +1,8 @@
-"""What the nodes' streams tell, on its way into the store: numbered files of JSON lines in a folder.
+"""Buffer the nodes' telemetry on its way to the store, as numbered JSON lines files in a directory.
 
-A number is when its file was begun, in seconds since 1970. A line is a sample, a step of a rank, or how many
-lines were lost; the first of a file says how far each node's stream was taken before it. The newest file is
-the writer's. A torn line is nothing.
+A file's number is its start time, in seconds since 1970. A line is a sample, a rank's step, or a count of
+lost lines; the first line records each node's stream position before this file. The newest file belongs to
+the writer. Torn lines are ignored.
 """
 
 import contextlib
@@ -17,10 +17,10 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.history.storage.base import check_room
 
-#: A file that is as long or as old is followed by the next, which lets it be compacted.
+#: A file is rotated at this size or age, after which it can be compacted.
 FILE_BYTES = 64 << 20
 FILE_S = 300.0
-#: More than this lies here only where nothing compacts: then the newest are lost.
+#: Reached only if nothing compacts the spool; the newest lines are then dropped.
 SPOOL_BYTES = 4 << 30
 
 _NAME = re.compile(r"[0-9]{10}\.jsonl")
@@ -28,31 +28,31 @@ _encode = msgspec.json.Encoder().encode
 
 
 def spooled(folder: Path, after: int = 0) -> list[Path]:
-    """The files above number `after`, in order; the last may be growing."""
+    """Return the files numbered above `after`, in order; the last may still be growing."""
     try:
-        with os.scandir(folder) as entries:  # a pipe of that name would be waited for
-            names = sorted(its.name for its in entries if _NAME.fullmatch(its.name) and its.is_file())
+        with os.scandir(folder) as entries:  # regular files only: reading a FIFO would block
+            names = sorted(entry.name for entry in entries if _NAME.fullmatch(entry.name) and entry.is_file())
     except (FileNotFoundError, NotADirectoryError):
         return []
     return [path for path in map(folder.joinpath, names) if int(path.stem) > after]
 
 
 class Spool:
-    """The one writer of a spool. Loses what cannot be written, counts it, and never raises for it."""
+    """The single writer of a spool. It drops and counts lines that cannot be written, and does not raise."""
 
     def __init__(self, folder: Path, bytes_max: int = SPOOL_BYTES) -> None:
         self._folder = folder
         self._bytes_max = bytes_max
-        self._seen: dict[str, tuple[int, float]] = {}  #: node -> seq and time of what was taken last
+        self._seen: dict[str, tuple[int, float]] = {}  #: node -> seq and time of its last accepted record
         self._fd = -1
         self._size = self._before = 0
         self._begun_unix_s = 0.0
-        self._owed = 0  #: lost since the last line that says so
+        self._owed = 0  #: lines lost since the last `lost` line
         self.lost = 0  #: since the start
         self.why = ""  #: why the newest lines were lost; empty while none are
 
     def write(self, records: Iterable[StreamRecord], now_unix_s: float) -> None:
-        """Takes samples and progress; what was taken before, and other kinds, are passed over."""
+        """Append samples and progress records; skip duplicates and other kinds."""
         if self._fd < 0 and not self._seen:
             self._remember()
         taken: dict[str, tuple[int, float]] = {}
@@ -69,14 +69,14 @@ class Spool:
             self._seen |= taken
 
     def close(self) -> None:
-        """Ends the file in hand; the next `write` begins another."""
+        """Close the current file; the next `write` starts a new one."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
 
     def _append(self, made: list[bytes], now_unix_s: float) -> None:
-        told = [_encode({"lost": self._owed})] if self._owed else []
-        content = b"".join(line + b"\n" for line in told + made)
+        notice = [_encode({"lost": self._owed})] if self._owed else []
+        content = b"".join(line + b"\n" for line in notice + made)
         try:
             if self._fd < 0 or self._size > FILE_BYTES or not 0 <= now_unix_s - self._begun_unix_s < FILE_S:
                 self._next(now_unix_s)
@@ -90,7 +90,7 @@ class Spool:
             self._owed, self.why = 0, ""
 
     def lose(self, count: int, why: str) -> None:
-        """So many lines are lost."""
+        """Count `count` lines as lost."""
         self._owed += count
         self.lost += count
         self.why = why
@@ -118,20 +118,20 @@ class Spool:
         self._write(_encode({"seqs": self._seen}) + b"\n")
 
     def _remember(self) -> None:
-        """How far the streams were taken before, as the newest file says."""
+        """Restore the stream positions from the newest file."""
         for path in spooled(self._folder)[-1:]:
             with contextlib.suppress(OSError), path.open("rb") as file:
                 for line in file:
                     with contextlib.suppress(msgspec.MsgspecError, ValueError, TypeError, LookupError):
-                        said = msgspec.json.decode(line)
-                        for node, (seq, t_unix_s) in said.get("seqs", {}).items():
+                        entry = msgspec.json.decode(line)
+                        for node, (seq, t_unix_s) in entry.get("seqs", {}).items():
                             self._seen[node] = (int(seq), float(t_unix_s))
-                        if "seq" in said:
-                            self._seen[said["node"]] = (int(said["seq"]), float(said["t_unix_s"]))
+                        if "seq" in entry:
+                            self._seen[entry["node"]] = (int(entry["seq"]), float(entry["t_unix_s"]))
 
 
 def _line(record: StreamRecord) -> dict[str, Any] | None:
-    """A sample with its numbers, or a step; None for anything else."""
+    """Return the spool line for a sample (numeric values only) or a step; None for anything else."""
     head = {"seq": record.seq, "t_unix_s": record.t_unix_s, "node": record.node}
     v = record.v
     if record.kind == "sample" and isinstance(v.get("device"), str) and isinstance(v.get("v"), dict):
@@ -139,8 +139,8 @@ def _line(record: StreamRecord) -> dict[str, Any] | None:
         return {**head, "device": v["device"], "v": values} if values else None
     if record.kind == "progress" and isinstance(v.get("job"), str) and isinstance(v.get("step"), int):
         names = ("rank", "epoch", "step", "step_s", "loss", "grad_norm")
-        told = {name: v[name] for name in names if _number(v.get(name))}
-        return {**head, "job": v["job"], **told}
+        fields = {name: v[name] for name in names if _number(v.get(name))}
+        return {**head, "job": v["job"], **fields}
     return None
 
 

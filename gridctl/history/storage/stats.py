@@ -1,4 +1,4 @@
-"""How much there is, where, and how far it is sealed."""
+"""Report the history's size and location, and how much of the journal is archived."""
 
 import msgspec
 
@@ -24,12 +24,12 @@ class Table(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):
-    """What `gridctl history stats` tells."""
+    """The output of `gridctl history stats`."""
 
     journal_dir: str
     journal_segments: int
     journal_bytes: int
-    journal_seq: int  #: the newest record's; damaged ones left out
+    journal_seq: int  #: of the newest undamaged record
     store: str
     generation: int
     sealed_seq: int
@@ -39,15 +39,15 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True):
     spool_bytes: int
     rows: int
     bytes: int
-    bytes_per_sample: float | None  #: of Parquet, over all tiers; None without any
-    replaced_files: int  #: that are still there for readers of an older catalog
+    bytes_per_sample: float | None  #: in Parquet, over all tiers; None without samples
+    replaced_files: int  #: still kept for readers of an older catalog
     keeps: Kept
     tables: list[Table]
-    problem: str  #: what does not fit, empty if nothing
+    problem: str  #: an inconsistency, or ""
 
 
 def stats(place: Place, kept: Kept) -> Stats:
-    """Looks at names, sizes and the catalog; reads no Parquet. Raises `StoreError`."""
+    """Collect statistics from file names, sizes and the catalog; reads no Parquet. Raises `StoreError`."""
     problem = ""
     try:
         catalog = place.store.catalog()

@@ -1,7 +1,7 @@
-"""The tables below the views, as SQL: where their rows come from, sealed or not yet.
+"""SQL for the tables that underlie the views, from archived and unarchived data.
 
-`records` is the journal, a row a record. Each file `rows/NAME.sql` is one SELECT over it, row by row, and
-makes the table `row_NAME`. `samples` and `progress` are what the nodes' streams told.
+`records` is the journal, one row per record. Each file `rows/NAME.sql` is a row-by-row SELECT over it that
+defines the table `row_NAME`. `samples` and `progress` hold the nodes' telemetry.
 """
 
 import hashlib
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     import duckdb
 
-#: The columns of `records`, as they stand in a segment and in Parquet.
+#: The columns of `records`, in a journal segment and in Parquet.
 RECORD = {
     "seq": "BIGINT",
     "t_unix_s": "DOUBLE",
@@ -56,28 +56,28 @@ RISE = {
     "metric": "VARCHAR",
     "rise": "DOUBLE",
 }
-#: What streams told, by table; each rests on those before it.
+#: Telemetry tables; each may depend on those before it.
 TELEMETRY = {"samples": SAMPLE, "progress": PROGRESS, "rises": RISE}
-#: So many steps before a hand-over, and from it on, stand in a report and are kept for ever.
+#: This many steps on each side of a handover appear in a report and are kept forever.
 BOUNDARY_STEPS = 5
-#: Counters of network adapters that stand still while all is well.
+#: NIC error counters, which stay constant on a healthy link.
 _ERRORS = (
     "link_downed_total link_error_recovery_total local_integrity_total symbol_err_total rcv_err_total"
     " rx_crc_err_total xmit_err_total"
 ).split()
-#: Of two values that are further apart nobody knows when the counter rose.
+#: If two samples are further apart than this, the time of an increase is unknown.
 _APART_S = 7200
 #: A line of the spool: a sample, or a step of a rank.
 _SPOOLED = {**PROGRESS, "device": "VARCHAR", "v": "MAP(VARCHAR, DOUBLE)"}
 _LINE_BYTES_MAX = 64 << 20
-#: Of what does not name the file that it is about.
+#: Substrings of the Parquet errors that do not name their file.
 _PARQUET_SAYS = ("parquet", "zstd", "tprotocolexception", "don't know what type")
 _COMMENT = re.compile(r"^--.*\n", re.MULTILINE)
 _CREATED = re.compile(r"^CREATE (?:VIEW|MACRO) (\w+)", re.MULTILINE)
-#: Words of questions about what there is.
+#: Prefixes of the words in queries that inspect the schema.
 _ABOUT_ALL = ("duckdb_", "information_schema", "pg_", "show", "sqlite_")
 _WORD = re.compile(r"\w+")
-#: Functions that take the name of a table, or a question, as a text.
+#: Functions that take a table name or a query as a string.
 _BY_TEXT = ("query", "json_execute")
 _NO_NAMES = re.compile(r"'(?:[^']|'')*'|--[^\n]*")
 _IS_RECORD = "seq IS NOT NULL AND kind IS NOT NULL"
@@ -86,26 +86,26 @@ _DATA = r',"data":(.*),"prev":"[0-9a-f]{64}","hash":"[0-9a-f]{64}"\}$'
 
 @cache
 def rows() -> dict[str, str]:
-    """Row table -> the SELECT over `records` that makes it."""
+    """Return row table -> the SELECT over `records` that defines it."""
     found = files(__package__) / "rows"
     texts = {file.name.removesuffix(".sql"): file.read_text(encoding="utf-8") for file in found.iterdir()}
     return {name: texts[name].rstrip().rstrip(";") for name in sorted(texts)}
 
 
 def views() -> str:
-    """The statements that make the public views, over all tables."""
+    """Return the statements that create the public views."""
     return (files("gridctl.history") / "views.sql").read_text(encoding="utf-8")
 
 
 def needed(sql: str, known: dict[str, str]) -> dict[str, str]:
-    """Name -> statement, of what a question may use of what is `known` and of all below that, in order."""
+    """Return the entries of `known` that `sql` may use, directly or indirectly, in order."""
     words = set(_WORD.findall(sql.lower()))
-    if not any(word.startswith(_BY_TEXT) for word in words):  # a name in a text or a comment is none
+    if not any(word.startswith(_BY_TEXT) for word in words):  # ignore names in strings and comments
         words = set(_WORD.findall(_NO_NAMES.sub(" ", sql.lower())))
     if any(word.startswith(_ABOUT_ALL) for word in words):
         return known
     taken = set()
-    for name in reversed(known):  # a view rests on those before it only
+    for name in reversed(known):  # a view depends only on those before it
         if name in words:
             taken.add(name)
             words |= set(_WORD.findall(known[name].lower()))
@@ -114,41 +114,41 @@ def needed(sql: str, known: dict[str, str]) -> dict[str, str]:
 
 @cache
 def each_view() -> dict[str, str]:
-    """Public view -> the statement that makes it, over all tables; in order."""
-    statements = _COMMENT.sub("", views()).split(";\n")  # DuckDB's own parser takes 30 ms to find them
+    """Return public view -> the statement that creates it, in order."""
+    statements = _COMMENT.sub("", views()).split(";\n")  # DuckDB's own parser takes 30 ms to split them
     return {found[1].lower(): text for text in statements if (found := _CREATED.search(text))}
 
 
 def digest(name: str) -> str:
-    """Changes with the SELECT of a row table: files that another one has made are made anew."""
+    """Return a digest of a row table's SELECT. Files written by a different SELECT are rebuilt."""
     return hashlib.sha256(rows()[name].encode()).hexdigest()[:16]
 
 
 def over(source: str, select: str) -> str:
-    """The SELECT of a row table, over the records of another relation."""
+    """Return a row table's SELECT, applied to the records in `source`."""
     return f"SELECT * FROM (WITH records AS (FROM {source}) SELECT * FROM (\n{select}\n))"
 
 
 def quoted(text: str) -> str:
-    """A string literal."""
+    """Return an SQL string literal."""
     return "'" + text.replace("'", "''") + "'"
 
 
 def parquet(urls: Sequence[str]) -> str:
-    """A relation: all rows of these files, which have the same columns."""
+    """Return a relation with all rows of these files, which must have the same columns."""
     return f"read_parquet([{', '.join(map(quoted, urls))}])"
 
 
 def empty(columns: dict[str, str], error: str = "") -> str:
-    """A SELECT of no rows; one that fails, and says why: `error`."""
-    # Each column fails as well: of a condition on one that is null DuckDB would make no rows, unasked.
+    """Return a SELECT with no rows or, if `error` is given, one that fails with that message."""
+    # Every column fails too: given a condition on a null column, DuckDB would silently return no rows.
     value = f"error({quoted(error)})" if error else "NULL"
     nulls = ", ".join(f"{value}::{kind} AS {name}" for name, kind in columns.items())
     return f"SELECT {nulls} WHERE {f'{value} IS NOT NULL' if error else 'false'}"
 
 
 def about_files(error: "duckdb.Error") -> bool:
-    """May it come from a file that is not there, or is not what it says?"""
+    """Return whether `error` may be caused by a missing or corrupt file."""
     import duckdb
 
     if isinstance(error, (duckdb.IOException, duckdb.SerializationException, duckdb.InternalException)):
@@ -157,9 +157,9 @@ def about_files(error: "duckdb.Error") -> bool:
 
 
 def lines(paths: Sequence[Path], *, exact: bool = False) -> str:
-    """A SELECT of the records in segments; what is torn or damaged is left out.
+    """Return a SELECT of the records in journal segments, skipping torn and damaged lines.
 
-    `exact`: with the very bytes of their data, else DuckDB writes escapes its own way; three times slower.
+    `exact` preserves the bytes of `data`, whose escapes DuckDB otherwise rewrites; it is three times slower.
     """
     full = [str(path) for path in paths if path.stat().st_size]
     if not full:
@@ -167,7 +167,7 @@ def lines(paths: Sequence[Path], *, exact: bool = False) -> str:
     if not exact:
         return f"SELECT {', '.join(RECORD)} FROM {_json(full, RECORD)} WHERE {_IS_RECORD}"
     kinds = ", ".join(f'"{name}": "{kind}"' for name, kind in RECORD.items() if name != "data")
-    # No string before the data can have these bytes: within one they are escaped.
+    # The pattern cannot match inside an earlier string, where quotes are escaped.
     data = f"TRY_CAST(regexp_extract(line, {quoted(_DATA)}, 1, 's') AS JSON) AS data"
     return (
         f"SELECT {', '.join(data if name == 'data' else f'its.{name}' for name in RECORD)} FROM ("
@@ -179,7 +179,7 @@ def lines(paths: Sequence[Path], *, exact: bool = False) -> str:
 
 
 def spooled_samples(paths: Sequence[Path]) -> str:
-    """A SELECT of `samples` from the spool, a row a second."""
+    """Return a SELECT of `samples` from the spool, one row per second."""
     if not paths:
         return empty(SAMPLE)
     return (
@@ -192,9 +192,9 @@ def spooled_samples(paths: Sequence[Path]) -> str:
 
 
 def rising(source: str) -> str:
-    """A SELECT of `rises` from a relation like `samples`.
+    """Return a SELECT of `rises` from a relation like `samples`.
 
-    What a counter has after it began anew says nothing of when that came: it is left out.
+    A counter's value after a reset is ignored, because the time of that increase is unknown.
     """
     return (
         "SELECT t_unix_s, span_s, node, device, metric, last - lag(last) OVER its AS rise "
@@ -205,7 +205,7 @@ def rising(source: str) -> str:
 
 
 def newest(source: str) -> str:
-    """A SELECT of the newest sample of each counter of errors in a relation like `samples`."""
+    """Return a SELECT of each error counter's newest sample in a relation like `samples`."""
     return (
         f"SELECT * FROM {source} WHERE {_of_errors()} "
         "QUALIFY row_number() OVER (PARTITION BY node, device, metric ORDER BY t_unix_s DESC) = 1"
@@ -217,7 +217,7 @@ def _of_errors() -> str:
 
 
 def spooled_progress(paths: Sequence[Path]) -> str:
-    """A SELECT of `progress` from the spool."""
+    """Return a SELECT of `progress` from the spool."""
     if not paths:
         return empty(PROGRESS)
     spool = _json([str(path) for path in paths], _SPOOLED)

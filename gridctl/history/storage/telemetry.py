@@ -1,8 +1,8 @@
-"""The spool -> Parquet, and Parquet -> coarser Parquet as it gets older: 1 s, then 1 min, then 1 h.
+"""Ingest the spool into Parquet, and downsample it as it ages: 1 s, then 1 min, then 1 h.
 
-Samples keep mean, lowest, highest, last and count of each span; progress keeps the last step of each span,
-and the steps on both sides of a hand-over: they are its proof.
-A day is in one tier at a time: it is put into the next as a whole, once all of it is old enough.
+Samples keep the mean, minimum, maximum, last value and count of each span. Progress keeps the last step of
+each span, and the steps on both sides of a handover as its evidence.
+A day is in one tier at a time, and moves to the next as a whole once all of it is old enough.
 """
 
 from pathlib import Path
@@ -35,7 +35,7 @@ _HOUR_S = 3600
 
 
 class Telemetry:
-    """Works on a store, within its `writing()`, through the same database as the sealer."""
+    """Writes telemetry to a store, inside its `writing()`, using the same database as the `Archiver`."""
 
     def __init__(self, store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection") -> None:
         self._store = store
@@ -43,7 +43,7 @@ class Telemetry:
         self._database = database
 
     def take_in(self, spool: Path) -> None:
-        """Every file of the spool that has an end: all but the newest."""
+        """Ingest every finished spool file, that is, all but the newest."""
         for path in spooled(spool, self._sealer.catalog.spooled)[:-1]:
             new: list[File] = []
             for table, select in (
@@ -56,18 +56,18 @@ class Telemetry:
                     "SELECT DISTINCT floor(t_unix_s / 86400)::BIGINT FROM spooled ORDER BY 1"
                 ).fetchall()
                 for (day,) in days:
-                    its = f"FROM spooled WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
-                    new += self._sealer.write(table, day_of(day * _DAY_S), its, ORDERS[table], 1)
+                    of_day = f"FROM spooled WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
+                    new += self._sealer.write(table, day_of(day * _DAY_S), of_day, ORDERS[table], 1)
             self._sealer.commit(new, [], spooled=int(path.stem))
 
     def _with_those_before(self) -> str:
-        """The samples in `spooled`, and those from which the first of them may rise."""
+        """Return a relation of the samples in `spooled`, plus the preceding ones as a baseline for rises."""
         before = [file for file in self._sealer.catalog.of("samples") if file.span_s == 1][-1:]
         urls = [self._store.url(file.path) for file in before if self._store.sound(file)]
         return f"(FROM spooled UNION ALL BY NAME ({newest(parquet(urls))}))" if urls else "spooled"
 
     def rises(self) -> None:
-        """Makes `rises` of what an earlier version has taken in: once."""
+        """Backfill `rises`, once, for the samples that an earlier version ingested."""
         catalog = self._sealer.catalog
         if catalog.risen:
             return
@@ -78,19 +78,19 @@ class Telemetry:
         self._sealer.commit(new, catalog.of("rises"), risen=True)
 
     def clear(self, spool: Path, before_unix_s: float) -> None:
-        """Deletes what was taken in and is older than `before_unix_s`."""
+        """Delete ingested spool files that are older than `before_unix_s`."""
         for path in spooled(spool):
             if int(path.stem) <= self._sealer.catalog.spooled and path.stat().st_mtime < before_unix_s:
                 path.unlink()
 
     def thin(self, kept: Kept, now_unix_s: float) -> None:
-        """Puts every day into the tier of its age."""
+        """Downsample each day to the tier for its age."""
         groups: dict[tuple[str, str, int], list[File]] = {}
         for file, span_s in due(self._sealer.catalog, kept, now_unix_s):
             period = file.period[:7] if span_s == _HOUR_S else file.period
             groups.setdefault((file.table, period, span_s), []).append(file)
         for (table, period, span_s), files in sorted(groups.items()):
-            # What came late joins what the day, or the month, has in that tier.
+            # Merge late data with what the day or month already has in that tier.
             there = self._sealer.catalog.of(table)
             old = [*files, *(f for f in there if (f.period, f.span_s) == (period, span_s))]
             whole = parquet([self._store.url(file.path) for file in old])
@@ -100,13 +100,13 @@ class Telemetry:
 
 
 def due(catalog: Catalog, kept: Kept, now_unix_s: float) -> list[tuple[File, int]]:
-    """Files whose rows are older than their tier keeps them, with the span that they ought to have."""
+    """Return the files that are too old for their tier, each with its target span."""
     aged = [(file, _span_s(file, kept, now_unix_s)) for file in catalog.files if file.table in ORDERS]
     return [(file, span_s) for file, span_s in aged if span_s > file.span_s]
 
 
 def _span_s(file: File, kept: Kept, now_unix_s: float) -> int:
-    """The tier of a file by the end of its last day."""
+    """Return the span for a file, by the time since the end of its last day."""
     age_s = now_unix_s - (file.last // _DAY_S + 1) * _DAY_S
     if age_s > kept.minutes_d * _DAY_S:
         return _HOUR_S
