@@ -1,1 +1,1 @@
-"""Costs, forecasts, risk, what ought to be done about a node, and which spare is best. Pure."""
+"""Costs, forecasts, risk, the recommended action for a node, and spare ranking. Pure functions."""

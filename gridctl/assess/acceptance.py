@@ -1,17 +1,17 @@
-"""The test that a node passes before it returns: at rest, under a short load, under the soak. Cheap first."""
+"""The acceptance test for a returning node, cheapest stage first: idle, short load, soak."""
 
 import math
 from collections.abc import Iterator, Mapping
 
 from gridagent.wire import LoadReport
 
-#: One load is an operation of an agent, which may last an hour.
+#: Each load is one agent operation, and those may last at most an hour.
 LOAD_S_MAX = 3000.0
 _SHORT_S_MAX = 30.0
-#: These say that something is wrong whenever they are not 0.
+#: Metrics that indicate a fault whenever they are nonzero.
 _FLAGS = ("lost", "recovery_action", "remap_failed", "remap_pending", "ecc_sram_threshold", "nvlink_down")
-#: Counter -> by how much it may rise within one load. Our own choice: what was corrected may happen a few
-#: times, nothing else at all.
+#: Counter -> the increase allowed during one load. Our own choice: a few corrected errors are
+#: tolerated, nothing else.
 _RISE_MAX = {
     **dict.fromkeys(("ecc_dbe", "ecc_dram_ue", "ecc_sram_ue", "remap_uncorr", "edac_ue", "link_downed"), 0),
     **dict.fromkeys(
@@ -23,7 +23,7 @@ _RISE_MAX = {
 
 
 def tiers(soak_s: float) -> list[tuple[str, float]]:
-    """Name and seconds of load; together `soak_s`."""
+    """Return the stages as (name, seconds of load); the seconds add up to `soak_s`."""
     short_s = min(_SHORT_S_MAX, soak_s)
     count = math.ceil((soak_s - short_s) / LOAD_S_MAX)
     soaks = [(f"soak-{number + 1}", (soak_s - short_s) / count) for number in range(count)]
@@ -31,12 +31,14 @@ def tiers(soak_s: float) -> list[tuple[str, float]]:
 
 
 def faults(report: LoadReport, gpus: int) -> Iterator[str]:
-    """Why a node that should have so many GPUs has not passed. What cannot be seen has not."""
+    """Yield the reasons why a node that should have `gpus` GPUs fails. Missing telemetry is a failure."""
     if report.status:
         yield f"the load ended with {report.status}: {report.text[-300:] or 'it said nothing'}"
-    told = [name for name, its in report.after.items() if name.startswith("gpu:") and its.keys() - {"lost"}]
-    if len(told) < gpus:
-        yield f"{len(told)} of {gpus} GPUs tell of themselves"
+    reporting = [
+        name for name, values in report.after.items() if name.startswith("gpu:") and values.keys() - {"lost"}
+    ]
+    if len(reporting) < gpus:
+        yield f"{len(reporting)} of {gpus} GPUs tell of themselves"
     for device, before in sorted(report.before.items()):
         if device not in report.after:
             yield f"{device} has fallen silent"
@@ -45,8 +47,8 @@ def faults(report: LoadReport, gpus: int) -> Iterator[str]:
 
 
 def counters(report: LoadReport) -> int:
-    """How many were compared."""
-    return sum(f"{name}_total" in its for its in report.after.values() for name in _RISE_MAX)
+    """Return the number of counters compared."""
+    return sum(f"{name}_total" in values for values in report.after.values() for name in _RISE_MAX)
 
 
 def _of_device(before: Mapping[str, float], after: Mapping[str, float]) -> Iterator[str]:

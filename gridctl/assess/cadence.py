@@ -1,4 +1,4 @@
-"""How often to take a checkpoint. An interval is the training between two; all times are seconds."""
+"""Recommend a checkpoint interval: the training time between two checkpoints. Times are in seconds."""
 
 import math
 import statistics
@@ -7,26 +7,26 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 _FAULTS = 4000
-#: Intervals that are simulated, over Daly's.
+#: The intervals to simulate, as multiples of Daly's.
 _FACTORS = [2 ** (power / 8) for power in range(-16, 17)]
 _Z90 = 1.645
 
 
 class Conditions(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one job. Raises `ValueError` for impossible numbers."""
+    """A job's failure rate and checkpoint costs. Raises `ValueError` for invalid numbers."""
 
     mtti_s: float  #: mean time between interrupts
-    stall_s: float  #: training stands still for each checkpoint
-    write_s: float = 0.0  #: it is of use so much later, and the next cannot begin before
+    stall_s: float  #: how long each checkpoint pauses training
+    write_s: float = 0.0  #: time until a checkpoint is usable; the next cannot start earlier
     restart_s: float = 0.0
-    spread: float = 1.0  #: the 90 % range of the rate of interrupts: its upper end over its lower
+    spread: float = 1.0  #: upper over lower end of the 90 % range of the interrupt rate
     gpus: int = 1
     usd_per_gpu_h: float = 0.0
 
     def __post_init__(self) -> None:
         others = (self.write_s, self.restart_s, self.usd_per_gpu_h, self.spread - 1)
-        if not all(1e-6 <= it < 1e12 for it in (self.mtti_s, self.stall_s)) or not all(
-            0 <= it < 1e12 for it in others
+        if not all(1e-6 <= value < 1e12 for value in (self.mtti_s, self.stall_s)) or not all(
+            0 <= value < 1e12 for value in others
         ):
             raise ValueError(
                 "the time between interrupts and the stall must be above 0, and all must be finite"
@@ -34,22 +34,22 @@ class Conditions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Advice(msgspec.Struct, frozen=True):
-    """One interval, and what it costs in the simulation."""
+    """An interval and its simulated cost."""
 
     by: str  #: young, daly, monte-carlo, now
     interval_s: float
-    lost_share: float  #: of wall time: stalls, steps done again, restarts
+    lost_share: float  #: of wall time: stalls, repeated steps, restarts
     gpu_h_per_day: float
     usd_per_day: float | None
 
 
 def young_s(mtti_s: float, stall_s: float) -> float:
-    """Young, CACM 17(9), 1974."""
+    """Return the interval of Young, CACM 17(9), 1974."""
     return math.sqrt(2 * stall_s * mtti_s)
 
 
 def daly_s(mtti_s: float, stall_s: float) -> float:
-    """The higher-order estimate of Daly, FGCS 22(3), 2006."""
+    """Return the higher-order estimate of Daly, FGCS 22(3), 2006."""
     share = stall_s / (2 * mtti_s)
     return (
         young_s(mtti_s, stall_s) * (1 + math.sqrt(share) / 3 + share / 9) - stall_s if share < 1 else mtti_s
@@ -57,10 +57,15 @@ def daly_s(mtti_s: float, stall_s: float) -> float:
 
 
 def advise(its: Conditions, now_s: float, uniform: Callable[[], float]) -> list[Advice]:
-    """`now_s`: the present interval, 0: there is none. `uniform` draws from [0, 1).
+    """Return the costs of Young's, Daly's, the best simulated and the current interval.
 
-    Every interval meets the same faults. The formulas know nothing of `write_s`; the simulation's best is
-    never shorter than that.
+    All are simulated with the same faults. The formulas ignore `write_s`; the best simulated interval is
+    never shorter than it.
+
+    Args:
+        its: The job's conditions.
+        now_s: The current interval, or 0 if there is none.
+        uniform: Draws a random number from [0, 1).
     """
     lives = _lives(its, uniform)
     daly = daly_s(its.mtti_s, its.stall_s)
@@ -75,7 +80,7 @@ def advise(its: Conditions, now_s: float, uniform: Callable[[], float]) -> list[
 
 
 def _lives(its: Conditions, uniform: Callable[[], float]) -> list[tuple[float, float]]:
-    """Times from one fault to the next, stratified, each under a rate of its own; and that rate."""
+    """Draw stratified times between faults, each with its own fault rate, as (time, rate) pairs."""
     sigma, normal = math.log(its.spread) / (2 * _Z90), statistics.NormalDist()
     found = []
     for stratum in range(_FAULTS):
@@ -85,7 +90,7 @@ def _lives(its: Conditions, uniform: Callable[[], float]) -> list[tuple[float, f
 
 
 def _lost(its: Conditions, interval_s: float, lives: Sequence[tuple[float, float]]) -> float:
-    """A life keeps the intervals whose checkpoint was written before its end."""
+    """Return the share of wall time lost. Only intervals checkpointed before the next fault are kept."""
     period_s = max(interval_s, its.write_s) + its.stall_s
     kept = sum(rate * (max(0.0, life_s - its.restart_s - its.write_s) // period_s) for life_s, rate in lives)
     return 1 - kept * interval_s / sum(rate * life_s for life_s, rate in lives)

@@ -1,7 +1,7 @@
-"""Limits on hand-overs that gridctl starts by itself: per node, rack, NVLink domain, job and hour.
+"""Limits on automatic handovers: per node, rack, NVLink domain, job and hour.
 
-They count every hand-over there was, by whomever, and are made of the journal, so a restart forgets none.
-What is over a limit is for a person to decide. A recovery is never held back.
+All handovers count, whoever started them. Counts come from the journal, so they survive a restart.
+Above a limit an operator decides. Recoveries are never limited.
 """
 
 from collections.abc import Iterable
@@ -15,40 +15,44 @@ DAY_S = 86400.0
 
 
 class Act(msgspec.Struct, frozen=True, kw_only=True):
-    """A node was left, or is to be. "" means unknown and shares nothing with anything."""
+    """A past or proposed handover from a node. "" means unknown and matches nothing."""
 
     t_unix_s: float
     node: str
     job: str = ""
     rack: str = ""
     nvlink_domain: str = ""
-    recovery: bool = False  #: it undoes, ends or opens again: nothing is given up by it
+    recovery: bool = False  #: it undoes, ends or reopens something, and takes nothing out of service
 
 
 def fleet_limit(caps: Caps, nodes: int) -> int:
-    """Hand-overs in an hour, in a fleet of so many nodes."""
+    """Return the handovers allowed per hour in a fleet of `nodes` nodes."""
     return min(caps.fleet_hour_max, max(caps.fleet_hour_min, int(caps.fleet_hour_share * nodes)))
 
 
 def full(caps: Caps, acts: Iterable[Act], wanted: Act, nodes: int) -> list[str]:
-    """Every limit that `wanted` would break, in words; [] where it may go. A clock that was set back makes
-    an act no less recent."""
+    """Describe each limit that `wanted` would exceed; [] if it is allowed.
+
+    Time differences are absolute, so that recent actions still count after the clock is set back.
+    """
     if wanted.recovery:
         return []
-    before = [act for act in acts if not act.recovery and abs(wanted.t_unix_s - act.t_unix_s) < DAY_S]
-    hour = [act for act in before if abs(wanted.t_unix_s - act.t_unix_s) < HOUR_S]
-    of_node = sum(act.node == wanted.node for act in before)
+    before = [
+        action for action in acts if not action.recovery and abs(wanted.t_unix_s - action.t_unix_s) < DAY_S
+    ]
+    hour = [action for action in before if abs(wanted.t_unix_s - action.t_unix_s) < HOUR_S]
+    of_node = sum(action.node == wanted.node for action in before)
     found = [_over(f"node {wanted.node}", of_node, caps.node_day, "24 hours")]
     for name, limit in (
         ("rack", caps.rack_hour),
         ("nvlink_domain", caps.nvlink_domain_hour),
         ("job", caps.job_hour),
     ):
-        if its := getattr(wanted, name):
-            count = sum(getattr(act, name) == its for act in hour)
-            found.append(_over(f"{name} {its}", count, limit, "an hour"))
+        if value := getattr(wanted, name):
+            count = sum(getattr(action, name) == value for action in hour)
+            found.append(_over(f"{name} {value}", count, limit, "an hour"))
     found.append(_over("the fleet", len(hour), fleet_limit(caps, nodes), "an hour"))
-    return [words for words in found if words]
+    return [message for message in found if message]
 
 
 def _over(what: str, count: int, limit: int, within: str) -> str:

@@ -1,4 +1,4 @@
-"""What copies of shards add up to, which checkpoints may go, and whether one makes sense."""
+"""Assemble checkpoints from shard copies, apply retention, and sanity-check their contents."""
 
 import hashlib
 from collections import defaultdict
@@ -12,30 +12,30 @@ from gridctl.errors import Refused
 from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
 from gridctl.model.fleet import several
 
-#: Findings that say that a job's state may have gone bad. Each begins "the loss of JOB".
+#: Rules whose findings suggest that a job's state is corrupt. Each message begins "the loss of JOB".
 _SUSPICIOUS = ("progress.no-number", "progress.loss-spike")
-#: The watchdog speaks no later than so many steps after the first odd loss.
+#: The watchdog reports at most this many steps after the first abnormal loss.
 _LAG_STEPS = 32
-#: Beside the first suspicion of a series so many of the last keep a checkpoint.
+#: Retention keeps a checkpoint for a series' first suspicion and for this many of its latest.
 _SUSPICIONS = 3
 
 
 class Marks:
-    """What the journal says of checkpoints, by id."""
+    """The journal's facts about checkpoints, by id."""
 
     def __init__(self) -> None:
-        self.seen: dict[str, str] = {}  #: its digest when it was whole, and all its signers were trusted
+        self.seen: dict[str, str] = {}  #: the digest from when it was complete and all signers were trusted
         self.tried: dict[str, tuple[str, str]] = {}  #: the last outcome, and why
-        self.verified: dict[str, float] = {}  #: ever: the magnitude of its parameters
+        self.verified: dict[str, float] = {}  #: if ever verified: the magnitude of its parameters
         self.pinned: set[str] = set()
-        self.suspicions: dict[str, list[float]] = defaultdict(list)  #: by job: when
-        self.rewinds: dict[str, list[tuple[int, int, int]]] = {}  #: by series that this journal has ordered
+        self.suspicions: dict[str, list[float]] = defaultdict(list)  #: times, by job
+        self.rewinds: dict[str, list[tuple[int, int, int]]] = {}  #: by series started in this journal
         self.retired: set[str] = set()  #: escrow keys
-        self.reading: dict[str, str] = {}  #: by job: the one that is verified just now
-        self.asked: set[str] = set()  #: sessions that a restore was begun for
+        self.reading: dict[str, str] = {}  #: by job: the checkpoint being verified
+        self.asked: set[str] = set()  #: sessions for which a restore was started
 
     def take(self, kind: str, data: Mapping[str, Any]) -> None:
-        """Folds one record in."""
+        """Apply one journal record."""
         if kind == "checkpoint":
             self._state(data["path"], data.get("state", ""), data)
         elif kind == "finding" and data.get("rule") in _SUSPICIOUS and data.get("why"):
@@ -65,32 +65,32 @@ class Marks:
 
 
 def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
-    """Series by series, the oldest first. Clocks order series alone."""
+    """Return the checkpoints by series, oldest first. Wall-clock time orders only the series."""
     named = defaultdict(list)
     for copy in copies:
         named[copy.shard.checkpoint].append(copy)
     found = []
-    for series in by_series(_checkpoint(name, its, marks) for name, its in named.items()):
+    for series in by_series(_checkpoint(name, group, marks) for name, group in named.items()):
         trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
-        pasts = [marks.rewinds.get(series[0].series, []), *(its.rewinds for its in trusted)]
-        rewinds = max(pasts, key=lambda its: its[-1][1] if its else -1)  # the last choice holds
-        told = [
+        pasts = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
+        rewinds = max(pasts, key=lambda past: past[-1][1] if past else -1)  # the latest rewind wins
+        marked = [
             replace(
                 c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)
             )
             for c in series
         ]
-        kept = dict(_spared(told, marks))
-        found += [replace(its, kept=kept.get(its.id, "")) for its in told]
+        kept = dict(_spared(marked, marks))
+        found += [replace(checkpoint, kept=kept.get(checkpoint.id, "")) for checkpoint in marked]
     return found
 
 
 def by_series(checkpoints: Iterable[Checkpoint]) -> list[list[Checkpoint]]:
-    """The one that was written to last comes last."""
+    """Group checkpoints by series; a job's most recently written series comes last."""
     found = defaultdict(list)
-    for its in sorted(checkpoints, key=lambda its: (its.epoch, its.step)):
-        found[its.job, its.series].append(its)
-    return sorted(found.values(), key=lambda its: (its[-1].job, its[-1].t_unix_s))
+    for checkpoint in sorted(checkpoints, key=lambda checkpoint: (checkpoint.epoch, checkpoint.step)):
+        found[checkpoint.job, checkpoint.series].append(checkpoint)
+    return sorted(found.values(), key=lambda series: (series[-1].job, series[-1].t_unix_s))
 
 
 def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
@@ -103,13 +103,15 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
     ranks = defaultdict(list)
     for copy in copies:
         ranks[copy.shard.rank].append(copy)
-    shards, first = [its[0].shard for its in ranks.values()], copies[0].shard
+    shards, first = [group[0].shard for group in ranks.values()], copies[0].shard
     sha256 = hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()
     state, why = _state(ranks, marks.tried.get(name, ("written", "")), seen=marks.seen.get(name) == sha256)
     if any(shard.order.escrow in marks.retired for shard in shards):
         state, why = "retired", "stale key: its escrow key was destroyed"
-    whole = len(ranks) == first.world_size
-    needs = {c.holder for its in ranks.values() for c in its if _tiers(its) and not _tiers(its, c.holder)}
+    complete = len(ranks) == first.world_size
+    needs = {
+        c.holder for group in ranks.values() for c in group if _tiers(group) and not _tiers(group, c.holder)
+    }
     return Checkpoint(
         id=name,
         job=first.job,
@@ -125,7 +127,9 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
         written_bytes={part: sum(shard.written_bytes.get(part, 0) for shard in shards) for part in PARTS},
         state=state,
         why=why,
-        tiers=[t for t in CHECKPOINT_TIERS if whole and all(t in _tiers(its) for its in ranks.values())],
+        tiers=[
+            t for t in CHECKPOINT_TIERS if complete and all(t in _tiers(group) for group in ranks.values())
+        ],
         needs=sorted(needs),
         pinned=name in marks.pinned,
         copies=copies,
@@ -133,13 +137,13 @@ def _checkpoint(name: str, copies: list[Copy], marks: Marks) -> Checkpoint:
 
 
 def _tiers(copies: Sequence[Copy], without: str = "") -> set[str]:
-    """Those that have all of one rank's shard."""
-    sound = [c.tier for c in copies if not c.flaw and (c.holder != without or c.tier == "object")]
-    return {t for t in sound if t != "erasure" or sound.count(t) >= copies[0].shard.order.schedule.data}
+    """Return the tiers that hold a complete copy of one rank's shard."""
+    intact = [c.tier for c in copies if not c.flaw and (c.holder != without or c.tier == "object")]
+    return {t for t in intact if t != "erasure" or intact.count(t) >= copies[0].shard.order.schedule.data}
 
 
 def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: bool) -> tuple[str, str]:
-    copies = [copy for its in ranks.values() for copy in its]
+    copies = [copy for group in ranks.values() for copy in group]
     size = copies[0].shard.world_size
     if len(ranks) < size or max(ranks) >= size:
         missing = next((rank for rank in range(size) if rank not in ranks), size)
@@ -150,9 +154,9 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
         return "untrusted", f"{several(revoked)} has signed it and is revoked; it was not seen before that"
     if len(replicas := {copy.shard.replicas for copy in copies}) > len(dict(replicas)):
         return "rejected", "ranks that should have the same parameters and optimizer had different ones"
-    for rank, its in ranks.items():
-        if not _tiers(its) and tried[0] != "rejected":
-            flaws = [f"{copy.tier} of {copy.holder}: {copy.flaw}" for copy in its if copy.flaw]
+    for rank, group in ranks.items():
+        if not _tiers(group) and tried[0] != "rejected":
+            flaws = [f"{copy.tier} of {copy.holder}: {copy.flaw}" for copy in group if copy.flaw]
             return "damaged", f"rank {rank}: {'; '.join(flaws) or 'too few fragments were found'}"
     return tried
 
@@ -161,7 +165,10 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
 
 
 def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, str]]:
-    """Id and why. One that was whole once counts beside one that is so now: its node may be back soon."""
+    """Yield (id, reason) of the checkpoints that retention must keep.
+
+    Checkpoints that were complete earlier count as well as those complete now: their node may return soon.
+    """
     suspicions = sorted(t for t in marks.suspicions.get(series[0].job, []) if t > series[0].t_unix_s)
     suspect = next((c for c in series if not c.abandoned and (c.state == "rejected" or _diverges(c))), None)
     sane = [c for c in series if c.state != "rejected" and not _diverges(c)]
@@ -172,11 +179,11 @@ def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, s
             earlier = [c for c in among if c.t_unix_s < t_unix_s]
             sure = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
             before += (sure[-1:] or earlier[:1]) + earlier[-1:]
-        yield from ((its.id, "the last before a suspect step") for its in before)
-    for among in (good, [its for its in series if its.state != "retired"]):
-        yield from [(its.id, "the newest verified") for its in among if its.id in marks.verified][-1:]
+        yield from ((c.id, "the last before a suspect step") for c in before)
+    for among in (good, [c for c in series if c.state != "retired"]):
+        yield from [(c.id, "the newest verified") for c in among if c.id in marks.verified][-1:]
     yield from ((name, "being verified") for name in marks.reading.values())
-    yield from ((its.id, "pinned") for its in series if its.pinned)
+    yield from ((c.id, "pinned") for c in series if c.pinned)
 
 
 def _diverges(checkpoint: Checkpoint) -> bool:
@@ -184,53 +191,59 @@ def _diverges(checkpoint: Checkpoint) -> bool:
 
 
 def schedule_of(series: Sequence[Checkpoint]) -> Schedule:
-    """The last that it was given, as far as its checkpoints tell."""
-    newest = max(series, key=lambda its: (its.state != "untrusted", its.epoch, its.step))
+    """Return a series' latest schedule, as recorded in its checkpoints."""
+    newest = max(series, key=lambda c: (c.state != "untrusted", c.epoch, c.step))
     return newest.copies[0].shard.order.schedule
 
 
 def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
-    """In each series and tier the newest `keep` good ones stay, and all that are `kept`.
+    """Return what retention removes. Each series and tier keeps its newest `keep` good ones, and all `kept`.
 
-    Of the others that are newer than those as many stay; all of them while somebody has not told what it has.
+    Up to `keep` incomplete or rejected ones newer than those also stay; all do while a source is unreachable.
     """
     found = []
     for series in by_series(catalog.checkpoints):
-        trusted = [its for its in series if its.state != "untrusted"]
+        trusted = [c for c in series if c.state != "untrusted"]
         for tier in CHECKPOINT_TIERS:
             count = MEMORY_KEPT if tier == "memory" else keep or schedule_of(series).keep
-            there = [its for its in trusted if any(copy.tier == tier for copy in its.copies)]
+            there = [c for c in trusted if any(copy.tier == tier for copy in c.copies)]
             good = [c for c in there if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
             oldest = there.index(good[0]) if len(good) == count else 0
             parts = [c for c in there[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")]
             found += [
-                Removal(its.id, tier, sorted({copy.holder for copy in its.copies if copy.tier == tier}))
-                for its in (*there[:oldest], *parts[:-count])
-                if not its.kept
+                Removal(c.id, tier, sorted({copy.holder for copy in c.copies if copy.tier == tier}))
+                for c in (*there[:oldest], *parts[:-count])
+                if not c.kept
             ]
     return found
 
 
-# ----------------------------------------------------------------------------------------- choosing, judging
+# ----------------------------------------------------------------------------------------- selection, checks
 
 
 def named(catalog: Catalog, name: str) -> list[Checkpoint]:
-    """The one that an id or JOB@STEP means; for JOB its last series, the newest first. Raises `Refused`."""
-    found = [its for its in catalog.checkpoints if its.is_called(name)]
+    """Return the checkpoint for an id or JOB@STEP; for JOB, its last series, newest first.
+
+    Raises `Refused` if the name is unknown or ambiguous.
+    """
+    found = [c for c in catalog.checkpoints if c.is_called(name)]
     if not found:
         blind = f" ({catalog.blind[0]})" if catalog.blind else ""
         raise Refused(
             "unknown-checkpoint", f"no checkpoint {name} was found{blind}: see `gridctl checkpoint ls`"
         )
     if "@" not in name:
-        return [its for its in reversed(found) if its.series == found[-1].series]
+        return [c for c in reversed(found) if c.series == found[-1].series]
     if len(found) > 1:
-        raise Refused("bad-request", f"{name} is each of {several(its.id for its in found)}: name one")
+        raise Refused("bad-request", f"{name} is each of {several(c.id for c in found)}: name one")
     return found
 
 
 def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
-    """Why it is not even tried; "": it is. Tiers that are damaged in different chunks may add up to all."""
+    """Return why a checkpoint must not be tried, or "".
+
+    A damaged one is tried: tiers with damage in different chunks may add up to a complete copy.
+    """
     if checkpoint.state in ("incomplete", "retired") or (
         checkpoint.state in ("rejected", "untrusted") and not force
     ):
@@ -239,26 +252,32 @@ def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
 
 
 def may_retry(checkpoint: Checkpoint, marks: Marks) -> bool:
-    """A trial's verdict may be tried again. Never an untrusted one: its manifest names a script to run."""
+    """Return whether a trial rejected the checkpoint, so that it may be tried again.
+
+    An untrusted one is never retried: its manifest names a script to run.
+    """
     return checkpoint.state == "rejected" and checkpoint.id in marks.tried
 
 
 def magnitude(vitals: Sequence[Vitals]) -> float:
-    """Of all ranks' parameters."""
-    return sum(its.magnitude * its.count for its in vitals) / max(1, sum(its.count for its in vitals))
+    """Return the mean magnitude of all ranks' parameters."""
+    return sum(rank.magnitude * rank.count for rank in vitals) / max(1, sum(rank.count for rank in vitals))
 
 
 def nonsense(
     vitals: Sequence[Vitals], before: float | None, least: float, ratios: tuple[float, float]
 ) -> str:
-    """Why one whose digests hold is of no use, or "". `before`: the last verified one's magnitude."""
-    for its in vitals:
-        if its.diverged:
-            return f"{its.diverged} holds NaN or infinity"
-        if its.faintest and its.faintest_magnitude < least:
-            return f"{its.faintest} has collapsed: its mean magnitude is {its.faintest_magnitude:.1e}"
+    """Return why a checkpoint with valid digests is unusable, or "".
+
+    `before` is the magnitude of the last verified checkpoint.
+    """
+    for rank in vitals:
+        if rank.diverged:
+            return f"{rank.diverged} holds NaN or infinity"
+        if rank.faintest and rank.faintest_magnitude < least:
+            return f"{rank.faintest} has collapsed: its mean magnitude is {rank.faintest_magnitude:.1e}"
     now = magnitude(vitals)
-    if any(its.count for its in vitals) and not now:
+    if any(rank.count for rank in vitals) and not now:
         return "all parameters are zero"
     if before and not ratios[0] <= now / before <= ratios[1]:
         return f"the parameters' mean magnitude is {now:.1e}, and was {before:.1e} in the last verified one"
@@ -266,7 +285,7 @@ def nonsense(
 
 
 def differences(old: Sequence[Sequence[Item]], new: Sequence[Sequence[Item]]) -> Iterator[Difference]:
-    """By digests; each side is all ranks' items."""
+    """Compare two checkpoints by digest. Each argument has the items of all ranks."""
     sides: list[dict[str, list[Item]]] = [defaultdict(list), defaultdict(list)]
     for side, ranks in zip(sides, (old, new), strict=True):
         for item in (item for items in ranks for item in items if item.at >= 0):
@@ -280,6 +299,8 @@ def differences(old: Sequence[Sequence[Item]], new: Sequence[Sequence[Item]]) ->
         ):
             change = "resharded"
         else:
-            one, other = ([(item.dtype, item.shape, item.digest) for item in its] for its in (was, now))
-            change = "same" if one == other else "changed"
+            before, after = (
+                [(item.dtype, item.shape, item.digest) for item in items] for items in (was, now)
+            )
+            change = "same" if before == after else "changed"
         yield Difference(name, (now or was)[0].category, change, sum(item.bytes for item in now or was))

@@ -1,9 +1,8 @@
-"""Acting now against waiting, in GPU-hours and in money, with every part shown.
+"""Compare the cost of swapping now with that of waiting, itemised in GPU-hours and in money.
 
-Now: all GPUs of the job wait for the pause, and the spare is in use earlier than it had to be.
-Later: with some probability the fault comes first and the whole job pays for a recovery; else the
-same pause is paid at the later time. Where the probability is nothing better than a base rate, the
-part says so.
+Now: all GPUs of the job wait during the pause, and the spare is used earlier than necessary.
+Later: with some probability the fault comes first and the whole job pays for a recovery; otherwise it
+pays the same pause later. An item whose probability is only a base rate is marked as such.
 """
 
 import math
@@ -17,7 +16,7 @@ BASE_RATE = "base rate"
 
 
 class Rate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Faults of a node, of any cause."""
+    """The rate of node faults, of any cause."""
 
     per_1000_node_days: float
     low: float
@@ -26,44 +25,44 @@ class Rate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 class After(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much more often a node fails until so many hours after its repair."""
+    """The factor on a node's fault rate until `until_h` hours after its repair."""
 
     until_h: float
     factor: float
 
 
 class Repeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How much more often a node fails that was repaired in the last seven days."""
+    """The factors on the fault rate of a node that was repaired in the last seven days."""
 
     factor_7d: float
     weight: float  #: shape of the gamma prior of each factor in `after`
     source: str
-    after: list[After]  #: the same by age of the repair, the youngest first
+    after: list[After]  #: factors by time since the repair, shortest first
 
 
 class Frailty(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How unlike the nodes of a fleet are: shape of a gamma distribution with mean 1."""
+    """How much fault rates vary between nodes: the shape of a gamma distribution with mean 1."""
 
     shape: float
     source: str
 
 
 class SignalWeight(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How many observations of a site's own a delivered figure of a signal is worth."""
+    """The weight of a signal's built-in prior, as a number of the site's own observations."""
 
     weight: float
     source: str
 
 
 class Recovery(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """How long a job needs after a crash."""
+    """The time a job needs to recover from a crash."""
 
     hours: float
     source: str
 
 
 class Priors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is assumed where nothing better is known (`priors.toml`, with its sources)."""
+    """The default assumptions and their sources (`priors.toml`)."""
 
     fault: Rate
     repeat: Repeat
@@ -73,19 +72,17 @@ class Priors(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Situation(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be weighed. Unknown values are None and take a prior, which the parts then say."""
+    """The inputs of a comparison. An unknown value is None and takes a prior, which the result notes."""
 
     job_gpus: int  #: GPUs that wait while the job pauses
-    spare_gpus: int  #: GPUs that the swap takes into use
+    spare_gpus: int  #: GPUs that the swap starts using
     pause_s: float
     defer_h: float  #: how much later the alternative is, e.g. the hours to the next window
     nodes: int = 1  #: nodes whose fault would stop the job: the suspects, not the whole job
     p_fault: float | None = None  #: probability of the fault within `defer_h`, where it is known
-    p_fault_basis: str = ""  #: what `p_fault` rests on
+    p_fault_basis: str = ""  #: the source of `p_fault`
     p_fault_range: tuple[float, float] | None = None  #: its 90 % range
-    p_after: float = (
-        0.0  #: probability of a fault of the spare within `defer_h`: a move does not end all risk
-    )
+    p_after: float = 0.0  #: probability that the spare fails within `defer_h`; a swap leaves some risk
     p_after_basis: str = ""
     recovery_h: float | None = None
     repaired_days_ago: float | None = None
@@ -93,7 +90,7 @@ class Situation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """One part of a cost. `basis` is what its least certain number rests on."""
+    """One item of a cost. `basis` is the source of its least certain number."""
 
     name: str
     gpu_h: float
@@ -103,7 +100,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
-    """A sum with its parts."""
+    """A total cost and its items."""
 
     gpu_h: float
     usd: float | None
@@ -111,7 +108,7 @@ class Cost(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Comparison(msgspec.Struct, frozen=True, kw_only=True):
-    """Now against later. `uncertain`: within the range of the base rate either could be cheaper."""
+    """The costs of now and later. `uncertain`: either could be cheaper within the probability's range."""
 
     now: Cost
     deferred: Cost
@@ -122,12 +119,12 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def priors() -> Priors:
-    """The priors that are delivered with gridctl."""
+    """Return the built-in priors."""
     return msgspec.convert(tomllib.loads(packaged("priors.toml")), Priors)
 
 
 def packaged(name: str) -> str:
-    """A file that stands beside this one."""
+    """Return the text of a data file in this package."""
     content = pkgutil.get_data(__name__, name)
     assert content is not None, f"{name} is a part of this package"
     return content.decode()
@@ -141,7 +138,7 @@ def base_rate(
     repaired_days_ago: float | None = None,
     per_1000_node_days: float | None = None,
 ) -> float:
-    """P(at least one fault of these nodes within `hours`), constant hazard, from base rate and history."""
+    """Return P(at least one of `nodes` fails within `hours`), from base rate and repair; constant hazard."""
     rate = prior.fault.per_1000_node_days if per_1000_node_days is None else per_1000_node_days
     if repaired_days_ago is not None and repaired_days_ago <= 7:
         rate *= prior.repeat.factor_7d
@@ -149,7 +146,7 @@ def base_rate(
 
 
 def compare(situation: Situation, prior: Priors) -> Comparison:
-    """Weighs acting now against waiting for `defer_h`. Raises `ValueError` for impossible numbers."""
+    """Compare acting now with waiting for `defer_h`. Raises `ValueError` for invalid numbers."""
     _check(situation)
     if situation.p_fault is not None:
         p_fault, basis = situation.p_fault, situation.p_fault_basis or "given"
@@ -159,7 +156,7 @@ def compare(situation: Situation, prior: Priors) -> Comparison:
         range_of_p = [_from_base(situation, prior, rate) for rate in (prior.fault.low, prior.fault.high)]
     now = _now(situation, prior)
     deferred = _deferred(situation, prior, p_fault, basis)
-    words = {_cheaper(now, _deferred(situation, prior, p, basis)) for p in range_of_p}
+    outcomes = {_cheaper(now, _deferred(situation, prior, p, basis)) for p in range_of_p}
     cheaper = _cheaper(now, deferred)
     return Comparison(
         now=now,
@@ -167,7 +164,7 @@ def compare(situation: Situation, prior: Priors) -> Comparison:
         cheaper=cheaper,
         p_fault=p_fault,
         p_fault_basis=basis,
-        uncertain=words != {cheaper},
+        uncertain=outcomes != {cheaper},
     )
 
 
@@ -238,7 +235,7 @@ def _now(situation: Situation, prior: Priors) -> Cost:
 
 
 def _recovery(situation: Situation, prior: Priors, basis: str) -> tuple[float, str]:
-    """Hours of a recovery, and what its cost rests on."""
+    """Return the recovery time in hours, and the basis of its cost."""
     if situation.recovery_h is not None:
         return situation.recovery_h, basis
     return prior.recovery.hours, f"{basis}; recovery: {BASE_RATE}, {prior.recovery.source}"
@@ -269,13 +266,13 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
 
 
 def priced(usd_per_gpu_h: float | None, name: str, gpu_h: float, how: str, basis: str) -> Part:
-    """A part, in money too where the price is known."""
+    """Return a cost item, with its value in USD if the price is known."""
     usd = None if usd_per_gpu_h is None else gpu_h * usd_per_gpu_h
     return Part(name=name, gpu_h=gpu_h, usd=usd, how=how, basis=basis)
 
 
 def total(parts: list[Part]) -> Cost:
-    """The sum of all parts."""
+    """Sum cost items."""
     usd = [part.usd for part in parts if part.usd is not None]
     return Cost(
         gpu_h=math.fsum(part.gpu_h for part in parts),

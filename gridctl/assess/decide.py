@@ -1,8 +1,8 @@
-"""What ought to be done about a node: one rung of a ladder, why, and what every other one would cost.
+"""Choose an action for a node from an escalation ladder, with reasons and the cost of each alternative.
 
-The evidence decides what is wanted; costs decide between what the evidence leaves open. A forecast alone
-never moves a job: where only the costs speak for a swap, a person is asked. Nothing is automatic unless the
-site has armed it, and then only what rests on decisive evidence and breaks no cap.
+The evidence sets the minimum action; costs choose among the options it leaves open. A forecast alone never
+moves a job: if only the costs favour a swap, an operator decides. An action is automatic only if the site
+has armed automation, the evidence is decisive and no cap is exceeded.
 """
 
 from collections.abc import Callable
@@ -14,7 +14,7 @@ from gridctl.assess.forecast import DAY_H, NOT_THE_NODE, Forecast
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import SEVERITIES, Finding
 
-#: From the least to the most that it takes from job and node; the order is total.
+#: The actions, totally ordered from the least to the most disruptive for job and node.
 LADDER = (
     "none",
     "watch",
@@ -25,46 +25,46 @@ LADDER = (
     "swap_now",
     "quarantine",
 )
-#: These leave a node or a part of it: they are capped, and need a spare where ranks run.
+#: These move ranks off a node or a device: they are capped, and need a spare if ranks run there.
 LEAVING = ("swap_in_window", "evacuate_device", "swap_now")
 AUTOMATIC = ("evacuate_device", "swap_now")
-#: Costs are compared over so long from now.
+#: Costs are compared over this many hours from now.
 HORIZON_H = 24.0
 _LATER = ("after_job", "after_restart", "window", "before_admission")
-#: What no other machine would be better off with.
+#: Fault domains that moving to another node would not help.
 _NOT_LEFT = (*NOT_THE_NODE, "environment", "fabric")
-#: Actions that need no more than the device itself.
+#: Actions that affect only one device.
 _OF_A_DEVICE = ("evacuate_and_reset_gpu", "evacuate_and_replace_gpu", "drain_and_reset_gpu")
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
-    """A node, what is seen of it, and what a move would mean."""
+    """The inputs of a decision: a node, its findings, and what a swap would involve."""
 
     node: str
-    verdict: str  #: of detection
+    verdict: str  #: from the watchdog
     findings: list[Finding]
     forecast: Forecast
     spare: Forecast  #: of the node that would take over
-    ranks: int = 0  #: on the node; of a job that stands, all that have no process, wherever they were
-    device_ranks: int = 0  #: of them on the device of the first decisive finding
+    ranks: int = 0  #: on the node; for a stalled job, all ranks without a process, on any node
+    device_ranks: int = 0  #: those on the device of the first decisive finding
     spares: int = 0  #: ranks that could move to a spare now
     job_gpus: int = 0
     spare_gpus: int = 0  #: GPUs that cost more because the spare is used earlier
     pause_s: float = 0.0
-    step_s: float = 0.0  #: 0: not known
+    step_s: float = 0.0  #: 0: unknown
     window_h: float = HORIZON_H
     recovery_h: float = 0.0
     recovery_basis: str = ""
     usd_per_gpu_h: float | None = None
-    run: str = ""  #: that is on its way with a job that stands
-    held: str = ""  #: who holds the node, in words
-    caps: list[str] = []  #: limits that one more hand-over would break
+    run: str = ""  #: the run that is already recovering the stalled job
+    held: str = ""  #: who holds the node, as text
+    caps: list[str] = []  #: limits that one more handover would exceed
     armed: bool = False
-    person: str = ""  #: why nobody but a person applies the plan that there is; "" where none says so
+    person: str = ""  #: why only an operator may apply the existing plan; "" if there is no such reason
 
 
 class Alternative(msgspec.Struct, frozen=True, kw_only=True):
-    """A rung and its expected cost within `HORIZON_H`. `refused`: why it is not open."""
+    """An action and its expected cost within `HORIZON_H`. `refused`: why it is unavailable."""
 
     action: str
     cost: Cost
@@ -72,19 +72,19 @@ class Alternative(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Choice(msgspec.Struct, frozen=True, kw_only=True):
-    """`wanted` is what evidence and costs ask for; `action` what is done about it."""
+    """A decision. `wanted` is what evidence and costs call for; `action` is what is actually done."""
 
     action: str
     wanted: str
     why: list[str]
     automatic: bool
-    cheapest: str  #: of the alternatives that are open
-    uncertain: bool  #: within the range of the forecast another one could be the cheapest
+    cheapest: str  #: among the available alternatives
+    uncertain: bool  #: another action could be the cheapest within the forecast's range
     alternatives: list[Alternative]
 
 
 def decide(case: Case) -> Choice:
-    """The choice for a node. Equal cases give equal choices."""
+    """Choose the action for a node. Deterministic."""
     if dead := [finding for finding in case.findings if finding.action == RECOVER]:
         return _recover(case, dead)
     evidence, why = _by_evidence(case)
@@ -111,7 +111,7 @@ def decide(case: Case) -> Choice:
 
 
 def decisive(case: Case) -> bool:
-    """Whether detection is sure: a decisive finding, or its verdict."""
+    """Return whether the node has a decisive finding or the verdict `faulty`."""
     return case.verdict == "faulty" or any(
         f.preempt_job and f.fault not in NOT_THE_NODE for f in case.findings
     )
@@ -121,7 +121,7 @@ def decisive(case: Case) -> bool:
 
 
 def _by_evidence(case: Case) -> tuple[str, list[str]]:
-    """The rung that the findings ask for, and their words."""
+    """Return the action that the findings call for, and their reasons."""
     rungs = [(_rung(finding), finding) for finding in case.findings]
     worst = max((rung for rung, _ in rungs), key=LADDER.index, default="none")
     why = [line for rung, finding in rungs if rung == worst for line in finding.why] or [
@@ -139,20 +139,20 @@ def _by_evidence(case: Case) -> tuple[str, list[str]]:
 
 
 def _rung(finding: Finding) -> str:
-    """What one finding that is not decisive asks for."""
-    weight = SEVERITIES.index(finding.severity)
-    if finding.fault in NOT_THE_NODE or weight < SEVERITIES.index("warning"):
+    """Return the action that one non-decisive finding calls for."""
+    severity = SEVERITIES.index(finding.severity)
+    if finding.fault in NOT_THE_NODE or severity < SEVERITIES.index("warning"):
         return "none"
-    grave = weight >= SEVERITIES.index("critical")
+    critical = severity >= SEVERITIES.index("critical")
     if finding.fault in _NOT_LEFT:
-        return "ask" if grave else "watch"
+        return "ask" if critical else "watch"
     if finding.when in _LATER:
         return "reset_after_job"
-    return "ask" if grave else "watch"
+    return "ask" if critical else "watch"
 
 
 def _by_cost(case: Case, cheapest: str) -> str:
-    """What the costs ask for; without a finding that weighs they ask for nothing."""
+    """Return the action that the costs call for: "none" without a significant finding."""
     seen = any(_rung(finding) != "none" and finding.fault not in _NOT_LEFT for finding in case.findings)
     if case.ranks and seen and case.forecast.p_24h > case.forecast.base_24h:
         return cheapest
@@ -160,7 +160,7 @@ def _by_cost(case: Case, cheapest: str) -> str:
 
 
 def _allowed(case: Case, wanted: str) -> tuple[str, list[str]]:
-    """What becomes of what is wanted, and the reasons if it is another one."""
+    """Return the permitted action, and the reasons if it differs from `wanted`."""
     if case.held and wanted not in ("none", "watch"):
         return "watch", [f"{case.held}: whoever holds the node decides, not gridctl"]
     if wanted not in LEAVING:
@@ -180,13 +180,13 @@ def _automatic(case: Case, action: str) -> bool:
 
 
 def _by_person(case: Case, action: str) -> list[str]:
-    """That what would be done by itself waits for a person, and why."""
+    """Return the reason, if any, why an otherwise automatic action waits for an operator."""
     waits = case.armed and action in AUTOMATIC and case.person
     return [f"a person applies the plan: {case.person}"] if waits else []
 
 
 def _one_device(case: Case) -> bool:
-    """Whether all decisive findings are of one GPU and are dealt with at that GPU alone."""
+    """Return whether all decisive findings concern one GPU and can be fixed on that GPU alone."""
     causes = [finding for finding in case.findings if finding.preempt_job]
     devices = {finding.device for finding in causes}
     return (
@@ -197,7 +197,7 @@ def _one_device(case: Case) -> bool:
 
 
 def _refused(case: Case, action: str) -> str:
-    """Why a rung is not open; "" where it is."""
+    """Return why an action is unavailable, or "" if it is available."""
     if action not in LEAVING:
         return ""
     needed = case.device_ranks if action == "evacuate_device" else case.ranks
@@ -212,7 +212,7 @@ def _refused(case: Case, action: str) -> str:
 
 
 def _recover(case: Case, dead: list[Finding]) -> Choice:
-    """A job stands for want of these ranks: no cap and no forecast has a say in bringing it on."""
+    """Choose the action for a job stalled on dead ranks. Caps and forecasts do not apply."""
     wanted = "swap_now"
     action, because = wanted, list[str]()
     if case.run:
@@ -249,7 +249,7 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
 
 
 def alternatives(case: Case) -> list[Alternative]:
-    """All rungs that could be taken, from the least to the most, each with its expected cost."""
+    """Return the possible actions with their expected costs, least disruptive first."""
     if not case.ranks:
         idle = total([priced(case.usd_per_gpu_h, "no rank runs there", 0.0, "nothing waits", "given")])
         return [Alternative(action=rung, cost=idle) for rung in ("none", "watch", "quarantine")]
@@ -263,7 +263,7 @@ def alternatives(case: Case) -> list[Alternative]:
 
 
 def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
-    """Within the horizon, P(fault within hours) of the node being `p`."""
+    """Return an action's expected cost within the horizon. `p(hours)` is the node's fault probability."""
     window_h = min(case.window_h, HORIZON_H)
     pause_gpu_h = case.pause_s / 3600 * case.job_gpus
     pause = f"{case.job_gpus} GPUs x {case.pause_s:g} s"
@@ -302,7 +302,7 @@ def _line(case: Case, name: str, gpu_h: float, how: str, basis: str) -> Part:
 
 
 def _cheapest(case: Case, p: Callable[[float], float]) -> str:
-    """The rung with the least expected cost; among equals the one that does less."""
+    """Return the action with the lowest expected cost; on a tie, the less disruptive one."""
     if not case.ranks:
         return "none"
     rungs = ("watch", "swap_in_window", "swap_now")
@@ -310,7 +310,7 @@ def _cheapest(case: Case, p: Callable[[float], float]) -> str:
 
 
 def _uncertain(case: Case, cheapest: str) -> bool:
-    """Whether the ends of the forecast's range give another rung; such a hazard taken as constant."""
+    """Return whether an end of the forecast's range, as a constant hazard, favours another action."""
 
     def constant(p_24h: float) -> Callable[[float], float]:
         return lambda hours: 1 - (1 - p_24h) ** (hours / DAY_H)

@@ -1,8 +1,8 @@
-"""P(fault) of a node within 1, 6 and 24 hours, by class, and what each number rests on.
+"""Forecast a node's fault probability within 1, 6 and 24 hours, by class, with the basis of each number.
 
-Three things count: how often such faults are (base rate, `rates`), what this node has behind it (a repair
-lately, more faults than its fleet's mean), and what is seen of it now. Where no signal is known to come
-before a class of fault, its forecast is the base rate whatever is seen.
+The inputs are the base rate (`rates`), the node's history (a recent repair, more faults than the fleet's
+mean) and its current findings. For a fault class with no known precursor, current findings do not change
+the forecast.
 """
 
 import math
@@ -17,26 +17,26 @@ from gridctl.model.findings import Finding
 HORIZONS_H = (1.0, 6.0, 24.0)
 DAY_H = 24.0
 PRESENT = "the fault is there"
-#: Faults of others, which say nothing about when this node will fail.
+#: Fault domains outside the node, which do not predict its failure.
 NOT_THE_NODE = ("app", "config", "monitor")
 
 
 class NodeHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node has behind it."""
+    """A node's past faults and its last repair."""
 
     watched_h: float = 0.0
-    faults: int = 0  #: in that time
+    faults: int = 0  #: within `watched_h`
     repaired_h_ago: float | None = None
 
 
 class Hazard(msgspec.Struct, frozen=True, kw_only=True):
-    """Faults an hour: `pieces` are (until, faults an hour), and `tail` holds from the last of them on."""
+    """A piecewise constant hazard: `pieces` are (until, faults per hour); `tail` applies after the last."""
 
     tail: float
     pieces: list[tuple[float, float]] = []
 
     def cumulative(self, hours: float) -> float:
-        """Expected faults within `hours` from now."""
+        """Return the expected number of faults within `hours` from now."""
         begin, total = 0.0, 0.0
         for until, rate in self.pieces:
             total += max(0.0, min(until, hours) - begin) * rate
@@ -44,50 +44,50 @@ class Hazard(msgspec.Struct, frozen=True, kw_only=True):
         return total + max(0.0, hours - begin) * self.tail
 
     def p(self, hours: float) -> float:
-        """P(at least one fault within `hours`)."""
+        """Return P(at least one fault within `hours`)."""
         return -math.expm1(-self.cumulative(hours))
 
     def mean_h(self) -> float:
-        """Expected hours until the first fault. Raises `ZeroDivisionError` where none ever comes."""
-        begin, standing, total = 0.0, 1.0, 0.0
+        """Return the expected hours until the first fault. Raises `ZeroDivisionError` if `tail` is 0."""
+        begin, survival, total = 0.0, 1.0, 0.0
         for until, rate in self.pieces:
             width, x = until - begin, (until - begin) * rate
-            total += standing * width * (-math.expm1(-x) / x if x else 1.0)
-            standing *= math.exp(-x)
+            total += survival * width * (-math.expm1(-x) / x if x else 1.0)
+            survival *= math.exp(-x)
             begin = until
-        return total + standing / self.tail
+        return total + survival / self.tail
 
     def times(self, factor: float) -> "Hazard":
         return Hazard(tail=self.tail * factor, pieces=[(until, rate * factor) for until, rate in self.pieces])
 
 
 class ClassForecast(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one class of fault."""
+    """The forecast for one fault class."""
 
     name: str
     p_1h: float
     p_6h: float
     p_24h: float
-    base_24h: float  #: what the base rate alone says
+    base_24h: float  #: from the base rate alone
     basis: str
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a node. `p_24h_range`: within the 90 % range of base rate and coverage."""
+    """The forecast for a node. `p_24h_range` covers the 90 % ranges of base rate and coverage."""
 
     p_1h: float
     p_6h: float
     p_24h: float
     p_24h_range: tuple[float, float]
-    base_24h: float  #: what the base rate alone says
-    remaining_h: float  #: expected useful hours from now, if what is seen stays as it is
+    base_24h: float  #: from the base rate alone
+    remaining_h: float  #: expected useful hours from now, if the findings do not change
     basis: str
     classes: list[ClassForecast]
-    hazard: Hazard  #: of all classes, as if nothing had come yet
-    present: bool = False  #: no forecast any more: the fault has come
+    hazard: Hazard  #: over all classes, ignoring `present`
+    present: bool = False  #: the fault has already occurred
 
     def p(self, hours: float) -> float:
-        """P(fault within `hours`)."""
+        """Return P(fault within `hours`)."""
         return 1.0 if self.present else self.hazard.p(hours)
 
 
@@ -102,43 +102,43 @@ def forecast(
     node: NodeHistory = _NEW,
     faulty: bool = False,
 ) -> Forecast:
-    """The forecast of a node. `gpus`: 0 where that is not known; `faulty`: the verdict of detection."""
+    """Return a node's forecast. `gpus` is 0 if unknown; `faulty` is the watchdog's verdict."""
     live = [f for f in findings if f.fault not in NOT_THE_NODE]
     decisive = next((f for f in live if f.preempt_job), None)
     factor = _history(base, node, gpus)
-    words = _words(node, factor)
+    history_basis = _words(node, factor)
     reach = [factor.cumulative(hours) for hours in HORIZONS_H]
-    parts, whole_h, low, high = [], 0.0, 0.0, 0.0
-    for its in base.known.classes.values():
-        per_h = base.per_node_h(its.name, gpus)
+    parts, total_per_h, low, high = [], 0.0, 0.0, 0.0
+    for fault_class in base.known.classes.values():
+        per_h = base.per_node_h(fault_class.name, gpus)
         expected = per_h * reach[-1]
-        boost, basis = _boost(base, its, expected, live, its.coverage)
+        boost, basis = _boost(base, fault_class, expected, live, fault_class.coverage)
         low, high = (
-            total + band * expected * _boost(base, its, band * expected, live, coverage)[0]
+            total + band * expected * _boost(base, fault_class, band * expected, live, coverage)[0]
             for total, band, coverage in (
-                (low, base.band[0], its.coverage_low),
-                (high, base.band[1], its.coverage_high),
+                (low, base.band[0], fault_class.coverage_low),
+                (high, base.band[1], fault_class.coverage_high),
             )
         )
-        whole_h += boost * per_h
+        total_per_h += boost * per_h
         chances = [-math.expm1(-boost * per_h * hours) for hours in reach]
-        parts.append(_of_class(its.name, chances, per_h, basis or words))
-    whole = factor.times(whole_h)
+        parts.append(_of_class(fault_class.name, chances, per_h, basis or history_basis))
+    hazard = factor.times(total_per_h)
     found = Forecast(
-        p_1h=whole.p(1),
-        p_6h=whole.p(6),
-        p_24h=whole.p(DAY_H),
+        p_1h=hazard.p(1),
+        p_6h=hazard.p(6),
+        p_24h=hazard.p(DAY_H),
         p_24h_range=(-math.expm1(-low), -math.expm1(-high)),
         base_24h=-math.expm1(-base.expected(gpus, DAY_H)),
-        remaining_h=whole.mean_h(),
-        basis=words,
+        remaining_h=hazard.mean_h(),
+        basis=history_basis,
         classes=parts,
-        hazard=whole,
+        hazard=hazard,
     )
     if decisive or faulty:
         return _come(found, decisive)
     if signals := dict.fromkeys(f.kind for f in live if f.kind in base.known.signals):
-        return msgspec.structs.replace(found, basis=f"signals: {', '.join(signals)}; else {words}")
+        return msgspec.structs.replace(found, basis=f"signals: {', '.join(signals)}; else {history_basis}")
     return found
 
 
@@ -168,8 +168,11 @@ def _of_class(name: str, chances: Sequence[float], base_per_h: float, basis: str
 
 
 def _history(base: Base, node: NodeHistory, gpus: int) -> Hazard:
-    """The node's hazard over its fleet's mean. Repeats after a repair are partly those of frail nodes, so
-    of the two factors the greater one counts and not the product."""
+    """Return the node's hazard relative to the fleet's mean.
+
+    The repair and frailty factors overlap (frail nodes cause some repeat faults), so use the larger one
+    instead of the product.
+    """
     shape = base.known.priors.frailty.shape
     frail = (shape + node.faults) / (shape + base.expected(gpus, node.watched_h))
     pieces: list[tuple[float, float]] = []
@@ -194,10 +197,11 @@ def _words(node: NodeHistory, factor: Hazard) -> str:
 def _boost(
     base: Base, its: FaultClass, expected: float, live: Sequence[Finding], coverage: float
 ) -> tuple[float, str]:
-    """By how much what is seen now raises the class's hazard, of which `expected` faults come in a day.
+    """Return the factor by which current findings raise a class's hazard, and its basis.
 
-    Of several signals the strongest counts, as they are not independent. A signal that is not there says
-    nothing: its source may be missing."""
+    `expected` is the class's expected faults per day. Signals are not independent, so only the strongest
+    counts. The absence of a signal is not evidence: its source may be missing.
+    """
     base_24h = -math.expm1(-expected)
     best, basis = base_24h, ""
     for kind in dict.fromkeys(finding.kind for finding in live):
@@ -212,9 +216,13 @@ def _boost(
 
 
 def _signal_words(signal: Signal, its: FaultClass, base: Base) -> str:
-    own = base.signals.get(signal.kind)
+    observed = base.signals.get(signal.kind)
     figures = (
         "a guess is in its figures" if "guess" in (signal.basis, its.coverage_basis) else "published figures"
     )
-    words = f"signal {signal.kind} ({figures})"
-    return f"{words}; here {own.followed} of {own.seen} were followed by it" if own and own.seen else words
+    text = f"signal {signal.kind} ({figures})"
+    return (
+        f"{text}; here {observed.followed} of {observed.seen} were followed by it"
+        if observed and observed.seen
+        else text
+    )

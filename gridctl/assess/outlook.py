@@ -1,4 +1,4 @@
-"""Everything that is assessed of one node, in one value: index, forecast, choice."""
+"""Combine a node's risk index, forecast and recommended action in one value."""
 
 import msgspec
 
@@ -8,7 +8,7 @@ from gridctl.assess.risk import Index, Known, Weights, indices
 
 
 class NodeRisk(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one node. `indices` has the node's own first."""
+    """The assessment of one node. `indices` starts with the node's own index."""
 
     node: str
     verdict: str
@@ -20,7 +20,7 @@ class NodeRisk(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def outlook(case: Case, history: NodeHistory, faults_30d: int, by: Weights) -> NodeRisk:
-    """Puts it together; the case has findings, verdict and forecast."""
+    """Assess a node from the findings, verdict and forecast in `case`."""
     known = Known(verdict=case.verdict, faults_30d=faults_30d, repaired_h_ago=history.repaired_h_ago)
     return NodeRisk(
         node=case.node,

@@ -1,4 +1,4 @@
-"""How often what fails: priors by class of fault, brought up to date by the fleet's own record.
+"""Fault rates by class: priors, updated with the fleet's own history.
 
 A class's rate has a gamma prior whose spread is the published one between fleets; counts are Poisson, so
 the rate after `n` faults in `x` GPU-years is gamma again, with shape `a + n` and rate `b + x`.
@@ -15,11 +15,11 @@ from gridctl.errors import ConfigError
 from gridctl.rules.tables import parse_table
 
 HOURS_A_YEAR = 8766.0
-#: A node whose GPUs nobody told of counts as one with so many.
+#: Assumed for a node whose GPU count is unknown.
 GPUS_A_NODE = 8
-#: A class of which no more than this share is known to be preceded by anything has no precursor.
+#: A class whose `coverage` is at most this counts as having no precursor.
 COVERAGE_MIN = 0.05
-#: A range is from the 5th to the 95th percentile: so many standard deviations to either side.
+#: Ranges run from the 5th to the 95th percentile: this many standard deviations to either side.
 _Z90 = 1.6449
 BASES = ("published", "derived", "guess")
 
@@ -27,7 +27,7 @@ BASES = ("published", "derived", "guess")
 class FaultClass(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A row of classes.tsv. Rates are per 1000 GPU-years, with the 90 % range between fleets.
 
-    `coverage`: which share of such faults some signal precedes by hours.
+    `coverage` is the share of these faults that some signal precedes by hours.
     """
 
     name: str
@@ -38,7 +38,7 @@ class FaultClass(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     coverage: float
     coverage_high: float
     coverage_basis: str
-    kinds: str  #: the kinds of findings that are such a fault, separated by blanks
+    kinds: str  #: the finding kinds in this class, separated by spaces
     source: str
 
     def __post_init__(self) -> None:
@@ -51,16 +51,16 @@ class FaultClass(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     @property
     def foreseeable(self) -> bool:
-        """Whether anything is known to come before."""
+        """Return whether the class has a known precursor."""
         return self.coverage > COVERAGE_MIN
 
 
 class Signal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A row of signals.tsv: a kind of finding that comes before faults of a class."""
+    """A row of signals.tsv: a finding kind that precedes faults of a class."""
 
     kind: str
     class_name: str
-    false_per_node_day: float  #: how often it shows on a node that then stays sound
+    false_per_node_day: float  #: how often it appears on a node that stays healthy
     basis: str
     source: str
 
@@ -77,30 +77,30 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Repeated(msgspec.Struct, frozen=True, kw_only=True):
-    """What was seen of repaired nodes in one stretch of their repair's age."""
+    """Exposure and faults of repaired nodes in one range of time since the repair."""
 
     gpu_h: float = 0.0
     faults: int = 0
 
 
 class FleetHistory(msgspec.Struct, frozen=True, kw_only=True):
-    """What a fleet's own record says."""
+    """The counts from a fleet's own journal."""
 
     gpu_years: float = 0.0
     faults: dict[str, int] = {}  #: by class
     signals: dict[str, Seen] = {}  #: by kind
-    repeats: list[Repeated] = []  #: in the stretches of `priors.repeat.after`; [] where nothing was repaired
+    repeats: list[Repeated] = []  #: one per range of `priors.repeat.after`; [] if nothing was repaired
 
 
 class Tables(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is assumed, with its sources."""
+    """All priors, with their sources."""
 
     priors: Priors
     classes: dict[str, FaultClass]
     signals: dict[str, Signal]
 
     def class_of(self, kind: str) -> str:
-        """The class of fault that a kind of finding is; what none claims is "unattributed"."""
+        """Return the fault class of a finding kind, or "unattributed" if no class lists it."""
         return next((c.name for c in self.classes.values() if kind in c.kinds.split()), UNATTRIBUTED)
 
 
@@ -108,25 +108,25 @@ UNATTRIBUTED = "unattributed"
 
 
 class Base(msgspec.Struct, frozen=True, kw_only=True):
-    """How often what fails in one fleet."""
+    """The base fault rates of one fleet."""
 
     known: Tables
     per_gpu_h: dict[str, float]  #: by class
-    band: tuple[float, float]  #: 90 % range of the rates over their means; it narrows with each fault counted
+    band: tuple[float, float]  #: 90 % range of the rates relative to their means; narrows with each fault
     signals: dict[str, Seen]
     after: list[After]  #: how much more often a node fails after its repair
 
     def per_node_h(self, name: str, gpus: int) -> float:
-        """Faults of a class in an hour of a node with so many GPUs (0: not known)."""
+        """Return the hourly rate of a fault class for a node with `gpus` GPUs (0: unknown)."""
         return self.per_gpu_h[name] * (gpus or GPUS_A_NODE)
 
     def expected(self, gpus: int, hours: float) -> float:
-        """Faults of any class that a node of this fleet has in so many hours."""
+        """Return the expected number of faults, of any class, of one node in `hours`."""
         return hours * math.fsum(self.per_node_h(name, gpus) for name in self.per_gpu_h)
 
 
 class Gamma(msgspec.Struct, frozen=True, kw_only=True):
-    """A rate that is not known exactly: mean `shape / rate`."""
+    """The gamma distribution of an uncertain rate, with mean `shape / rate`."""
 
     shape: float
     rate: float
@@ -136,19 +136,22 @@ class Gamma(msgspec.Struct, frozen=True, kw_only=True):
         return self.shape / self.rate
 
     def updated(self, events: int, exposure: float) -> "Gamma":
-        """After `events` in `exposure`. Raises `ValueError` for what cannot have been counted."""
+        """Return the posterior after `events` in `exposure`. Raises `ValueError` for invalid counts."""
         if events < 0 or not 0 <= exposure < math.inf:
             raise ValueError(f"{events} events in {exposure} is no record")
         return Gamma(shape=self.shape + events, rate=self.rate + exposure)
 
     def quantile(self, p: float) -> float:
-        """The value below which the rate is with probability `p`."""
+        """Return the value below which the rate lies with probability `p`."""
         return _quantile(self.shape, p) / self.rate
 
 
 @functools.lru_cache(maxsize=256)
 def _quantile(shape: float, p: float) -> float:
-    """At rate 1, by bisection. Kept: every plan asks, also while a job stands, and shapes seldom change."""
+    """Return the quantile at rate 1, by bisection.
+
+    Cached because every plan needs it, even while a job is stalled, and shapes seldom change.
+    """
     low, high = 0.0, shape + 1.0
     while gamma_cdf(shape, high) < p:
         high *= 2
@@ -159,17 +162,17 @@ def _quantile(shape: float, p: float) -> float:
 
 
 def tables() -> Tables:
-    """The tables that are delivered with gridctl. Raises `ConfigError` where they contradict each other."""
+    """Return the built-in tables. Raises `ConfigError` if they contradict each other."""
     classes = {row.name: row for row in parse_table(packaged("classes.tsv"), FaultClass, "classes.tsv")}
     signals = {row.kind: row for row in parse_table(packaged("signals.tsv"), Signal, "signals.tsv")}
     return checked(Tables(priors=priors(), classes=classes, signals=signals))
 
 
 def checked(found: Tables) -> Tables:
-    """The tables, if no signal claims to foresee what nothing precedes. Raises `ConfigError`."""
+    """Return the tables. Raises `ConfigError` if a signal predicts a class that has no precursor."""
     for signal in found.signals.values():
-        its = found.classes.get(signal.class_name)
-        if its is None or not its.foreseeable:
+        fault_class = found.classes.get(signal.class_name)
+        if fault_class is None or not fault_class.foreseeable:
             raise ConfigError(
                 f"signals.tsv: {signal.kind} cannot precede {signal.class_name}: no precursor is known for it"
             )
@@ -177,24 +180,25 @@ def checked(found: Tables) -> Tables:
 
 
 def prior_of(low: float, central: float, high: float) -> Gamma:
-    """The gamma prior with this mean whose spread is that of a lognormal with this 90 % range."""
+    """Return the gamma prior with mean `central` and the spread of a lognormal with this 90 % range."""
     sigma = math.log(high / low) / (2 * _Z90)
     shape = 1 / math.expm1(sigma**2)
     return Gamma(shape=shape, rate=shape / central)
 
 
 def class_rate(its: FaultClass, fleet: FleetHistory) -> Gamma:
-    """Faults of a class per 1000 GPU-years, after the fleet's own record."""
+    """Return the posterior of a class's faults per 1000 GPU-years, given the fleet's history."""
     prior = prior_of(its.low, its.central, its.high)
     return prior.updated(fleet.faults.get(its.name, 0), fleet.gpu_years / 1000)
 
 
 def base_of(known: Tables, fleet: FleetHistory) -> Base:
-    """The base rates of a fleet: the priors after its own record."""
+    """Return a fleet's base rates: the priors updated with its history."""
     rate = known.priors.fault
     total = prior_of(rate.low, rate.per_1000_node_days, rate.high).updated(sum(fleet.faults.values()), 0.0)
     per_gpu_h = {
-        its.name: class_rate(its, fleet).mean / 1000 / HOURS_A_YEAR for its in known.classes.values()
+        fault_class.name: class_rate(fault_class, fleet).mean / 1000 / HOURS_A_YEAR
+        for fault_class in known.classes.values()
     }
     return Base(
         known=known,
@@ -206,31 +210,34 @@ def base_of(known: Tables, fleet: FleetHistory) -> Base:
 
 
 def _after(repeat: Repeat, seen: list[Repeated], per_gpu_h: float) -> list[After]:
-    """The factors after a repair, each with a gamma prior: faults over those that the base rate expects."""
+    """Update the gamma prior of each post-repair factor: observed faults over those at the base rate."""
     return [
         After(
-            until_h=its.until_h,
-            factor=Gamma(shape=repeat.weight, rate=repeat.weight / its.factor)
-            .updated(own.faults, own.gpu_h * per_gpu_h)
+            until_h=after.until_h,
+            factor=Gamma(shape=repeat.weight, rate=repeat.weight / after.factor)
+            .updated(observed.faults, observed.gpu_h * per_gpu_h)
             .mean,
         )
-        for its, own in zip(repeat.after, seen or [Repeated()] * len(repeat.after), strict=True)
+        for after, observed in zip(repeat.after, seen or [Repeated()] * len(repeat.after), strict=True)
     ]
 
 
 def signal_p_24h(
     signal: Signal, base_24h: float, coverage: float, seen: Mapping[str, Seen], weight: float
 ) -> float:
-    """P(its fault within a day), the signal being there: Bayes with the delivered figures, then a beta
-    prior of so much weight, updated by what followed the signal in this fleet. Never below the base rate."""
+    """Return P(the signal's fault within a day | signal), at least the base rate.
+
+    Bayes' rule on the built-in figures gives the mean of a beta prior of strength `weight`, which is
+    updated with what followed the signal in this fleet.
+    """
     known = coverage * base_24h
-    believed = known / (known + signal.false_per_node_day * (1 - base_24h)) if known else base_24h
-    own = seen.get(signal.kind, Seen())
-    return max(base_24h, (weight * believed + own.followed) / (weight + own.seen))
+    prior = known / (known + signal.false_per_node_day * (1 - base_24h)) if known else base_24h
+    observed = seen.get(signal.kind, Seen())
+    return max(base_24h, (weight * prior + observed.followed) / (weight + observed.seen))
 
 
 def gamma_cdf(shape: float, x: float) -> float:
-    """The regularised lower incomplete gamma function: its series, or Lentz's fraction beyond the mean."""
+    """Return the regularised lower incomplete gamma function (series; Lentz's fraction above the mean)."""
     if x <= 0:
         return 0.0
     head = math.exp(shape * math.log(x) - x - math.lgamma(shape))

@@ -1,8 +1,8 @@
-"""What a fleet's own journal says about faults, repairs and signals: a fold over its records.
+"""Fold a fleet's journal into its history of faults, repairs and signals.
 
-A fault is a decision of detection to leave a node or to quarantine it; those of one node within an hour are
-one. A repair is a person's word that a node is open again (`gridctl uncordon`). A node counts from the first
-record that names it. While no controller ran nothing was seen, and that time is not left out: rates err low.
+A fault is a watchdog decision to evacuate or quarantine a node; a node's decisions within an hour count once.
+A repair is an operator's `gridctl uncordon`. A node's exposure starts at the first record that names it.
+Time without a running controller counts as exposure although nothing was observed, so rates err low.
 """
 
 import bisect
@@ -28,12 +28,12 @@ from gridctl.model.findings import Finding
 
 HOUR_S = 3600.0
 DAY_S = 86400.0
-#: A signal that comes with its fault has foreseen nothing.
+#: A signal must precede its fault by this much to count as a prediction.
 LEAD_MIN_S = 60.0
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """A record of the journal, as far as it matters here."""
+    """The fields of a journal record that are used here."""
 
     t_unix_s: float
     kind: str
@@ -41,34 +41,34 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Node:
-    """One node's own."""
+    """The history of one node."""
 
     __slots__ = ("faults", "first_unix_s", "given_up", "live", "repairs", "signals")
 
     def __init__(self, first_unix_s: float) -> None:
         self.first_unix_s = first_unix_s
         self.faults: list[tuple[float, str]] = []  #: (when, class), in order
-        self.given_up = False  #: by a decision, until it is healthy or a person opens it
-        self.repairs: list[float] = []  #: when a person opened it again
+        self.given_up = False  #: set by a decision, until the node is healthy or uncordoned
+        self.repairs: list[float] = []  #: when an operator uncordoned it
         self.live: dict[tuple[str, str], Finding] = {}  #: since it was last healthy, by device and kind
-        self.signals: list[tuple[float, str]] = []  #: a kind once a day
+        self.signals: list[tuple[float, str]] = []  #: each kind at most once a day
 
 
 class FleetRecord:
-    """Feeds on journal records, in order. A record that says something else than written is passed over."""
+    """A fleet's history, built from journal records in order. Malformed records are skipped."""
 
     def __init__(self, known: Tables) -> None:
         self.known = known
         self._nodes: dict[str, _Node] = {}
 
     def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
-        """Folds one record in."""
+        """Apply one journal record."""
         name, t = data.get("node"), data.get("t_unix_s", t_unix_s)
         if not isinstance(name, str) or not name or not isinstance(t, int | float):
             return
         node = self._nodes.setdefault(name, _Node(t))
         if data.get("action") == RECOVER:
-            return  # a process that died is no fault of its node, as far as anybody knows
+            return  # a dead process is not evidence of a node fault
         if kind == "finding":
             self._seen(node, data, t)
         elif kind == "decision" and data.get("type") == "decision":
@@ -99,49 +99,49 @@ class FleetRecord:
         node.given_up = False
 
     def nodes(self) -> list[str]:
-        """All that were ever named."""
+        """Return all nodes that any record has named."""
         return sorted(self._nodes)
 
     def node(self, name: str, now_unix_s: float) -> NodeHistory:
-        """What a node has behind it."""
-        its = self._nodes.get(name)
-        if its is None:
+        """Return a node's history."""
+        node = self._nodes.get(name)
+        if node is None:
             return NodeHistory()
-        repaired = its.repairs[-1] if its.repairs else None
+        repaired = node.repairs[-1] if node.repairs else None
         return NodeHistory(
-            watched_h=max(0.0, now_unix_s - its.first_unix_s) / HOUR_S,
-            faults=len(its.faults),
+            watched_h=max(0.0, now_unix_s - node.first_unix_s) / HOUR_S,
+            faults=len(node.faults),
             repaired_h_ago=None if repaired is None else max(0.0, now_unix_s - repaired) / HOUR_S,
         )
 
     def faults_since(self, name: str, t_unix_s: float) -> list[tuple[float, str]]:
-        """(when, class) of a node's faults after a moment."""
-        its = self._nodes.get(name)
-        return [] if its is None else [fault for fault in its.faults if fault[0] > t_unix_s]
+        """Return (time, class) of a node's faults after `t_unix_s`."""
+        node = self._nodes.get(name)
+        return [] if node is None else [fault for fault in node.faults if fault[0] > t_unix_s]
 
     def came(self, name: str, from_unix_s: float, until_unix_s: float) -> set[str]:
-        """The classes of the faults that were decided on in that time."""
+        """Return the classes of a node's faults in a time range."""
         return {of_class for t, of_class in self.faults_since(name, from_unix_s) if t <= until_unix_s}
 
     def given_up(self, name: str) -> bool:
-        """Whether a node was decided on and nobody has opened it since."""
+        """Return whether a node had a fault and has not been healthy or uncordoned since."""
         return name in self._nodes and self._nodes[name].given_up
 
     def live(self, name: str) -> list[Finding]:
-        """What was found of a node since it was last healthy, as far as the journal says."""
+        """Return a node's journaled findings since it was last healthy."""
         return list(self._nodes[name].live.values()) if name in self._nodes else []
 
     def fleet(self, now_unix_s: float, gpus: Mapping[str, int]) -> FleetHistory:
-        """Counts of the whole fleet. `gpus`: by node, as far as they are known."""
+        """Return the counts for the whole fleet. `gpus` has the GPU count by node, where known."""
         faults: dict[str, int] = {}
         signals: dict[str, Seen] = {}
         gpu_h = 0.0
-        for name, its in self._nodes.items():
-            gpu_h += max(0.0, now_unix_s - its.first_unix_s) / HOUR_S * (gpus.get(name) or GPUS_A_NODE)
-            for _, of_class in its.faults:
+        for name, node in self._nodes.items():
+            gpu_h += max(0.0, now_unix_s - node.first_unix_s) / HOUR_S * (gpus.get(name) or GPUS_A_NODE)
+            for _, of_class in node.faults:
                 faults[of_class] = faults.get(of_class, 0) + 1
-            for t, kind in its.signals:
-                followed = self._followed(its, t, kind)
+            for t, kind in node.signals:
+                followed = self._followed(node, t, kind)
                 if followed or t + DAY_S <= now_unix_s:
                     before = signals.get(kind, Seen())
                     signals[kind] = Seen(seen=before.seen + 1, followed=before.followed + followed)
@@ -153,17 +153,17 @@ class FleetRecord:
         )
 
     def _repeats(self, now_unix_s: float, gpus: Mapping[str, int]) -> list[Repeated]:
-        """Time that repaired nodes were at risk, and the first fault of each, by age of the repair."""
+        """Return the exposure and first faults of repaired nodes, by time since the repair."""
         edges = [0.0, *(after.until_h for after in self.known.priors.repeat.after)]
         hours, faults = [0.0] * (len(edges) - 1), [0] * (len(edges) - 1)
-        for name, its in self._nodes.items():
+        for name, node in self._nodes.items():
             size = gpus.get(name) or GPUS_A_NODE
-            for repair, following in itertools.pairwise([*its.repairs, now_unix_s]):
-                failed = next((at for at, _ in its.faults if repair < at <= following), None)
+            for repair, following in itertools.pairwise([*node.repairs, now_unix_s]):
+                failed = next((at for at, _ in node.faults if repair < at <= following), None)
                 age_h = ((following if failed is None else failed) - repair) / HOUR_S
-                for place, (begin, end) in enumerate(itertools.pairwise(edges)):
-                    hours[place] += size * max(0.0, min(age_h, end) - begin)
-                    faults[place] += failed is not None and begin < age_h <= end
+                for index, (begin, end) in enumerate(itertools.pairwise(edges)):
+                    hours[index] += size * max(0.0, min(age_h, end) - begin)
+                    faults[index] += failed is not None and begin < age_h <= end
         return [Repeated(gpu_h=h, faults=n) for h, n in zip(hours, faults, strict=True)]
 
     def _followed(self, its: _Node, t: float, kind: str) -> bool:
@@ -171,31 +171,31 @@ class FleetRecord:
         return any(of_class == name and LEAD_MIN_S <= at - t <= DAY_S for at, name in its.faults)
 
 
-#: (node, from, until) -> the classes of fault that came to it then.
+#: (node, from, until) -> the classes of the node's faults in that time.
 Came = Callable[[str, float, float], set[str]]
 
 
 def hindcast(
     entries: Iterable[Entry], known: Tables, gpus: Mapping[str, int], came: Came | None = None
 ) -> Iterator[Outcome]:
-    """The forecast that each day would have begun with, out of what was known then, and what came of it.
+    """Yield each day's forecast, made from the records up to its start, with its outcome.
 
-    The last day is left out until it is over, and a node whose fault had come already. `came` knows the
-    truth; without it the faults are those that were decided on.
+    Skips an unfinished last day and nodes that had already failed. `came` supplies the ground truth;
+    without it, the journal's decisions count as the faults.
     """
     ordered = sorted(entries, key=lambda entry: entry.t_unix_s)
     if not ordered:
         return
-    whole, then = FleetRecord(known), FleetRecord(known)
+    complete, then = FleetRecord(known), FleetRecord(known)
     for entry in ordered:
-        whole.take(entry.kind, entry.data, entry.t_unix_s)
-    place, start, end = 0, ordered[0].t_unix_s, ordered[-1].t_unix_s
+        complete.take(entry.kind, entry.data, entry.t_unix_s)
+    index, start, end = 0, ordered[0].t_unix_s, ordered[-1].t_unix_s
     for day in range(1, int((end - start) / DAY_S)):
         now = start + day * DAY_S
-        while place < len(ordered) and ordered[place].t_unix_s <= now:
-            then.take(ordered[place].kind, ordered[place].data, ordered[place].t_unix_s)
-            place += 1
-        yield from _day(then, came or whole.came, known, gpus, now)
+        while index < len(ordered) and ordered[index].t_unix_s <= now:
+            then.take(ordered[index].kind, ordered[index].data, ordered[index].t_unix_s)
+            index += 1
+        yield from _day(then, came or complete.came, known, gpus, now)
 
 
 def _day(
@@ -203,10 +203,15 @@ def _day(
 ) -> Iterator[Outcome]:
     base = base_of(known, then.fleet(now, gpus))
     for name in then.nodes():
-        own, live = then.node(name, now), then.live(name)
-        found = forecast(base, live, gpus=gpus.get(name, 0), node=own, faulty=then.given_up(name))
+        history, live = then.node(name, now), then.live(name)
+        found = forecast(base, live, gpus=gpus.get(name, 0), node=history, faulty=then.given_up(name))
         if found.present:
             continue
         happened = came(name, now, now + DAY_H * HOUR_S)
-        for its in found.classes:
-            yield Outcome(name=its.name, p=its.p_24h, base=its.base_24h, happened=its.name in happened)
+        for by_class in found.classes:
+            yield Outcome(
+                name=by_class.name,
+                p=by_class.p_24h,
+                base=by_class.base_24h,
+                happened=by_class.name in happened,
+            )

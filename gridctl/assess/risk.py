@@ -1,7 +1,7 @@
-"""A risk index from 0 to 100 for a device and for a node, with its parts: the same facts, the same number.
+"""A deterministic, itemised risk index from 0 to 100 for devices and nodes.
 
-Each part takes its share of the credit that the others leave, so no sum exceeds 100, no part lowers the
-index, and their order does not matter. It orders what to look at; how likely a fault is says the forecast.
+The index is 100 * (1 - product of (1 - weight)), so it never exceeds 100, no part lowers it, and order does
+not matter. It ranks what to inspect first; for the probability of a fault, use the forecast.
 """
 
 import math
@@ -48,7 +48,7 @@ class Weights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
-    """What raises an index: `weight` is the share that it takes of the credit left."""
+    """A contribution to an index: it closes the share `weight` of the remaining gap to 100."""
 
     device: str
     weight: float
@@ -57,7 +57,7 @@ class Part(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Index(msgspec.Struct, frozen=True, kw_only=True):
-    """Of a device, or of a node. `parts` are the weightiest first."""
+    """The index of a device or a node. `parts` are sorted by weight, highest first."""
 
     device: str
     index: int
@@ -65,7 +65,7 @@ class Index(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Known(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of a node beside its findings."""
+    """A node's verdict and history."""
 
     verdict: str = "healthy"
     faults_30d: int = 0
@@ -73,12 +73,12 @@ class Known(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def weights() -> Weights:
-    """The weights that are delivered with gridctl."""
+    """Return the built-in weights."""
     return msgspec.convert(tomllib.loads(packaged("risk.toml")), Weights)
 
 
 def indices(findings: Iterable[Finding], known: Known, by: Weights) -> list[Index]:
-    """The node's index first, which has all parts, then that of each device of which something is known."""
+    """Return the node's index, which includes all parts, then that of each device with a finding."""
     parts = [_of_finding(finding, by) for finding in findings] + _of_history(known, by)
     devices = sorted({part.device for part in parts} - {NODE})
     return [_index(NODE, parts), *(_index(d, [p for p in parts if p.device == d]) for d in devices)]

@@ -1,7 +1,7 @@
-"""Are the forecasts worth anything? Brier scores against the base rate, for each class of fault.
+"""Score the forecasts of each fault class against its base rate, with Brier scores.
 
-A class whose forecasts are no better than its base rate has no skill, and the base rate is the right answer
-for it. Forecasts that differ from the base rate and are not better claim more than is known: a defect.
+If a class's forecasts do not beat its base rate, they have no skill and the base rate should be used.
+Forecasts that differ from the base rate without beating it are overconfident, which is a defect.
 """
 
 import math
@@ -9,19 +9,19 @@ from collections.abc import Iterable
 
 import msgspec
 
-#: One-sided 95 %: so many standard errors must the gain be from nothing.
+#: One-sided 95 %: the gain must be this many standard errors above zero.
 _Z95 = 1.6449
-#: Fewer faults than this prove nothing, whatever the scores say.
+#: With fewer faults than this, the scores are inconclusive.
 EVENTS_MIN = 10
 BINS = (0.0, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0)
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
-    """A forecast and what came of it."""
+    """A forecast and its outcome."""
 
     name: str  #: the class of fault
     p: float
-    base: float  #: what the base rate said
+    base: float  #: the probability at the base rate
     happened: bool
 
 
@@ -34,7 +34,7 @@ class Bin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Skill(msgspec.Struct, frozen=True, kw_only=True):
-    """Of one class. `skill` is 1 - brier / brier_base: 1 perfect, 0 the base rate, below 0 worse.
+    """The scores of one class. `skill` is 1 - brier / brier_base: 1 perfect, 0 the base rate, below 0 worse.
 
     `brier` is reliability - resolution + uncertainty, taken over the distinct probabilities.
     """
@@ -44,7 +44,7 @@ class Skill(msgspec.Struct, frozen=True, kw_only=True):
     events: int
     brier: float
     brier_base: float
-    skill: float | None  #: None where no fault came, so that nothing can be said
+    skill: float | None  #: None if no fault occurred
     gain_low: float  #: lower 95 % bound of brier_base - brier, forecasts taken as independent
     reliability: float
     resolution: float
@@ -55,7 +55,7 @@ class Skill(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def skills(outcomes: Iterable[Outcome]) -> list[Skill]:
-    """One row a class, by name. Raises `ValueError` for what is no probability."""
+    """Return the scores of each class, sorted by name. Raises `ValueError` for an invalid probability."""
     by_class: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
         if not (0 <= outcome.p <= 1 and 0 <= outcome.base <= 1):
@@ -78,7 +78,7 @@ def _skill(name: str, found: list[Outcome]) -> Skill:
     groups: dict[float, list[Outcome]] = {}
     for o in found:
         groups.setdefault(o.p, []).append(o)
-    shares = [(p, len(its), sum(o.happened for o in its) / len(its)) for p, its in groups.items()]
+    shares = [(p, len(group), sum(o.happened for o in group) / len(group)) for p, group in groups.items()]
     return Skill(
         name=name,
         forecasts=count,
@@ -110,15 +110,15 @@ def _bins(found: list[Outcome]) -> list[Bin]:
     last = len(BINS) - 2
     placed: dict[int, list[Outcome]] = {}
     for o in found:
-        place = next((i for i in range(last) if o.p < BINS[i + 1]), last)
-        placed.setdefault(place, []).append(o)
+        index = next((i for i in range(last) if o.p < BINS[i + 1]), last)
+        placed.setdefault(index, []).append(o)
     return [
         Bin(
-            forecasts=len(its),
-            p_mean=_mean((o.p for o in its), len(its)),
-            happened=sum(o.happened for o in its) / len(its),
+            forecasts=len(group),
+            p_mean=_mean((o.p for o in group), len(group)),
+            happened=sum(o.happened for o in group) / len(group),
         )
-        for _, its in sorted(placed.items())
+        for _, group in sorted(placed.items())
     ]
 
 

@@ -1,7 +1,7 @@
-"""Which node should take over: usable spares in order, with the reasons for and against each.
+"""Rank the usable spare nodes, with the reasons for and against each.
 
-Reasons are compared one after the other, so no sum of lesser ones beats a greater. The order of the
-candidates never matters: equals are ordered by name.
+Criteria are compared lexicographically, so minor ones never add up to outweigh a major one. Ties are broken
+by name, so the input order does not matter.
 """
 
 import math
@@ -14,33 +14,37 @@ from gridctl.model.topology import Place, Ranked
 #: A node repaired this recently fails again about ten times as often (`priors.toml`).
 REPAIR_DAYS = 7.0
 
-#: The lower the better, and that in words.
+#: (score, description); a lower score is better.
 Reason = tuple[float, str]
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
-    """A node, as far as it matters for a choice. "" and None mean unknown."""
+    """The properties of a node that the ranking uses. "" and None mean unknown."""
 
     place: Place
-    processes: int = 1  #: usable spares on it; of the node that is left, the ranks that move
+    processes: int = 1  #: usable spares on the node; for the source node, the ranks that move
     driver: str = ""
     attested: bool = False
-    verdict: str = "healthy"  #: of detection: healthy, suspect, faulty, blind
+    verdict: str = "healthy"  #: from the watchdog: `healthy`, `suspect`, `faulty` or `blind`
     repaired_days_ago: float | None = None
     faults_30d: int = 0
     p_24h: float = 0.0
 
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
-    """Usable `spares` for the node `source`, the best first. What forbids one is for the pre-flight."""
+    """Rank `spares` for the node `source`, best first. Excluding a spare is up to the pre-flight check."""
     weighed = [(list(_reasons(source, spare)), spare.place.node) for spare in spares]
-    weighed.sort(key=lambda its: ([weight for weight, _ in its[0]], its[1]))
+    weighed.sort(key=lambda entry: ([weight for weight, _ in entry[0]], entry[1]))
     found = []
     for at, (reasons, node) in enumerate(weighed):
-        worse = (ours[1] for ours, its in zip(reasons, weighed[at - 1][0], strict=True) if ours[0] != its[0])
-        words = [text for _, text in reasons if text]
+        worse = (
+            current[1]
+            for current, previous in zip(reasons, weighed[at - 1][0], strict=True)
+            if current[0] != previous[0]
+        )
+        texts = [text for _, text in reasons if text]
         found.append(
-            Ranked(node=node, reasons=words, behind=next(worse, "a tie, sorted by name") if at else "")
+            Ranked(node=node, reasons=texts, behind=next(worse, "a tie, sorted by name") if at else "")
         )
     return found
 
@@ -57,7 +61,7 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     yield _same("NVLink domain", here.nvlink_domain, there.nvlink_domain)
     yield _same("switch", here.switch, there.switch)
     yield _cooling(here, there)
-    # In tenths, and the risk by factors of two: noise must not outweigh all that follows.
+    # Bucket the load by tenths and the risk by powers of two, so that noise does not mask later criteria.
     share = there.uplink_share
     yield (math.inf, "uplink load unknown") if share is None else (int(share * 10), f"uplink at {share:.0%}")
     yield spare.faults_30d, f"{spare.faults_30d} faults in 30 days"
@@ -74,7 +78,7 @@ def _same(what: str, ours: str, its: str) -> Reason:
 
 
 def _cooling(here: Place, there: Place) -> Reason:
-    """Within a zone the heat only changes its node."""
+    """Score the cooling head-room after the swap. A swap within a zone adds no heat to it."""
     if there.headroom_w is None:
         return 1, "head-room unknown"
     more_w = 0.0 if here.cooling_zone == there.cooling_zone else (here.power_w or 0) - (there.power_w or 0)

@@ -1,4 +1,4 @@
-"""In which order nodes are taken out, and how many at a time: first fit into rounds of equal length."""
+"""Schedule node maintenance: first fit into rounds of equal length."""
 
 import math
 from collections import Counter
@@ -8,31 +8,37 @@ import msgspec
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
-    """A node that is to be visited."""
+    """A node that is due for maintenance."""
 
     node: str
     rack: str = ""
     kind: Hashable = ""  #: spares take the ranks of nodes of their own kind
     ranks: int = 0
     spares: int = 0
-    priority: int = 0  #: the highest of its jobs'
+    priority: int = 0  #: the highest priority among its jobs
     cost_per_gpu_h_saved: float = math.inf  #: of a deferred decision
-    parks: bool = True  #: afterwards it has a spare for each process that it had
+    parks: bool = True  #: after maintenance it offers one spare for each process it had
 
 
 def order(stop: Stop) -> tuple[float, bool, int, str]:
-    """What saves most for its cost; then nodes without ranks, so that a rank moves once, onto a renewed one;
-    then the jobs that matter least, which try the renewal out for the others."""
+    """Return the sort key of a node.
+
+    First the largest saving for its cost; then nodes without ranks, so that a rank moves only once, onto a
+    serviced node; then low-priority jobs, which try out the change before the others.
+    """
     return stop.cost_per_gpu_h_saved, stop.ranks > 0, stop.priority, stop.node
 
 
 def rounds(
     stops: Iterable[Stop], spares: Mapping[Hashable, int], max_parallel: int, per_rack: int
 ) -> Iterator[tuple[Stop, int | None]]:
-    """Each with its round, from 0; None: there are too few spares. `spares`: all that are parked, by kind."""
+    """Yield each node with its round (from 0), or None if spares are too few.
+
+    `spares` counts all parked spares by kind.
+    """
     pool = Counter(spares)
     used: Counter[tuple[Hashable, int]] = Counter()
-    first: Counter[Hashable] = Counter()  # of each limit: no round before has room
+    first: Counter[Hashable] = Counter()  # per limit, the earliest round that may have room
     for stop in sorted(stops, key=order):
         needs: list[tuple[Hashable, int, int]] = [
             ("all", 1, max_parallel),

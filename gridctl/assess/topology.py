@@ -1,4 +1,4 @@
-"""What nodes' readings add up to in their zones and switches, and who measures the way to whom."""
+"""Aggregate node readings by cooling zone and switch, and choose which nodes probe each other."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -15,11 +15,14 @@ def places(
     switches: Iterable[Switch],
     zones: Iterable[Zone],
 ) -> Iterator[Place]:
-    """`samples`: by node and device; `plugged`: node -> switch. A node that tells no power is taken to draw
-    as much as the hottest of its zone."""
-    told = {node.name: samples[node.name] if node.reachable else {} for node in nodes}
-    power_w = {name: _power_w(its) for name, its in told.items()}
-    links = {name: _links(its) for name, its in told.items()}
+    """Yield each node's location, with its power, cooling head-room and link load.
+
+    `samples` is by node and device; `plugged` maps a node to its switch. A node that reports no power is
+    assumed to draw as much as the highest-drawing node of its zone.
+    """
+    reported = {node.name: samples[node.name] if node.reachable else {} for node in nodes}
+    power_w = {name: _power_w(devices) for name, devices in reported.items()}
+    links = {name: _links(devices) for name, devices in reported.items()}
     drawn_w: dict[str, list[float | None]] = defaultdict(list)
     carried: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for node in nodes:
@@ -28,16 +31,18 @@ def places(
     headroom_w = {
         zone.name: zone.capacity_w - sum(known) - max(known) * drawn_w[zone.name].count(None)
         for zone in zones
-        if (known := [its for its in drawn_w[zone.name] if its is not None])
+        if (known := [watts for watts in drawn_w[zone.name] if watts is not None])
     }
     uplink_gbps = {switch.name: switch.uplink_gbps for switch in switches}
-    uplinks = {name: _share(its, uplink_gbps.get(name)) for name, its in carried.items() if name}
+    uplinks = {
+        name: _share(switch_links, uplink_gbps.get(name)) for name, switch_links in carried.items() if name
+    }
     for node in nodes:
         zone, switch = node.status.cooling_zone if node.status else "", plugged.get(node.name, "")
         split = (
             device.removeprefix("gpu:")
-            for device, its in told[node.name].items()
-            if its.values.get("mig_mode")
+            for device, sample in reported[node.name].items()
+            if sample.values.get("mig_mode")
         )
         yield Place(
             node=node.name,
@@ -54,31 +59,33 @@ def places(
 
 
 def pairs(nodes: Iterable[Node]) -> Iterator[tuple[Node, Node]]:
-    """A ring within each rack, and one over the racks: every node is measured, by about one probe."""
+    """Yield probe pairs: a ring in each rack and one across racks, so about one probe covers each node."""
     racks = defaultdict(list)
-    for node in sorted(nodes, key=lambda its: (its.rack, its.name)):
+    for node in sorted(nodes, key=lambda node: (node.rack, node.name)):
         racks[node.rack].append(node)
-    for ring in (*racks.values(), [its[0] for its in racks.values()]):
+    for ring in (*racks.values(), [rack[0] for rack in racks.values()]):
         yield from zip(ring, [*ring[1:], ring[0]], strict=True) if ring[1:] else ()
 
 
 def _power_w(devices: Mapping[str, Sample]) -> float | None:
-    """At its supplies; else that of its GPUs."""
+    """Return a node's power draw at its supplies, or else the sum over its GPUs."""
     for kind, metric in (("", "in_w"), ("gpu:", "power_w")):
-        told = (number(its.values.get(metric)) for device, its in devices.items() if device.startswith(kind))
-        if known := [watts for watts in told if watts is not None]:
+        readings = (
+            number(sample.values.get(metric)) for device, sample in devices.items() if device.startswith(kind)
+        )
+        if known := [watts for watts in readings if watts is not None]:
             return sum(known)
     return None
 
 
 def _links(devices: Mapping[str, Sample]) -> list[tuple[float, float]]:
-    """What each carries, and could."""
+    """Return (traffic, capacity) of each link in Gb/s."""
     return [
-        (its.traffic_gbps, rate_gbps)
-        for its in devices.values()
-        if its.traffic_gbps is not None and (rate_gbps := number(its.values.get("rate_gbps")) or 0) > 0
+        (sample.traffic_gbps, rate_gbps)
+        for sample in devices.values()
+        if sample.traffic_gbps is not None and (rate_gbps := number(sample.values.get("rate_gbps")) or 0) > 0
     ]
 
 
 def _share(links: Sequence[tuple[float, float]], most_gbps: float | None = None) -> float | None:
-    return sum(its for its, _ in links) / (most_gbps or sum(its for _, its in links)) if links else None
+    return sum(used for used, _ in links) / (most_gbps or sum(rate for _, rate in links)) if links else None
