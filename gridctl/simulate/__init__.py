@@ -1,1 +1,1 @@
-"""Recordings of fleets that do not exist: seeded, with truth. It knows no detector, and no rule of one."""
+"""Seeded recordings of simulated fleets, with ground truth. Independent of the detectors and their rules."""

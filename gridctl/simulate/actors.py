@@ -1,4 +1,4 @@
-"""Nodes and jobs as they stand at one second of a story."""
+"""The state of nodes and jobs at one second of a scenario."""
 
 import random
 
@@ -11,7 +11,7 @@ _CHECKPOINT_STEPS = 50
 
 
 class Actor:
-    """A node of the fleet: its boot, what is unusual at present, which rank it has."""
+    """A simulated node: its boot id, its active anomalies and its rank."""
 
     def __init__(self, index: int, facts: WatchedNode, chance: random.Random) -> None:
         self.index = index
@@ -21,7 +21,7 @@ class Actor:
         self.boot = f"{chance.getrandbits(32):08x}"
         self.beats = 0
         self.dense = 0
-        self.told_until_s = 0  #: up to then its usual records were passed over
+        self.told_until_s = 0  #: its regular records are skipped until then
         self.patches: list[Patch] = []
         self.silences: list[Silence] = []
         self.rank: tuple[Job, int] | None = None
@@ -38,7 +38,7 @@ class Actor:
         self._lines = 900
 
     def kernel_line(self, t_s: float, message: str) -> str:
-        """The message as this node's log has it: as /dev/kmsg or as dmesg prints it."""
+        """Format a message in this node's kernel log style: /dev/kmsg or dmesg."""
         self._lines += 1
         up_s = t_s - self._up_since_s
         if self._form:
@@ -49,7 +49,7 @@ class Actor:
         return any(silence.begin <= t_s < silence.end for silence in self.silences)
 
     def missed(self, observer: str, t_s: float) -> bool:
-        """Does this observer get no answer from it?"""
+        """Return whether `observer` gets no reply from this node."""
         return any(
             silence.begin <= t_s < silence.end
             and (silence.missed_by is None or observer in silence.missed_by)
@@ -61,13 +61,13 @@ class Actor:
 
 
 class Job:
-    """A training job: steps while it runs, back to its last checkpoint after a stop."""
+    """A simulated training job. After a stop it resumes from its last checkpoint."""
 
     def __init__(self, name: str, chance: random.Random) -> None:
         self.name = name
         self.step_s = round(chance.uniform(4.0, 20.0), 1)
-        self.stopped = 0  #: reasons for which it does not run
-        self.hung = 0  #: reasons for which it stands, with busy GPUs
+        self.stopped = 0  #: number of active causes that stop it
+        self.hung = 0  #: number of active causes that hang it, with busy GPUs
         self.no_number = 0
         self._steps = chance.randint(2000, 40_000)
         self._since_s = 0.0
@@ -76,11 +76,11 @@ class Job:
         return self._steps + max(0, int((t_s - self._since_s) / self.step_s))
 
     def change(self, member: str, by: int, t_s: float) -> None:
-        """One more reason not to run, or not to be well, or one less."""
-        stood = self.stopped or self.hung
+        """Add `by` to the counter `member`: `stopped`, `hung` or `no_number`."""
+        was_stalled = self.stopped or self.hung
         setattr(self, member, getattr(self, member) + by)
-        stands = self.stopped or self.hung
-        if stands and not stood:
+        stalled = self.stopped or self.hung
+        if stalled and not was_stalled:
             self._steps = self.step(t_s) // _CHECKPOINT_STEPS * _CHECKPOINT_STEPS
-        elif stood and not stands:
+        elif was_stalled and not stalled:
             self._since_s = t_s

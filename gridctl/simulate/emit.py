@@ -1,6 +1,6 @@
-"""Plays a story: the records of a fleet, in order of time, one second after the other.
+"""Play a scenario: generate a fleet's records in time order, second by second.
 
-Memory holds the story and one second of records, however long it lasts.
+Only the scenario and one second of records are in memory, whatever the duration.
 """
 
 from bisect import bisect_left
@@ -20,33 +20,33 @@ from gridctl.simulate.script import written
 from gridctl.simulate.settings import settings
 from gridctl.simulate.story import EVER, Crowd, Line, Story
 
-#: What a node has beside its GPUs.
+#: A node's devices other than its GPUs.
 _OTHERS = (NIC, "psu:0", "node")
 
 Told = tuple[float, str, str, str, dict[str, Any]]  #: time, node, boot, kind, fields
 
 
 class Quiet(msgspec.Struct, frozen=True):
-    """A node and a while in which nothing happens to it: its beats, samples of all its devices and answers to
-    its probes are usual. What else it says, progress above all, is told."""
+    """A period without events on a node, in which its heartbeats, samples and probe replies are normal.
+
+    Its other records, above all progress, are still emitted.
+    """
 
     node: str
     boot: str
     idle: bool
     seconds: range  #: of the samples
-    lag_s: float  #: all its records come so long after a second, to the last bit
-    beats: range  #: seconds of its beats, the first is that of the first sample
-    targets: list[str]  #: who answers its probes; the last one has the time of `probed`
+    lag_s: float  #: offset of all its records from the full second, bit-exact
+    beats: range  #: seconds of its heartbeats; the first is that of the first sample
+    targets: list[str]  #: nodes that answer its probes; the last probe is at `probed`
     probed: int
     devices: int
-    like: Hashable  #: whatever else of this node is like this, its devices say the same but for noise
+    like: Hashable  #: periods with equal keys have the same device values, except for noise
     sample: Callable[[int, int], StreamRecord]  #: (number of the device, any second) -> its record
-    free_mib: Callable[
-        [int], int
-    ]  #: second -> main memory that is available, in the sample of the node itself
+    free_mib: Callable[[int], int]  #: second -> available host memory, as in the sample of the node itself
 
 
-#: Says whether it has taken such a while; what it has not is told record by record.
+#: Returns whether it has consumed a quiet period; otherwise the period is emitted record by record.
 Passes = Callable[[Quiet], bool]
 
 
@@ -56,7 +56,7 @@ def _never(quiet: Quiet) -> bool:
 
 
 class Stage:
-    """The fleet while a story is played."""
+    """The fleet's state while a scenario plays."""
 
     def __init__(self, story: Story) -> None:
         fleet = story.fleet
@@ -76,13 +76,13 @@ class Stage:
             for rank, member in enumerate(members):
                 self.named[member].rank = self.named[member].own_rank = (self.jobs[name], rank)
         self._script = written(story, self)
-        self._acts_s: dict[str, list[float]] = {}  #: node -> when an act changes it; "": many of them
+        self._acts_s: dict[str, list[float]] = {}  #: node -> times of its actions; "": those of many nodes
         for t_s, names, _ in self._script:
             for name in names or ("",):
                 self._acts_s.setdefault("" if name in self.jobs else name, []).append(t_s)
 
     def play(self, hours: float, passes: Passes = _never) -> Iterator[StreamRecord]:
-        """The records of so many hours. What `passes` takes is not told record by record."""
+        """Yield `hours` of records, except for the quiet periods that `passes` consumes."""
         due = seq = 0
         end = int(hours * 3600)
         for second in range(end):
@@ -105,7 +105,7 @@ class Stage:
                 yield StreamRecord(seq, boot, t_s, node, kind, v)
             self._out.clear()
 
-    # -- the regular records
+    # -- periodic records
 
     def _beats(self, second: int) -> None:
         every = self._pace.beat_s
@@ -142,14 +142,14 @@ class Stage:
             self._add(t_s, actor, "sample", v)
 
     def _regular(self, actor: Actor, number: int, second: int) -> dict[str, Any]:
-        """What one of its devices, the GPUs first, says when nothing unusual holds for it."""
-        sound, gpu, noise = actor.sound, number < len(actor.gpus), self._noise(actor, number, second)
+        """Return the normal sample of device `number`; GPUs are numbered first."""
+        healthy, gpu, noise = actor.sound, number < len(actor.gpus), self._noise(actor, number, second)
         if gpu:
-            v = sound.gpu(number, noise, actor.idle())
+            v = healthy.gpu(number, noise, actor.idle())
             return {"device": actor.gpus[number], "pci": self._pci[number], "v": v}
         device = _OTHERS[number - len(actor.gpus)]
         t_s = self._time_s(actor, second)
-        return {"device": device, "v": sound.other(device, t_s, noise)}
+        return {"device": device, "v": healthy.other(device, t_s, noise)}
 
     def _noise(self, actor: Actor, number: int, second: int) -> int:
         return self._salt * (second * len(self.actors) + actor.index + 1) >> 16 * number + 24 & 0xFFFF
@@ -195,34 +195,34 @@ class Stage:
     def _add(self, t_s: float, actor: Actor, kind: str, v: dict[str, Any]) -> None:
         self._out.append((t_s, actor.name, actor.boot, kind, v))
 
-    # -- what need not be told
+    # -- skipping quiet periods
 
     def _pass_over(self, second: int, end: int, passes: Passes) -> None:
-        """Offers the nodes to whom nothing happens now: for a minute, or for as long as nothing will happen.
+        """Offer `passes` the nodes without events: for a minute, or until their next event.
 
-        While a job stands it counts when a GPU was last seen in use: nobody is ahead of time then. Up to the
-        next power of two the fractions of seconds are equal to the last bit, so beats are at equal distances.
+        While a job is stalled, the time a GPU was last seen busy matters, so no node may run ahead. A period
+        ends by the next power of two: until then fractions of seconds are bit-exact, so heartbeats are even.
         """
         if self._ahead or self._out:
-            return  # lines are being told
+            return  # lines are being emitted
         every = self._pace.sample_s
-        stands = any(job.stopped or job.hung for job in self.jobs.values())
+        stalled = any(job.stopped or job.hung for job in self.jobs.values())
         for actor in self.actors[second % every :: every]:
-            if not actor.silences and actor.told_until_s <= second and not (actor.dense and stands):
+            if not actor.silences and actor.told_until_s <= second and not (actor.dense and stalled):
                 until_s = min(end, 1 << second.bit_length(), self._unchanged_until_s(actor, second))
-                minutes = min(1, (until_s - second) // every) if stands else (until_s - second) // every
+                minutes = min(1, (until_s - second) // every) if stalled else (until_s - second) // every
                 lasts = range(second, second + int(minutes) * every, 1 if actor.dense else every)
                 if lasts and passes(self._quiet(actor, lasts, every)):
                     actor.told_until_s = second + int(minutes) * every
                     actor.beats += len(range(second, actor.told_until_s, self._pace.beat_s))
 
     def _unchanged_until_s(self, actor: Actor, second: int) -> float:
-        """Up to when nothing befalls it or whom it probes; no later than `second` while it changes."""
+        """Return when the node or a probe target next changes; at most `second` while it is changing."""
         until_s = EVER
         for name in ("", actor.name, *(target.name for target in self._targets(actor))):
-            acts_s = self._acts_s.get(name, ())
-            if (at := bisect_left(acts_s, second)) < len(acts_s):
-                until_s = min(until_s, acts_s[at] - 1.0)
+            actions_s = self._acts_s.get(name, ())
+            if (at := bisect_left(actions_s, second)) < len(actions_s):
+                until_s = min(until_s, actions_s[at] - 1.0)
         for patch in actor.patches:
             changes = patch.steady > second or patch.device == "node"
             until_s = min(until_s, second if changes else patch.end - 1.0)
@@ -247,7 +247,7 @@ class Stage:
         )
 
     def _record(self, actor: Actor, number: int, second: int) -> StreamRecord:
-        """What it says of a device as long as nothing happens."""
+        """Return a device's sample during a quiet period."""
         t_s, v = self._time_s(actor, second), self._regular(actor, number, second)
         for patch in actor.patches:
             if patch.device in (v["device"], v["device"].partition(":")[0]):
@@ -257,10 +257,10 @@ class Stage:
     def _free_mib(self, actor: Actor, second: int) -> int:
         return actor.sound.free_mib(self._noise(actor, len(actor.gpus) + _OTHERS.index("node"), second))
 
-    # -- what happens beside them
+    # -- scenario events
 
     def tell(self, line: Line) -> None:
-        """A record out of the story, if its node can be heard."""
+        """Emit a record of the scenario, unless its node is silent."""
         actor = self.named[line.node]
         if actor.silent(line.t) and line.kind != "note":
             return
@@ -270,12 +270,12 @@ class Stage:
         self._add(line.t, actor, line.kind, v)
 
     def boot(self, t_s: float, actor: Actor) -> None:
-        """The node is up again: its first word is a beat."""
+        """Bring the node up again; its first record is a heartbeat."""
         actor.rebooted(t_s)
         self._beat(actor, t_s)
 
     def crowd(self, crowd: Crowd) -> None:
-        """Begins to tell the lines of a crowd."""
+        """Start emitting a burst of lines."""
         self._pour(iter(crowd.make()))
 
     def _pour(self, stream: Iterator[Line]) -> None:
@@ -285,5 +285,5 @@ class Stage:
 
 
 def play(story: Story, hours: float, passes: Passes = _never) -> Iterator[StreamRecord]:
-    """The records of a story; without what `passes` takes, see `Quiet`."""
+    """Yield a scenario's records, except for the `Quiet` periods that `passes` consumes."""
     return Stage(story).play(hours, passes)

@@ -1,4 +1,4 @@
-"""A simulated recording as files: the recording itself and its truth beside it."""
+"""Write a simulated recording and its ground-truth file."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -12,7 +12,7 @@ from gridctl.ports.recording.reader import packing, truth_path
 
 
 def write(path: Path, header: dict[str, Any], records: Iterable[StreamRecord], truth: Truth) -> int:
-    """Writes both, line by line; returns how many records. The same bytes for the same input."""
+    """Write both files and return the number of records. Streams line by line; the bytes are reproducible."""
     encode = msgspec.json.Encoder().encode
     count = 0
     with path.open("wb") as raw, packing(path, raw) as out:

@@ -1,7 +1,7 @@
-"""Faults of GPUs, and what each shows: kernel lines in the driver's forms, and values.
+"""GPU faults and their symptoms: kernel lines in the driver's formats, and metric values.
 
-Forms after public reports; numbers, processes and addresses are made up. A fault ends when the node has
-been rebooted after its repair. Each function returns when the node is in service again.
+The formats follow public reports; numbers, processes and addresses are made up. A fault ends with the
+reboot after the node's repair. Each fault function returns the time when the node is in service again.
 """
 
 import random
@@ -17,19 +17,19 @@ RECOVERY = {1: "GPU Reset Required", 2: "Node Reboot Required", 4: "Drain and Re
 
 
 def xid(gpu: int, number: int, text: str, process: str = "pid=51200, name=python3") -> str:
-    """A kernel line's message."""
+    """Return the message of an Xid kernel line."""
     return f"NVRM: Xid (PCI:{pci(gpu)[:-2]}): {number}, {process}, {text}"
 
 
 def advice(gpu: int, action: int) -> str:
-    """The driver's word on which recovery it now needs."""
+    """Return the Xid 154 message that names the recovery action the driver requires."""
     return xid(gpu, 154, f"GPU recovery action changed from 0x0 (None) to 0x{action:x} ({RECOVERY[action]})")
 
 
 def _decisive(
     story: Story, cause: str, t_s: float, node: str, gpu: int, kind: str, back_s: float, **more: object
 ) -> float:
-    """A fault that a kernel line tells of, and for which a running job must move."""
+    """Record a fault that a kernel line reports and that requires moving a running job."""
     returned_s = story.taken_out(t_s, node, back_s)
     story.look(t_s, node)
     known = {"preempt_job": True, "signal": "streamed", "until_t": round(returned_s, 3), **more}
@@ -38,11 +38,11 @@ def _decisive(
 
 
 def bus_loss(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float) -> float:
-    """The GPU is gone from one line to the next; nothing announces it."""
+    """Drop the GPU off the bus without warning."""
     form = chance.random()
     address = pci(gpu)
     decisive_s = t_s
-    if form < 0.25:  # without a number, over several lines
+    if form < 0.25:  # no Xid number, several lines
         story.kernel(
             t_s,
             node,
@@ -83,7 +83,7 @@ def bus_loss(story: Story, chance: random.Random, t_s: float, node: str, gpu: in
 
 
 def gpu_fatal(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float) -> float:
-    """The power controller or an engine stops; teardowns of the processes follow."""
+    """Halt the power controller or an engine; process teardowns follow."""
     teardown = [xid(gpu, 45, f"Ch {channel:08x}") for channel in (8, 9, 10)]
     if chance.random() < 0.5:
         text, kind = xid(gpu, 62, "32a4 0d2f 00000000 20f5 2111 1ffe 20ef 0000"), "pmu_halt"
@@ -95,7 +95,7 @@ def gpu_fatal(story: Story, chance: random.Random, t_s: float, node: str, gpu: i
 
 
 def _announced(story: Story, chance: random.Random, t_s: float, node: str, gpu: int) -> None:
-    """Corrected errors under load, ever more of them, for hours before."""
+    """Add a rising rate of corrected errors under load in the hours before a fault."""
     since_s = t_s - chance.uniform(1.0, 12.0) * 3600.0
     peak_per_s = chance.uniform(4600.0, 17700.0)
     span_s = t_s - since_s
@@ -114,7 +114,7 @@ def _announced(story: Story, chance: random.Random, t_s: float, node: str, gpu: 
 def hbm_uncontained(
     story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float
 ) -> float:
-    """Memory loses data: two wrong bits, an error not contained, or a row that cannot be replaced."""
+    """Corrupt HBM: a double-bit error, an uncontained error or a failed row remap."""
     if chance.random() < settings().faults.announced_share and story.free(t_s - 46_800.0, t_s, node):
         _announced(story, chance, t_s, node, gpu)
     form = chance.random()
@@ -143,7 +143,7 @@ def hbm_uncontained(
 
 
 def sram(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float) -> float:
-    """Memory on the chip loses data."""
+    """Corrupt on-chip SRAM."""
     del chance
     story.kernel(t_s, node, xid(gpu, 95, "Uncontained: GPC (0x4, 0x0). RST: Yes, D-RST: No"), advice(gpu, 1))
     story.added(t_s, back_s, node, f"gpu:{gpu}", ecc_sram_ue_total=1)
@@ -151,7 +151,7 @@ def sram(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, b
 
 
 def gsp(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float) -> float:
-    """The GPU's own processor gives no answer; in one case of five only the recovery field says so."""
+    """Hang the GPU System Processor (GSP); in one case of five only `recovery_action` shows it."""
     form = chance.random()
     if form < 0.2:
         story.values(t_s, back_s, node, f"gpu:{gpu}", recovery_action=2)
@@ -171,7 +171,7 @@ def gsp(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, ba
 
 
 def nvlink(story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float) -> float:
-    """A link of the fifth generation fails for good; its partner only tells of a nonfatal error."""
+    """Fail a fifth-generation NVLink permanently; the peer GPU reports only a nonfatal error."""
     link = chance.randint(0, 17)
     words = "(0x{:08x} 0x00000000 0x00000000 0x00000000 0x00000000 0x00000000)"
     number = story.fleet.gpus
@@ -194,7 +194,7 @@ def nvlink(story: Story, chance: random.Random, t_s: float, node: str, gpu: int,
 def hbm_contained(
     story: Story, chance: random.Random, t_s: float, node: str, gpu: int, back_s: float
 ) -> float:
-    """One process loses data and is started again; a row waits for the next reset."""
+    """Add a contained error: one process restarts, and a row remap waits for the next reset."""
     del chance, back_s
     lines = (
         xid(gpu, 63, "Row Remapper: New row marked for remapping, reset gpu to activate."),
@@ -202,7 +202,7 @@ def hbm_contained(
         xid(gpu, 45, "Ch 00000008"),
     )
     story.kernel(t_s, node, *lines)
-    reset_s = t_s + 2 * 86400.0  # the window that the row waits for
+    reset_s = t_s + 2 * 86400.0  # the maintenance window in which the row is remapped
     story.note(reset_s, node, "reboot", "reset of GPUs with rows to replace")
     story.reboot(reset_s, node, settings().faults.reboot_s)
     story.out(reset_s, reset_s + 2 * settings().faults.reboot_s, node)

@@ -1,7 +1,7 @@
-"""Fourteen incidents that others had in public, each as a small recording with a number to hold against.
+"""Fourteen publicly reported incidents, each as a small recording with expected counts.
 
-What must hold is said in the truth: who is to be moved, how many incidents, how many evictions at most.
-Sizes are the public ones where a test can bear them; where not, `what` says both.
+The ground truth gives the nodes to evacuate, the number of incidents and the maximum number of evictions.
+Sizes match the public reports where a test can afford it; otherwise `what` gives both.
 """
 
 import random
@@ -19,7 +19,7 @@ _BEGIN_S = 900.0
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """`tell` adds to the story of `nodes` nodes, and returns what is to be counted."""
+    """An incident. `tell` adds it to a scenario of `nodes` nodes and returns the expected counts."""
 
     what: str
     hours: float
@@ -83,12 +83,12 @@ def _storm(story: Story, chance: random.Random) -> Counts:
 
     def lines() -> list[Line]:
         order = random.Random(f"{story.fleet.seed}/storm")
-        t_s, told = _BEGIN_S, []
+        t_s, records = _BEGIN_S, []
         for number in range(20_300):
             text = texts[number] if number < len(texts) else order.choice(texts)
-            told.append(Line(round(t_s, 4), node, "log", {"source": "kmsg", "line": text}))
+            records.append(Line(round(t_s, 4), node, "log", {"source": "kmsg", "line": text}))
             t_s += 0.002
-        return told
+        return records
 
     del chance
     story.later(_BEGIN_S, lines)
@@ -103,19 +103,19 @@ def _storm(story: Story, chance: random.Random) -> Counts:
 def _slow_death(story: Story, chance: random.Random) -> Counts:
     del chance
     node = story.fleet.jobs["train-1"][4]
-    begin_s, blind_s = _BEGIN_S, _BEGIN_S + 1500.0
+    begin_s, unmonitored_s = _BEGIN_S, _BEGIN_S + 1500.0
 
     def corrected(t_s: float, v: Values) -> None:
-        """4,600 a second at first, 17,700 at last; nothing is added while it is idle."""
-        busy_s = min(t_s, blind_s) - begin_s
+        """Add 4,600 errors a second at first, rising to 17,700; none while the GPU is idle."""
+        busy_s = min(t_s, unmonitored_s) - begin_s
         v["ecc_sbe_total"] += int(4600.0 * busy_s + 13_100.0 * busy_s**2 / 3000.0)
 
     story.patch(begin_s, 1e9, node, "gpu:1", corrected)
-    story.mute(blind_s, blind_s + 600.0, node, "gpu")
+    story.mute(unmonitored_s, unmonitored_s + 600.0, node, "gpu")
     story.look(begin_s, node)
     gpu = {"signal": "polled", "until_t": None}
     story.fault("slow-death", begin_s, node, "gpu:1", "ecc_corrected_rate", **gpu)
-    story.fault("blind-agent", blind_s, node, "node", "missing_data", fault="monitor", signal="polled")
+    story.fault("blind-agent", unmonitored_s, node, "node", "missing_data", fault="monitor", signal="polled")
     return {"incidents_max": 2}
 
 
@@ -163,12 +163,12 @@ def _recovery_action(story: Story, chance: random.Random) -> Counts:
 
 
 def _restart(story: Story, chance: random.Random) -> Counts:
-    """A loss, its repair, and then whoever reads the log begins anew from its first line."""
+    """Lose a GPU and repair it; then the log reader restarts from the first line."""
     node = story.fleet.jobs["train-1"][3]
     back_s = bus_loss(story, chance, _BEGIN_S, node, 1, _BEGIN_S + 1200.0)
     for again_s in (back_s + 120.0, back_s + 400.0):
         for index, text in enumerate((xid(1, 79, "GPU has fallen off the bus."), advice(1, 2))):
-            # The file holds lines of the boot before: their stamps are of that boot's clock.
+            # The log still has lines from the previous boot, with that boot's timestamps.
             line = {"source": "kmsg", "line": text}
             story.lines.append(
                 Line(again_s + index / 1000, node, "log", line, stamp_t=back_s + 300_000.0 + index)
@@ -243,13 +243,18 @@ def _off_the_bus(story: Story, chance: random.Random) -> Counts:
     )
     story.mute(_BEGIN_S, 1e9, node, "gpu:1")
     story.look(_BEGIN_S, node)
-    told_s = round(_BEGIN_S + 0.0012, 4)
-    known = {"preempt_job": True, "signal": "streamed", "also": ["gpu_init_failure"], "decisive_t": told_s}
+    decisive_s = round(_BEGIN_S + 0.0012, 4)
+    known = {
+        "preempt_job": True,
+        "signal": "streamed",
+        "also": ["gpu_init_failure"],
+        "decisive_t": decisive_s,
+    }
     story.fault("bus-loss", _BEGIN_S, node, "gpu:1", "gpu_lost", **known)
     return {"incidents_max": 1}
 
 
-#: By the order in which they were found. The public reports stand in docs/detection.md.
+#: In the order in which they were found. docs/detection.md lists the public reports.
 INCIDENTS: dict[str, Incident] = {
     "crash-churn": Incident(
         "672 teardowns (Xid 45) on 3 nodes within 3 h, nothing else", 3.2, 12, _crash_churn
@@ -283,9 +288,9 @@ INCIDENTS: dict[str, Incident] = {
 
 
 def incident_story(name: str, seed: int) -> tuple[Story, float, Counts]:
-    """The story of an incident, how many hours it takes, and what its truth counts."""
+    """Return an incident's scenario, its length in hours, and its expected counts."""
     incident = INCIDENTS[name]
-    who: Fleet = fleet(incident.nodes, f"{name}/{seed}", incident.gpus, incident.rack_nodes)
-    story = Story(who)
-    counts = incident.tell(story, who.chance("incident"))
+    cluster: Fleet = fleet(incident.nodes, f"{name}/{seed}", incident.gpus, incident.rack_nodes)
+    story = Story(cluster)
+    counts = incident.tell(story, cluster.chance("incident"))
     return story, incident.hours, counts

@@ -1,4 +1,4 @@
-"""The nodes and jobs of a simulated fleet, and the one clock-like thing a node has: its uptime."""
+"""The nodes and jobs of a simulated fleet, and each node's uptime, which is its only clock."""
 
 import random
 from typing import Any
@@ -13,19 +13,19 @@ _BUSES = ("18", "2a", "3a", "5d", "9a", "ab", "ba", "db")
 
 
 class Fleet(msgspec.Struct, frozen=True):
-    """Who there is. `jobs`: name -> the nodes of its ranks, in order."""
+    """The nodes and jobs. `jobs` maps a name to the nodes of its ranks, in order."""
 
     seed: str
     nodes: list[WatchedNode]
     jobs: dict[str, list[str]]
 
     def chance(self, what: str) -> random.Random:
-        """Random numbers for one purpose: what another purpose draws changes nothing here."""
+        """Return a random generator for one purpose, independent of those for other purposes."""
         return random.Random(f"{self.seed}/{what}")
 
     @property
     def gpus(self) -> int:
-        """Of each node."""
+        """Return the number of GPUs per node."""
         return self.nodes[0].gpus
 
     def job_of(self, node: str) -> str:
@@ -35,7 +35,7 @@ class Fleet(msgspec.Struct, frozen=True):
         return [node.name for node in self.nodes if node.spare]
 
     def header(self, name: str) -> dict[str, Any]:
-        """The first line of its recordings."""
+        """Return the header line of a recording of this fleet."""
         jobs = [
             {"id": job, "ranks": {str(rank): node for rank, node in enumerate(members)}}
             for job, members in self.jobs.items()
@@ -53,7 +53,7 @@ class Fleet(msgspec.Struct, frozen=True):
 
 
 def fleet(nodes: int, seed: str, gpus: int = 0, rack_nodes: int = 0) -> Fleet:
-    """A fleet of so many nodes; jobs side by side, the last nodes are spares."""
+    """Return a fleet of `nodes` nodes. Jobs take consecutive nodes; the last nodes are spares."""
     layout = settings().layout
     rack_nodes = rack_nodes or layout.rack_nodes
     spares = max(1, int(nodes * layout.spare_share))
@@ -82,10 +82,10 @@ def fleet(nodes: int, seed: str, gpus: int = 0, rack_nodes: int = 0) -> Fleet:
 
 
 def pci(gpu: int) -> str:
-    """The address of a node's GPU, as NVML writes it in lower case."""
+    """Return a GPU's PCI address, in NVML's format in lower case."""
     return f"0000:{_BUSES[gpu % 8]}:{gpu // 8:02x}.0"
 
 
 def uptime_s(node: str) -> float:
-    """For how long the node had been up when the recording began; of its own for each."""
+    """Return the node's uptime at the start of the recording; it differs per node."""
     return 100_000.0 + random.Random(f"uptime/{node}").random() * 3_000_000.0

@@ -1,4 +1,4 @@
-"""Faults of what is around the GPUs: host, cooling, power, ports, links, and of the job as a whole."""
+"""Faults outside the GPUs: host, cooling, power, ports, links, and whole jobs."""
 
 import random
 from collections.abc import Callable
@@ -14,7 +14,7 @@ NIC = "nic:mlx5_0/1"
 
 
 def host_gone(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """The host crashes: nobody hears of it or reaches it, until somebody has repaired it."""
+    """Crash the host: it is silent and unreachable until it is repaired."""
     del chance
     limits = settings().faults
     back_s = max(back_s, t_s + 1800.0)
@@ -40,7 +40,7 @@ def host_gone(story: Story, chance: random.Random, t_s: float, node: str, back_s
 
 
 def maintenance(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """People take the node out, and say so first."""
+    """Take the node out for announced maintenance."""
     del chance
     returned_s = story.taken_out(t_s, node, back_s)
     story.look(t_s, node)
@@ -49,7 +49,7 @@ def maintenance(story: Story, chance: random.Random, t_s: float, node: str, back
 
 
 def thermal_gpu(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """One GPU is throttled by its own heat while the others are cool."""
+    """Throttle one overheating GPU while the others stay cool."""
     gpu = chance.randrange(story.fleet.gpus)
     _hot(story, t_s, back_s, node, f"gpu:{gpu}", chance.randint(20, 26))
     story.out(t_s, back_s, node)
@@ -58,7 +58,7 @@ def thermal_gpu(story: Story, chance: random.Random, t_s: float, node: str, back
 
 
 def cooling(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """A fan or a pump fails: all GPUs of the node are throttled, and the air is warm."""
+    """Fail a fan or pump: all GPUs of the node throttle, and the inlet air is warm."""
     _hot(story, t_s, back_s, node, "gpu", chance.randint(20, 26))
     story.added(t_s, back_s, node, "node", inlet_c=8.0)
     story.out(t_s, back_s, node)
@@ -67,7 +67,7 @@ def cooling(story: Story, chance: random.Random, t_s: float, node: str, back_s: 
 
 
 def psu(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """One supply gives no power; in half of the cases the boards brake."""
+    """Fail one power supply; in half of the cases the GPUs' power brake engages."""
     story.values(t_s, back_s, node, "psu:0", ok=0, in_w=0)
     if chance.random() < 0.5:
 
@@ -82,7 +82,7 @@ def psu(story: Story, chance: random.Random, t_s: float, node: str, back_s: floa
 
 
 def port_down(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """A port of the compute network stays down."""
+    """Take a compute-network port down until the repair."""
     del chance
     story.values(t_s, back_s, node, NIC, state=0)
     story.added(t_s, back_s, node, NIC, link_downed_total=1)
@@ -93,7 +93,7 @@ def port_down(story: Story, chance: random.Random, t_s: float, node: str, back_s
 
 
 def link_flaps(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """A cable or its optics: the link goes down again and again for a few seconds."""
+    """Simulate a bad cable or transceiver: the link repeatedly drops for a few seconds."""
     at_s = t_s
     count = chance.randint(4, 9)
     for _ in range(count):
@@ -106,7 +106,7 @@ def link_flaps(story: Story, chance: random.Random, t_s: float, node: str, back_
 
 
 def pcie_width(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """A GPU's link comes back with fewer lanes, or slower."""
+    """Downgrade a GPU's PCIe link in width or speed."""
     gpu = f"gpu:{chance.randrange(story.fleet.gpus)}"
     if chance.random() < 0.5:
         story.values(t_s, back_s, node, gpu, pcie_width=8)
@@ -118,13 +118,13 @@ def pcie_width(story: Story, chance: random.Random, t_s: float, node: str, back_
 
 
 def silent_hang(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """The whole job stands with busy GPUs and nothing says anything, until somebody starts it again."""
+    """Hang the whole job, with busy GPUs and no error, until it is restarted."""
     del back_s
     return _of_the_job(story, chance, t_s, node, "silent-hang", "silent_hang", "app")
 
 
 def not_a_number(story: Story, chance: random.Random, t_s: float, node: str, back_s: float) -> float:
-    """The loss of a job is no number any more; which rank began it, nobody knows."""
+    """Make a job's loss NaN, with no sign of which rank caused it."""
     del back_s
     return _of_the_job(story, chance, t_s, node, "not-a-number", "numerical_corruption", "unknown")
 
@@ -158,7 +158,7 @@ def _of_the_job(
 
 
 def _hot(story: Story, begin_s: float, end_s: float, node: str, device: str, by_c: int) -> None:
-    """Heat that rises for ten minutes; the driver slows the clocks once it is too hot."""
+    """Raise the temperature over ten minutes, after which the driver lowers the clocks."""
 
     def change(t_s: float, v: Values) -> None:
         part = min(1.0, (t_s - begin_s) / 600.0)
@@ -181,7 +181,7 @@ def _stays(
     back_s: float,
     **more: object,
 ) -> None:
-    """A fault that values tell of, and for which no running job must move at once."""
+    """Record a fault that shows in polled values and does not require moving a running job at once."""
     story.look(t_s, node)
     story.fault(cause, t_s, node, device, kind, signal="polled", until_t=round(back_s, 3), **more)
 

@@ -1,4 +1,4 @@
-"""What happens every day and must move nobody."""
+"""Everyday events that must not cause an eviction."""
 
 import random
 from collections.abc import Callable, Iterable
@@ -25,7 +25,7 @@ def _crash(chance: random.Random, gpu: int, process: str) -> str:
 
 
 def app_crash(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A job crashes: one rank's error first, then teardowns on all GPUs of all its nodes."""
+    """Crash a job: one rank's error, then teardowns on all GPUs of all its nodes."""
     job = story.fleet.job_of(node)
     members = story.fleet.jobs.get(job, [node])
     gpus = story.fleet.gpus
@@ -47,7 +47,7 @@ def app_crash(story: Story, chance: random.Random, t_s: float, node: str) -> Non
 
 
 def app_fault(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A user who looks for an error of his own: the same few numbers again and again."""
+    """Simulate a user who debugs an application: the same few Xids repeat."""
     gpu = chance.randrange(story.fleet.gpus)
     at_s = t_s
     for attempt in range(chance.randint(1, 12)):
@@ -59,7 +59,7 @@ def app_fault(story: Story, chance: random.Random, t_s: float, node: str) -> Non
 
 
 def planned_reboot(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """Somebody reboots the node and says so; NVLinks and ports come up one after the other."""
+    """Reboot the node with notice; NVLinks and ports come up one after the other."""
     lasts_s = chance.uniform(150.0, 420.0)
     story.note(t_s - 1.0, node, "reboot", "a new kernel")
     story.reboot(t_s, node, lasts_s)
@@ -73,7 +73,7 @@ def planned_reboot(story: Story, chance: random.Random, t_s: float, node: str) -
 
 
 def control_flap(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """The way to the node is bad: beats are missing and one observer misses it; its job is well."""
+    """Make the control link flaky: heartbeats drop and one peer's probes fail, but the job is healthy."""
     names = [other.name for other in story.fleet.nodes]
     observer = names[(names.index(node) - settings().pace.observer_steps[0]) % len(names)]
     at_s = t_s
@@ -86,7 +86,7 @@ def control_flap(story: Story, chance: random.Random, t_s: float, node: str) -> 
 
 
 def rack_silent(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A management switch restarts: nobody reaches the nodes of a rack, and their jobs go on."""
+    """Restart a management switch: a rack is unreachable while its jobs keep running."""
     rack = next(other.rack for other in story.fleet.nodes if other.name == node)
     members = [other.name for other in story.fleet.nodes if other.rack == rack]
     end_s = t_s + chance.uniform(60.0, 240.0)
@@ -98,7 +98,7 @@ def rack_silent(story: Story, chance: random.Random, t_s: float, node: str) -> N
 
 
 def blind_agent(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """No GPU of the node gives a value for a while; the driver or the agent hangs, the job goes on."""
+    """Hang the driver or the agent for a while: no GPU reports values, but the job keeps running."""
     end_s = t_s + chance.uniform(300.0, 3600.0)
     story.mute(t_s, end_s, node, "gpu")
     story.out(t_s, end_s, node)
@@ -117,7 +117,7 @@ def blind_agent(story: Story, chance: random.Random, t_s: float, node: str) -> N
 
 
 def blind_gpu(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """One GPU gives no value for a while."""
+    """Make one GPU report no values for a while."""
     gpu = f"gpu:{chance.randrange(story.fleet.gpus)}"
     end_s = t_s + chance.uniform(30.0, 900.0)
     story.mute(t_s, end_s, node, gpu)
@@ -138,7 +138,7 @@ def blind_gpu(story: Story, chance: random.Random, t_s: float, node: str) -> Non
 
 
 def thermal_swing(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """Single samples look hot: a sensor swings, the next value is as before."""
+    """Simulate a noisy sensor: isolated samples read hot."""
     gpu = f"gpu:{chance.randrange(story.fleet.gpus)}"
     stride = chance.randint(3, 7)
 
@@ -153,7 +153,7 @@ def thermal_swing(story: Story, chance: random.Random, t_s: float, node: str) ->
 
 
 def port_blip(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A link is lost once, for less than two seconds."""
+    """Drop a link once, for less than two seconds."""
     story.values(t_s, t_s + chance.uniform(0.3, 1.8), node, NIC, state=0)
     story.added(t_s, t_s + 86400.0, node, NIC, link_downed_total=1)
     story.look(t_s, node)
@@ -161,7 +161,7 @@ def port_blip(story: Story, chance: random.Random, t_s: float, node: str) -> Non
 
 
 def forged_line(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A process whose name, or whose words to /dev/kmsg, look like the driver's."""
+    """Add lines from a process whose name, or whose writes to /dev/kmsg, imitate the driver."""
     del chance
     forged = f"NVRM: Xid (PCI:{pci(0)[:-2]}): 79"
     story.kernel(
@@ -175,7 +175,7 @@ def forged_line(story: Story, chance: random.Random, t_s: float, node: str) -> N
 
 
 def unknown_xid(story: Story, chance: random.Random, t_s: float, node: str) -> None:
-    """A number that no table knows."""
+    """Add an Xid that is in no table."""
     gpu = chance.randrange(story.fleet.gpus)
     story.kernel(t_s, node, xid(gpu, chance.randint(400, 999), "A text of a later driver"))
     story.look(t_s, node)

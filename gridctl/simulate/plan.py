@@ -1,4 +1,4 @@
-"""When what happens to whom: base rates, weak nodes, bursts, repeats after a repair."""
+"""Schedule events from base rates, weak nodes, bursts and repeats after a repair."""
 
 import random
 from collections.abc import Iterator
@@ -11,12 +11,12 @@ from gridctl.simulate.settings import GPU_YEAR_H, Cause, causes, settings
 from gridctl.simulate.story import Story
 
 _DAY_S = 86400.0
-#: What befalls nobody: nodes settle at first, and what begins at the very end can be found by nobody.
+#: No events this close to either end: nodes settle at the start, and a late fault could not be detected.
 EDGE_S = 900.0
 
 
 def life(fleet: Fleet, hours: float, times: float = 1.0) -> Story:
-    """So many hours of this fleet. `times`: all rates times this, for more events in less time."""
+    """Return a scenario of `hours` for the fleet. `times` multiplies all rates."""
     story = Story(fleet)
     chance = fleet.chance("plan")
     frailty = _frailty(fleet)
@@ -49,7 +49,7 @@ def _frailty(fleet: Fleet) -> list[float]:
 def _arrivals(
     fleet: Fleet, cause: Cause, end_s: float, times: float, frailty: list[float]
 ) -> Iterator[tuple[float, str]]:
-    """First events of a class: what bursts and repeats add is taken off."""
+    """Yield the primary events of a class; the rate excludes what bursts and repeats will add."""
     chance = fleet.chance(cause.name)
     faults = settings().faults
     gpu_years = sum(node.gpus for node in fleet.nodes) * end_s / 3600.0 / GPU_YEAR_H
@@ -68,7 +68,7 @@ def _arrivals(
 
 
 def _befall(story: Story, chance: random.Random, name: str, t_s: float, node: str) -> float | None:
-    """Tells of one event; returns when a repaired node is back, None where nothing was repaired."""
+    """Add one event. Return when the repaired node is back, or None if there was no repair."""
     cause = causes()[name]
     limits = settings().faults
     repair_days = min(chance.lognormvariate(cause.repair_mu, cause.repair_sigma), limits.repair_days_max)
@@ -87,7 +87,7 @@ def _befall(story: Story, chance: random.Random, name: str, t_s: float, node: st
 
 
 def _burst(story: Story, chance: random.Random, t_s: float, end_s: float, node: str) -> None:
-    """Another incident soon after: of a neighbour, by what they share."""
+    """Sometimes add a correlated GPU fault soon after, on another node of the same rack."""
     limits = settings().faults
     if chance.random() >= limits.burst_share:
         return
@@ -101,7 +101,7 @@ def _burst(story: Story, chance: random.Random, t_s: float, end_s: float, node: 
 
 
 def _again(chance: random.Random, returned_s: float) -> float | None:
-    """When the same comes again after a repair, if it does within a week."""
+    """Return when the fault recurs after a repair, or None if not within a week."""
     limits = settings().faults
     draw = chance.random()
     if draw < limits.repeat_1d:

@@ -1,4 +1,4 @@
-"""A story as acts in order of time: each changes how the fleet stands from its second on."""
+"""Turn a scenario into time-ordered actions, each of which changes the fleet's state."""
 
 from collections.abc import Callable
 from functools import partial
@@ -10,12 +10,12 @@ from gridctl.simulate.story import EVER, Crowd, Line, Patch, Silence, Span, Stor
 
 Lasting = TypeVar("Lasting", Patch, Silence)
 Act = Callable[[], None]
-#: When, to whom (nodes, or a job), and what.
+#: (time, affected nodes or job, action)
 Acts = list[tuple[float, tuple[str, ...], Act]]
 
 
 class Standing(Protocol):
-    """What acts change."""
+    """The fleet state that actions change."""
 
     named: dict[str, Actor]
     jobs: dict[str, Job]
@@ -29,27 +29,27 @@ class Standing(Protocol):
 
 
 def written(story: Story, stage: Standing) -> Acts:
-    """The acts, in order. What lasts until a time is taken away in the second after it."""
-    acts: Acts = []
+    """Return the actions in time order. A patch or silence is removed one second after its end."""
+    actions: Acts = []
     for patch in story.patches:
-        _while(acts, patch, stage.named[patch.node].patches)
+        _while(actions, patch, stage.named[patch.node].patches)
     for silence in story.silences:
-        _while(acts, silence, stage.named[silence.node].silences)
+        _while(actions, silence, stage.named[silence.node].silences)
     for span in story.away:
-        acts.append((span.begin, (span.name, span.by), partial(_leave, stage, span)))
-        acts.append((span.end, (span.name, span.by), partial(_return, stage, span)))
+        actions.append((span.begin, (span.name, span.by), partial(_leave, stage, span)))
+        actions.append((span.end, (span.name, span.by), partial(_return, stage, span)))
     for span in story.dense:
-        acts.append((span.begin, (span.name,), partial(_look, stage, span.name, 1)))
-        acts.append((span.end, (span.name,), partial(_look, stage, span.name, -1)))
+        actions.append((span.begin, (span.name,), partial(_look, stage, span.name, 1)))
+        actions.append((span.end, (span.name,), partial(_look, stage, span.name, -1)))
     for member, spans in (("stopped", story.ended), ("hung", story.pauses), ("no_number", story.no_numbers)):
         for span in spans:
-            job, who = stage.jobs[span.name], (span.name,)
-            acts.append((span.begin, who, partial(job.change, member, 1, span.begin)))
-            acts.append((span.end, who, partial(job.change, member, -1, span.end)))
-    acts += [(t_s, (node,), partial(stage.boot, t_s, stage.named[node])) for t_s, node in story.boots]
-    acts += [(crowd.t, (), partial(stage.crowd, crowd)) for crowd in story.crowds]
-    acts += [(line.t, (line.node,), partial(stage.tell, line)) for line in story.lines]
-    return sorted((act for act in acts if act[0] < EVER), key=itemgetter(0))
+            job, names = stage.jobs[span.name], (span.name,)
+            actions.append((span.begin, names, partial(job.change, member, 1, span.begin)))
+            actions.append((span.end, names, partial(job.change, member, -1, span.end)))
+    actions += [(t_s, (node,), partial(stage.boot, t_s, stage.named[node])) for t_s, node in story.boots]
+    actions += [(crowd.t, (), partial(stage.crowd, crowd)) for crowd in story.crowds]
+    actions += [(line.t, (line.node,), partial(stage.tell, line)) for line in story.lines]
+    return sorted((action for action in actions if action[0] < EVER), key=itemgetter(0))
 
 
 def _while(acts: Acts, what: Lasting, held: list[Lasting]) -> None:
@@ -67,7 +67,7 @@ def _look(stage: Standing, name: str, more: int) -> None:
 
 
 def _leave(stage: Standing, span: Span) -> None:
-    """The ranks go to the spare, where there is one; without it the job goes on smaller."""
+    """Move the node's ranks to the spare; without a spare the job continues smaller."""
     actor = stage.named[span.name]
     actor.rank = None
     if span.by and actor.own_rank:

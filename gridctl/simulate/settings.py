@@ -1,4 +1,4 @@
-"""Rates and shares of the simulated fleet: data, each with its source."""
+"""Load the simulated fleet's rates and shares from data files, which give the source of each."""
 
 import csv
 import tomllib
@@ -21,7 +21,7 @@ class Cause(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """How nodes and jobs lie."""
+    """The arrangement of nodes and jobs."""
 
     gpus: int
     rack_nodes: int
@@ -31,7 +31,7 @@ class Layout(msgspec.Struct, frozen=True):
 
 
 class Pace(msgspec.Struct, frozen=True):
-    """How often what is reported."""
+    """The reporting intervals."""
 
     beat_s: int
     sample_s: int
@@ -42,7 +42,7 @@ class Pace(msgspec.Struct, frozen=True):
 
 
 class Faults(msgspec.Struct, frozen=True):
-    """How faults hang together, and what people do about them."""
+    """How faults are correlated, and how operators respond."""
 
     frailty_shape: float
     burst_share: float
@@ -65,14 +65,14 @@ class Settings(msgspec.Struct, frozen=True):
 
 @cache
 def settings() -> Settings:
-    """What fleet.toml says."""
+    """Return the contents of fleet.toml."""
     text = files("gridctl.simulate").joinpath("data", "fleet.toml").read_text(encoding="utf-8")
     return msgspec.convert(tomllib.loads(text), Settings)
 
 
 @cache
 def causes() -> dict[str, Cause]:
-    """What classes.tsv says, by class."""
+    """Return the rows of classes.tsv, by class."""
     text = files("gridctl.simulate").joinpath("data", "classes.tsv").read_text(encoding="utf-8")
     rows = csv.DictReader(text.splitlines(), delimiter="\t", quoting=csv.QUOTE_NONE)
     return {

@@ -1,6 +1,6 @@
-"""What befalls a fleet: the words that faults and noise are told in, and their truth.
+"""A scenario (`Story`): the building blocks of faults and noise, and their ground truth.
 
-A story changes nothing by itself; `emit.py` plays it. Times are seconds since the recording's start.
+A scenario is only a description; `emit.py` plays it. Times are seconds since the recording's start.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,19 +18,19 @@ Change = Callable[[float, Values], None]
 
 
 class Line(msgspec.Struct, frozen=True):
-    """A record beside the regular ones; of a kernel line only the message, its stamp comes later."""
+    """A record in addition to the periodic ones. A kernel line gets its timestamp prefix when played."""
 
     t: float
     node: str
     kind: str
     v: Values
-    stamp_t: float | None = None  #: when the kernel printed it, where that was earlier
+    stamp_t: float | None = None  #: the kernel's timestamp, if the line was printed earlier
 
 
 class Patch(msgspec.Struct, frozen=True):
-    """Values of a device ("gpu:3", or "gpu" for all) are not the usual ones for a while.
+    """A temporary change to the values of a device ("gpu:3", or "gpu" for all GPUs).
 
-    `steady`: from then on the change is the same at any time.
+    From `steady` on, the change no longer depends on time.
     """
 
     begin: float
@@ -42,7 +42,7 @@ class Patch(msgspec.Struct, frozen=True):
 
 
 class Silence(msgspec.Struct, frozen=True):
-    """Nothing is heard of a node. `missed_by`: who cannot reach it, None: nobody can."""
+    """A period in which a node sends nothing. `missed_by`: the peers that cannot reach it; None: all."""
 
     begin: float
     end: float
@@ -51,7 +51,7 @@ class Silence(msgspec.Struct, frozen=True):
 
 
 class Span(msgspec.Struct, frozen=True):
-    """A time of a node or a job. `by`: the node that has another one's ranks meanwhile."""
+    """A period of a node or a job. `by`: the node that runs this node's ranks meanwhile."""
 
     begin: float
     end: float
@@ -60,14 +60,14 @@ class Span(msgspec.Struct, frozen=True):
 
 
 class Crowd(msgspec.Struct, frozen=True):
-    """Many lines at once, made when they are due: a fleet's month of them would not fit in memory."""
+    """A burst of lines, generated lazily: a month of them for a fleet would not fit in memory."""
 
     t: float
     make: Callable[[], Iterable[Line]]
 
 
 def kernel(t_s: float, node: str, *messages: str, gap_s: float = 0.0004) -> list[Line]:
-    """Kernel lines, one after the other."""
+    """Return consecutive kernel lines, `gap_s` apart."""
     return [
         Line(round(t_s + index * gap_s, 4), node, "log", {"source": "kmsg", "line": message})
         for index, message in enumerate(messages)
@@ -75,7 +75,7 @@ def kernel(t_s: float, node: str, *messages: str, gap_s: float = 0.0004) -> list
 
 
 class Story:
-    """Collects what happens."""
+    """The events of a scenario."""
 
     def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
@@ -84,34 +84,34 @@ class Story:
         self.patches: list[Patch] = []
         self.silences: list[Silence] = []
         self.boots: list[tuple[float, str]] = []
-        self.pauses: list[Span] = []  #: a job makes no step; its GPUs stay busy
+        self.pauses: list[Span] = []  #: a job makes no progress; its GPUs stay busy
         self.ended: list[Span] = []  #: a job does not run: its GPUs are idle
         self.away: list[Span] = []  #: another node has the ranks of this one
         self.dense: list[Span] = []
-        self.no_numbers: list[Span] = []  #: a job's loss is no finite number
+        self.no_numbers: list[Span] = []  #: a job's loss is not finite
         self.faults: list[Fault] = []
         self.noise: list[Noise] = []
         self._out: dict[str, list[Span]] = {}  #: node -> when it is out of service
 
-    # -- what is told
+    # -- records
 
     def kernel(self, t_s: float, node: str, *messages: str, gap_s: float = 0.0004) -> None:
-        """Kernel lines, one after the other."""
+        """Add consecutive kernel lines, `gap_s` apart."""
         self.lines += kernel(t_s, node, *messages, gap_s=gap_s)
 
     def later(self, t_s: float, make: Callable[[], Iterable[Line]]) -> None:
-        """Lines from this time on, in order of time; `make` gives the same each time."""
+        """Add lazily generated lines from `t_s` on. `make` must be deterministic and keep time order."""
         self.crowds.append(Crowd(t_s, make))
 
     def note(self, t_s: float, node: str, action: str, text: str) -> None:
         self.lines.append(Line(round(t_s, 3), node, "note", {"text": text, "action": action}))
 
     def look(self, t_s: float, *nodes: str) -> None:
-        """Samples of each second for the hour around this time."""
+        """Sample these nodes every second for the hour around `t_s`."""
         around_s = settings().pace.dense_s
         self.dense += [Span(t_s - around_s, t_s + around_s, node) for node in nodes]
 
-    # -- what is seen
+    # -- device values
 
     def patch(
         self, begin_s: float, end_s: float, node: str, device: str, change: Change, steady_s: float = EVER
@@ -119,7 +119,7 @@ class Story:
         self.patches.append(Patch(begin_s, end_s, node, device, change, steady_s))
 
     def values(self, begin_s: float, end_s: float, node: str, device: str, **values: float | None) -> None:
-        """Fixed values; None: the source has none."""
+        """Set metrics to fixed values; None means that the source has no value."""
 
         def change(_t_s: float, v: Values) -> None:
             v.update(values)
@@ -127,7 +127,7 @@ class Story:
         self.patch(begin_s, end_s, node, device, change, steady_s=begin_s)
 
     def added(self, begin_s: float, end_s: float, node: str, device: str, **values: float) -> None:
-        """Counters that have gone up; a reboot takes them back."""
+        """Increase counters until `end_s`, as a reboot resets them."""
 
         def change(_t_s: float, v: Values) -> None:
             for metric, more in values.items():
@@ -136,25 +136,25 @@ class Story:
         self.patch(begin_s, end_s, node, device, change, steady_s=begin_s)
 
     def mute(self, begin_s: float, end_s: float, node: str, device: str) -> None:
-        """A device that is listed and gives no value."""
+        """Make a device report no values while it stays listed."""
 
         def change(_t_s: float, v: Values) -> None:
             v.update(dict.fromkeys(v))
 
         self.patch(begin_s, end_s, node, device, change, steady_s=begin_s)
 
-    # -- what it means
+    # -- ground truth
 
     def out(self, begin_s: float, end_s: float, node: str) -> None:
-        """The node is out of service: nothing else may befall it."""
+        """Mark the node as out of service, so that it gets no other event."""
         self._out.setdefault(node, []).append(Span(begin_s, end_s, node))
 
     def free(self, begin_s: float, end_s: float, node: str) -> bool:
-        """Is the node in service for all of this time?"""
+        """Return whether the node is in service for the whole period."""
         return all(span.end <= begin_s or span.begin >= end_s for span in self._out.get(node, ()))
 
     def fault(self, cause: str, t_s: float, node: str, device: str, kind: str, **more: Any) -> None:
-        """A true fault. `more`: members of `Fault`; `decisive_t` is `t` where nothing else is said."""
+        """Record a true fault. `more` has further fields of `Fault`; `decisive_t` defaults to `t_s`."""
         number = device.removeprefix("gpu:")
         self.faults.append(
             Fault(
@@ -174,16 +174,16 @@ class Story:
         )
 
     def nothing(self, cause: str, t_s: float, *nodes: str) -> None:
-        """Something that is no fault of these nodes."""
+        """Record an event that is not a fault of these nodes."""
         self.noise += [Noise(t=round(t_s, 3), node=node, cause=cause) for node in nodes]
 
     def truth(self, **counts: int) -> Truth:
-        """The truth file."""
-        came_s: dict[str, float] = {}  #: spare -> when the first rank came to it
+        """Return the ground truth."""
+        first_used_s: dict[str, float] = {}  #: spare -> when it got its first rank
         for span in self.away:
-            came_s[span.by] = min(span.begin, came_s.get(span.by, EVER))
-        spares = {name: came_s.get(name, EVER) for name in self.fleet.spares()}
-        # Nobody is moved off a spare that no rank has come to yet.
+            first_used_s[span.by] = min(span.begin, first_used_s.get(span.by, EVER))
+        spares = {name: first_used_s.get(name, EVER) for name in self.fleet.spares()}
+        # A fault on a spare that has had no rank yet preempts no job.
         faults = [
             msgspec.structs.replace(fault, preempt_job=False)
             if fault.t < spares.get(fault.node, 0.0)
@@ -198,29 +198,26 @@ class Story:
             noise=sorted(self.noise, key=lambda noise: (noise.t, noise.node)),
         )
 
-    # -- what follows
+    # -- consequences
 
     def elsewhere(self, begin_s: float, end_s: float, node: str) -> None:
-        """The ranks of the node are on a spare meanwhile, if one is free."""
+        """Move the node's ranks to a spare for this period, if one is free."""
         taken = {span.by for span in self.away if span.begin < end_s and span.end > begin_s}
         free = [n for n in self.fleet.spares() if n not in taken and self.free(begin_s, begin_s, n)]
         self.away.append(Span(begin_s, end_s, node, free[0] if free else ""))
 
     def reboot(self, t_s: float, node: str, lasts_s: float) -> None:
-        """The node goes down and comes back with another boot."""
+        """Take the node down and bring it back with a new boot id."""
         self.silences.append(Silence(t_s, t_s + lasts_s, node))
         self.boots.append((t_s + lasts_s, node))
 
     def stop(self, begin_s: float, end_s: float, node: str) -> None:
-        """The job of this node stands until it goes on with a spare, or without the node."""
+        """Stop the node's job until it resumes with a spare, or without the node."""
         if job := self.fleet.job_of(node):
             self.ended.append(Span(begin_s, end_s, job))
 
     def taken_out(self, t_s: float, node: str, back_s: float) -> float:
-        """A person drains the node, its ranks go on elsewhere, it is repaired, rebooted and comes back.
-
-        Returns when it is in service again.
-        """
+        """Drain the node, move its ranks, repair and reboot it. Return when it is in service again."""
         limits = settings().faults
         drain_s = t_s + limits.drain_s
         back_s = max(back_s, drain_s + limits.reboot_s)

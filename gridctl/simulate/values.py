@@ -1,4 +1,4 @@
-"""What the devices of a sound node report, at work and idle. Metrics as in docs and recordings."""
+"""Device metrics of a healthy node, busy and idle, named as in the docs and recordings."""
 
 import random
 from typing import Any
@@ -18,7 +18,7 @@ _IDLE = {
 
 
 class Sound:
-    """One node's usual values: of its own, and never quite the same twice."""
+    """A healthy node's values: a baseline per node, plus noise."""
 
     def __init__(self, node: WatchedNode, chance: random.Random) -> None:
         self.gpus = [_gpu(chance) for _ in range(node.gpus)]
@@ -27,7 +27,7 @@ class Sound:
         self._per_s = chance.randint(1, 9) * 10**9
 
     def gpu(self, number: int, noise: int, idle: bool) -> Values:
-        """`noise`: 16 random bits."""
+        """Return a GPU's values. `noise` is 16 random bits."""
         v = self.gpus[number].copy()
         if idle:
             v["temp_c"] = 31 + (noise & 1)
@@ -41,7 +41,7 @@ class Sound:
         return v
 
     def other(self, device: str, t_s: float, noise: int) -> Values:
-        """The node itself, its power supply, or its port."""
+        """Return the values of the node itself, its power supply or its port."""
         if device == "node":
             return self.node(noise)
         return self.psu(noise) if device.startswith("psu") else self.nic(t_s)
@@ -62,7 +62,7 @@ class Sound:
         return v
 
     def free_mib(self, noise: int) -> int:
-        """Main memory that is available."""
+        """Return the available host memory."""
         free_mib: int = self._node["mem_avail_mib"]
         return free_mib - (noise & 1023)
 
