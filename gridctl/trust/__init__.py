@@ -1,4 +1,4 @@
-"""The fleet's private CA: who may do what is decided by certificates that it signs."""
+"""The fleet's private CA. The certificates that it signs determine who may do what."""
 
 from gridagent.identity import (
     IdentityError,

@@ -1,7 +1,7 @@
-"""What people did with the fleet's trust, one line an act: `trust/acts.jsonl`.
+"""The log of operators' trust actions, one per line: `trust/acts.jsonl`.
 
-The commands that make, give and take certificates work without a controller, and the journal has one
-writer: the controller, which takes these lines over (`gridctl.control.fleet.tls`). Nothing secret is in them.
+The commands that create, grant and revoke certificates work without a controller, but only the controller
+writes the journal; it imports these lines (`gridctl.control.fleet.tls`). They contain no secrets.
 """
 
 import fcntl
@@ -20,7 +20,7 @@ What = Literal["init", "renew-issuer", "enroll", "grant", "revoke"]
 
 
 class Act(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One act. `serials`: of the certificates that it gave or took, in hexadecimal."""
+    """One action. `serials`: of the certificates that it issued or revoked, in hexadecimal."""
 
     what: What
     target: str  #: a fleet, a node, operator/NAME, viewer/NAME or a serial
@@ -31,7 +31,7 @@ class Act(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def note(trust_dir: Path, act: Act) -> None:
-    """Adds a line and flushes it to the disk. Raises `TrustError`; the act itself was done."""
+    """Append an action and fsync it. Raises `TrustError`, which does not undo the action."""
     line = msgspec.json.encode(act) + b"\n"
     try:
         fd = os.open(trust_dir / FILE, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
@@ -39,7 +39,7 @@ def note(trust_dir: Path, act: Act) -> None:
             fcntl.flock(fd, fcntl.LOCK_EX)
             size = os.fstat(fd).st_size
             if size and os.pread(fd, 1, size - 1) != b"\n":
-                line = b"\n" + line  # what a full disk tore stays torn alone
+                line = b"\n" + line  # end a partial line left by a full disk
             if os.write(fd, line) != len(line):
                 raise OSError("the disk is full")
             os.fsync(fd)
@@ -51,7 +51,7 @@ def note(trust_dir: Path, act: Act) -> None:
 
 
 def read_acts(trust_dir: Path) -> Iterator[tuple[int, Act]]:
-    """Every act with its line's number. A line that is torn or not understood is left out."""
+    """Yield each action with its line number, skipping partial and unparsable lines."""
     try:
         lines = (trust_dir / FILE).read_bytes().split(b"\n")[:-1]
     except FileNotFoundError:

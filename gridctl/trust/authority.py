@@ -1,10 +1,10 @@
-"""The fleet's certificate authority: what lies in the operator's `trust/` folder, and what it signs.
+"""The fleet's certificate authority, stored in the operator's `trust/` folder.
 
-ca.crt                    root; its key rests in the keyring (see `rootkey`)
+ca.crt                    root; its key is stored in the keyring (see `rootkey`)
 issuer.crt issuer.key     signs every leaf, so that the controller works with the root key locked
 operator.crt operator.key the local operator's identity
 crl.pem                   see `gridagent.identity`
-issued.jsonl              what was issued: serial, role, name, addresses, end
+issued.jsonl              issued certificates: serial, role, name, addresses, expiry
 tokens/                   enrolment tokens (see `tokens`)
 """
 
@@ -32,7 +32,7 @@ from gridagent.identity import Peer, write_file
 from gridctl.trust import certificates, rootkey, tokens
 from gridctl.trust.errors import NotIssued, NotUsable, TrustError
 
-#: A reason of RFC 5280, 5.3.1, as it is written there.
+#: Revocation reasons, spelled as in RFC 5280, 5.3.1.
 REASONS = {
     reason.value: reason
     for reason in (
@@ -50,10 +50,10 @@ Keep = Callable[[Path, x509.Certificate, certificates.Key], None]
 
 
 class Authority:
-    """Opens the authority in `trust_dir`. Raises `TrustError` where there is none.
+    """The authority in `trust_dir`. Raises `TrustError` if there is none.
 
-    Several processes may hold one (the controller, a `gridctl enroll`): files are read when they are
-    needed, and whatever changes them holds a lock.
+    Several processes may have it open (the controller, `gridctl enroll`), so files are read on demand and
+    changed only under a lock.
     """
 
     def __init__(self, trust_dir: Path) -> None:
@@ -69,20 +69,20 @@ class Authority:
         self.fleet = str(self.ca.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)[0].value)
 
     # ----------------------------------------------------------------------------------------------
-    # Making one
+    # Creating
 
     @classmethod
     def init(cls, trust_dir: Path, fleet: str, *, ask: rootkey.Ask | None, say: Callable[[str], Any]) -> Self:
-        """Makes a fleet: root, issuer, the local user's operator certificate.
+        """Create a fleet's root, its issuer and the local user's operator certificate.
 
-        The root key goes into the keyring, or under a passphrase that `ask` returns (None: nobody can
-        be asked); `say` gets a line that tells which. Raises `TrustError`; then nothing was made.
+        The root key goes into the keyring, or else into a file under a passphrase from `ask` (None: no
+        prompt is possible); `say` receives a line that reports which. On `TrustError`, nothing is created.
         """
         return cls._make(trust_dir, fleet, lambda folder, ca, key: rootkey.store(folder, ca, key, ask, say))
 
     @classmethod
     def ephemeral(cls, trust_dir: Path, fleet: str) -> Self:
-        """A fleet for a demo or a test: the root key signs the issuer and is then thrown away."""
+        """Create a fleet for a demo or a test: the root key signs the issuer and is then discarded."""
         return cls._make(trust_dir, fleet, lambda folder, ca, key: None)
 
     @classmethod
@@ -123,16 +123,16 @@ class Authority:
         addresses: Sequence[str] = (),
         days: float = certificates.LEAF_DAYS,
     ) -> bytes:
-        """Signs a certificate and notes it in `issued.jsonl`. Returns the chain (PEM, leaf first).
+        """Sign a certificate, record it in `issued.jsonl`, and return the chain (PEM, leaf first).
 
-        A node needs the addresses (DNS names, IPs) where it serves; a person's certificate lives 7 to
-        90 days. Nothing outlives the issuer.
+        A node needs the addresses (DNS names, IPs) where it serves; a user's certificate is valid for 7 to
+        90 days. No certificate outlives the issuer.
         """
         with self._locked():
             return self._issue(public_key, role, name, addresses, days)
 
     def renew(self, peer: Peer, public_key: certificates.PublicKey) -> bytes:
-        """A new chain for the holder of a certificate in force: same role, name and addresses."""
+        """Return a new chain for the holder of a valid certificate, with its role, name and addresses."""
         with self._locked():
             if peer.serial in self._lists().revoked:
                 raise TrustError(f"the certificate of {peer} is revoked: enrol it anew")
@@ -146,9 +146,9 @@ class Authority:
         addresses: Sequence[str] = (),
         days: float = certificates.LEAF_DAYS,
     ) -> str:
-        """Makes a key and fills a trust folder on this machine: a colleague's, or a demo's node's.
+        """Generate a key, fill a local trust folder (for a colleague or a demo node), and return the serial.
 
-        On the authority's own folder it replaces the local operator's pair. Returns the serial.
+        In the authority's own folder, this replaces the local operator's key and certificate.
         """
         key = certificates.new_key()
         with self._locked():
@@ -162,10 +162,10 @@ class Authority:
         return f"{x509.load_pem_x509_certificate(chain).serial_number:x}"
 
     def enroll(self, node: str, address: str = "", url: str = "") -> JoinToken:
-        """A one-time token for `gridagent join`, good for an hour; print its `encode()`.
+        """Return a one-time token for `gridagent join`, valid for an hour; print its `encode()`.
 
         `address` is "HOST" or "HOST:PORT" where the node's agent will listen (default: the node's name,
-        port 7443). `url` is the join endpoint (default: of the controller that serves this fleet now).
+        port 7443). `url` is the join endpoint (default: that of the fleet's running controller).
         Raises `TrustError`.
         """
         _check_name("node", node)
@@ -186,7 +186,7 @@ class Authority:
         )
 
     def serving_chain(self, public_key: certificates.PublicKey, address: str) -> bytes:
-        """A chain for the controller's own listener: it may serve at `address`, but is no client."""
+        """Return a server-only chain for the controller's own listener at `address`."""
         issuer, issuer_key = self._signer()
         uri = f"gridctl://{self.fleet}/operator/controller"
         leaf = certificates.leaf_certificate(
@@ -202,10 +202,10 @@ class Authority:
         return certificates.pem(leaf) + certificates.pem(issuer)
 
     def tend(self) -> list[str]:
-        """What an unattended controller owes its own identity; to be called now and then.
+        """Renew the local operator's certificate once a third of its lifetime is left.
 
-        Renews the local operator's certificate once a third of its life is left (then the caller
-        reloads its TLS contexts). Returns what was done, one line each.
+        An unattended controller calls this periodically, and reloads its TLS contexts after a renewal.
+        Returns one line per action taken.
         """
         if not identity.renewal_due(self.trust_dir, time.time()):
             return []
@@ -241,15 +241,21 @@ class Authority:
     # Revoking
 
     def crl_pem(self) -> bytes:
-        """The bundle that `PUT /v1/crl` carries to every node."""
+        """Return the revocation bundle that `PUT /v1/crl` sends to every node."""
         return (self.trust_dir / "crl.pem").read_bytes()
 
     def revoke(self, target: str, reason: str = "unspecified") -> list[str]:
-        """Revokes every unexpired certificate (and open token) of `target`: a node's name, "operator/NAME",
-        "viewer/NAME", or one serial in hexadecimal. `reason` is one of `REASONS`.
+        """Revoke all unexpired certificates and unused tokens of `target`; the caller sends out `crl_pem()`.
 
-        Returns the serials that are new on the list (none: all were on it). The caller distributes
-        `crl_pem()`. Raises `TrustError` where nothing was issued to `target`.
+        Args:
+            target: A node's name, "operator/NAME", "viewer/NAME", or one serial in hexadecimal.
+            reason: One of `REASONS`.
+
+        Returns:
+            The newly revoked serials; empty if all were already revoked.
+
+        Raises:
+            TrustError: Nothing was issued to `target`, or `reason` is unknown.
         """
         if reason not in REASONS:
             raise NotUsable(f"unknown reason {reason!a}: say one of {', '.join(REASONS)}")
@@ -264,10 +270,10 @@ class Authority:
             return new
 
     def renew_issuer(self, ask: rootkey.Ask | None, *, compromised: bool = False) -> None:
-        """Replaces the issuer with the root key: its 90 days near their end, or its key was stolen.
+        """Sign a new issuer with the root key, when its 90 days are nearly over or its key was stolen.
 
-        `compromised` revokes the old issuer and with it every certificate that it signed: all nodes
-        and operators then enrol anew. Raises `TrustError` where the root key is not to be had.
+        `compromised` also revokes the old issuer and thus every certificate it signed: all nodes and
+        operators must enrol again. Raises `TrustError` if the root key is unavailable.
         """
         root_key = rootkey.load(self.trust_dir, self.ca, ask)
         with self._locked():
@@ -284,7 +290,7 @@ class Authority:
                 by_root = certificates.revocation_list(
                     self.ca, root_key, lists.root_number + 1, [*by_root, entry], now
                 )
-            # The list first: if this process dies in between, running it again mends everything.
+            # Write the list first: if the process dies between the writes, a rerun repairs everything.
             write_file(self.trust_dir / "crl.pem", _bundle(issuer, by_issuer, by_root), 0o644)
             identity.replace_pair(
                 self.trust_dir, "issuer", certificates.pem(issuer), certificates.key_pem(key)
@@ -293,7 +299,7 @@ class Authority:
         self.write_identity(self.trust_dir, own.role, own.name)
 
     def serials(self) -> list[str]:
-        """Of the certificates that init and the issuer's renewal make: the issuer, the local operator."""
+        """Return the issuer's and the local operator's serials, as created by `init` and `renew_issuer`."""
         issuer, _ = self._issuer()
         return [f"{issuer.serial_number:x}", identity.own_identity(self.trust_dir).serial]
 
@@ -368,9 +374,9 @@ def _check_request(role: str, name: str, addresses: Sequence[str], days: float) 
 
 
 def _split(address: str) -> tuple[str, int]:
-    """Host and port of "HOST", "HOST:PORT", an IPv6 address, or "[IPV6]:PORT"."""
+    """Split "HOST", "HOST:PORT", an IPv6 address or "[IPV6]:PORT" into host and port."""
     try:
-        return str(ipaddress.ip_address(address)), AGENT_PORT  # also IPv6, whose colons are no port
+        return str(ipaddress.ip_address(address)), AGENT_PORT  # the colons of IPv6 do not mark a port
     except ValueError:
         pass
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+)(?::([0-9]{1,5}))?", address)
@@ -380,5 +386,5 @@ def _split(address: str) -> tuple[str, int]:
 
 
 def _local_user() -> str:
-    """The local user's name, made fit for an identity."""
+    """Return the local user's name, sanitised for use in an identity."""
     return re.sub(r"[^A-Za-z0-9]+", "-", getpass.getuser()).strip("-")[:63] or "operator"

@@ -1,7 +1,7 @@
-"""Builds certificates and revocation lists. Pure: keys and times come in, signed objects go out.
+"""Build certificates and revocation lists. Pure functions from keys and times to signed objects.
 
 All keys are ECDSA on P-256. TLS 1.3 makes `ecdsa_secp256r1_sha256` mandatory (RFC 8446, 9.1), so
-every peer speaks it; it is the curve that FIPS builds of OpenSSL and TPM 2.0 chips offer, which
+every peer supports it; it is the curve that FIPS builds of OpenSSL and TPM 2.0 chips offer, which
 Ed25519 often is not, and one signature costs tens of microseconds.
 """
 
@@ -30,24 +30,24 @@ _UNUSED = dict.fromkeys(
 
 
 def new_key() -> Key:
-    """A fresh private key on P-256."""
+    """Generate a P-256 private key."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 def key_pem(key: Key) -> bytes:
-    """PKCS#8, not encrypted: for files of mode 0600 and for the keyring."""
+    """Return the key as unencrypted PKCS#8, for files of mode 0600 and for the keyring."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
 
 
 def pem(thing: x509.Certificate | x509.CertificateRevocationList) -> bytes:
-    """The text form that files and the wire carry."""
+    """Return the PEM encoding, as used in files and on the wire."""
     return thing.public_bytes(serialization.Encoding.PEM)
 
 
 def root_certificate(fleet: str, key: Key, now_unix_s: float) -> x509.Certificate:
-    """The fleet's root: ten years, may sign one level of issuers."""
+    """Return the fleet's root certificate, which lasts ten years and may sign one level of issuers."""
     name = x509.Name([_org(fleet), x509.NameAttribute(NameOID.COMMON_NAME, "gridctl root")])
     return _authority(
         name, name, x509.random_serial_number(), key.public_key(), key, now_unix_s, ROOT_DAYS, 1
@@ -57,7 +57,10 @@ def root_certificate(fleet: str, key: Key, now_unix_s: float) -> x509.Certificat
 def issuer_certificate(
     root: x509.Certificate, root_key: Key, public_key: PublicKey, now_unix_s: float
 ) -> x509.Certificate:
-    """An issuer: 90 days, may sign leaves only. Its subject bears its serial (see `identity.read_peer`)."""
+    """Return an issuer certificate, which lasts 90 days and may sign only leaves.
+
+    Its subject contains its serial (see `identity.read_peer`).
+    """
     serial = x509.random_serial_number()
     name = x509.Name(
         [
@@ -79,9 +82,9 @@ def leaf_certificate(
     now_unix_s: float,
     days: float,
 ) -> x509.Certificate:
-    """A party's certificate: one identity URI, the addresses where it serves, client and/or server use.
+    """Return a leaf certificate with one identity URI, its server addresses, and client or server usages.
 
-    It ends with its issuer at the latest.
+    It expires no later than its issuer.
     """
     common_name = x509.NameAttribute(NameOID.COMMON_NAME, uri.rpartition("/")[2])
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(uri)]
@@ -110,7 +113,7 @@ def leaf_certificate(
 
 
 def usages_of(role: str) -> list[x509.ObjectIdentifier]:
-    """Nodes serve and call each other; people only call."""
+    """Return a role's key usages: nodes are servers and clients, users are only clients."""
     client = [ExtendedKeyUsageOID.CLIENT_AUTH]
     return [ExtendedKeyUsageOID.SERVER_AUTH, *client] if role == "node" else client
 
@@ -122,7 +125,7 @@ def revocation_list(
     revoked: Sequence[x509.RevokedCertificate],
     now_unix_s: float,
 ) -> x509.CertificateRevocationList:
-    """A list that stays usable as long as its signer; a higher `number` replaces it earlier."""
+    """Return a CRL that is valid until its signer expires, or until a higher `number` supersedes it."""
     builder = (
         x509.CertificateRevocationListBuilder()
         .issuer_name(signer.subject)
@@ -137,9 +140,9 @@ def revocation_list(
 
 
 def revocation(serial: int, reason: x509.ReasonFlags, now_unix_s: float) -> x509.RevokedCertificate:
-    """One line of a list."""
+    """Return one CRL entry."""
     builder = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(_time(now_unix_s))
-    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280, 5.3.1: left out then
+    if reason is not x509.ReasonFlags.unspecified:  # RFC 5280, 5.3.1: omit an unspecified reason
         builder = builder.add_extension(x509.CRLReason(reason), critical=False)
     return builder.build()
 

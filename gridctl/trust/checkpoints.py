@@ -1,7 +1,7 @@
-"""Signed checkpoints of a journal's chain: so many records there were, with this hash, at that time.
+"""Journal signatures (`Checkpoint`): the signed length and hash of the journal's chain at a given time.
 
-A chain shows every change but the loss of its newest records. A checkpoint that lies elsewhere shows that,
-too: it is signed (Ed25519) with the operator's audit key, which rests in the operating system's keyring.
+The hash chain reveals every change except truncation. A signature stored elsewhere reveals that too.
+It is made with the operator's Ed25519 audit key, which is stored in the OS keyring.
 """
 
 import base64
@@ -26,24 +26,24 @@ _LINE_BYTES_MAX = 4096
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of a file of checkpoints."""
+    """A signed journal position: one line of a signature file."""
 
     seq: Annotated[int, msgspec.Meta(ge=0)]
     hash: str  #: of record `seq`
     t_unix_s: float
-    fleet: str  #: name of the account under which the key rests
-    key: str  #: id of the key: the first half of the SHA-256 of the public one
+    fleet: str  #: the keyring account that holds the key
+    key: str  #: key id: the first half of the public key's SHA-256
     public: str  #: the public key, base64
-    signature: str = ""  #: base64, of all the others
+    signature: str = ""  #: base64, over all other fields
 
     def signed(self) -> bytes:
-        """The bytes that the signature is of."""
+        """Return the bytes that the signature covers."""
         bare = msgspec.structs.replace(self, signature="")
         return b"gridctl checkpoint 1\n" + msgspec.json.encode(bare, order="deterministic")
 
 
 class AuditKey:
-    """The operator's key for checkpoints of one fleet. It never leaves this process and the keyring."""
+    """The operator's key for signing one fleet's journal. It never leaves this process and the keyring."""
 
     def __init__(self, fleet: str, private: Ed25519PrivateKey) -> None:
         self._fleet = fleet
@@ -54,9 +54,9 @@ class AuditKey:
 
     @classmethod
     def of(cls, fleet: str, *, make: bool) -> "AuditKey | None":
-        """The key in the keyring; made there if it is missing and `make`, else None.
+        """Return the key from the keyring. If it is missing, create it if `make` is set, else return None.
 
-        Raises `KeyringUnavailable` and `KeyringIsLocked`, and `TrustError` for what is no key.
+        Raises `KeyringUnavailable`, `KeyringIsLocked`, or `TrustError` if the stored value is not a key.
         """
         backend = keyrings.backend()
         text = keyrings.call(backend, lambda: backend.get_password(_SERVICE, fleet))
@@ -76,7 +76,7 @@ class AuditKey:
             raise TrustError(f"what the keyring has as audit key of {fleet} is none: {error}") from None
 
     def sign(self, seq: int, digest: str, t_unix_s: float) -> Checkpoint:
-        """A checkpoint of a chain whose record `seq` has that hash."""
+        """Sign the position of a chain whose record `seq` has the hash `digest`."""
         bare = Checkpoint(
             seq=seq, hash=digest, t_unix_s=t_unix_s, fleet=self._fleet, key=self.id, public=self.public
         )
@@ -85,7 +85,7 @@ class AuditKey:
 
 
 def account(trust: Path, journal: Path) -> str:
-    """Under which name the key of a fleet rests: its CA, or where there is none its journal's folder."""
+    """Return a fleet's keyring account: its CA's fingerprint or, without a CA, its journal's folder."""
     try:
         certificate = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
     except (OSError, ValueError):
@@ -94,17 +94,17 @@ def account(trust: Path, journal: Path) -> str:
 
 
 def append(path: Path, checkpoint: Checkpoint) -> None:
-    """Adds a line to a file of checkpoints, on the disk before it returns. Raises `OSError`.
+    """Append a signature to the file and fsync it. Raises `OSError`.
 
-    What a full disk or a power cut has left of a line gets its end: the next one stands by itself.
+    A partial line left by a full disk or a power cut is ended first, so that the new line stays readable.
     """
-    # Not blocking: a pipe in its place would hold the controller up.
+    # Non-blocking, so that a FIFO at this path cannot hang the controller.
     fd = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
     try:
-        found = os.fstat(fd)
-        if not stat.S_ISREG(found.st_mode):
+        status = os.fstat(fd)
+        if not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EINVAL, "it is no file", os.fspath(path))
-        torn = found.st_size and os.pread(fd, 1, found.st_size - 1) != b"\n"
+        torn = status.st_size and os.pread(fd, 1, status.st_size - 1) != b"\n"
         view = memoryview(b"\n" * bool(torn) + msgspec.json.encode(checkpoint) + b"\n")
         while view:
             view = view[os.write(fd, view) :]
@@ -114,12 +114,12 @@ def append(path: Path, checkpoint: Checkpoint) -> None:
 
 
 def key_id(public: str) -> str:
-    """The short name of a public key."""
+    """Return the short id of a public key."""
     return hashlib.sha256(public.encode()).hexdigest()[:32]
 
 
 def sound(checkpoint: Checkpoint, public: str = "") -> bool:
-    """Is it signed by the key that it names, and is that `public`, where one is given?"""
+    """Return whether the signature matches the key it names, and that key is `public` if one is given."""
     if public and checkpoint.public != public:
         return False
     try:
@@ -131,7 +131,7 @@ def sound(checkpoint: Checkpoint, public: str = "") -> bool:
 
 
 def read(path: Path) -> tuple[list[Checkpoint], int]:
-    """The checkpoints of a file, and how many lines are none; nothing where there is no file."""
+    """Return a file's signatures and its number of invalid lines. A missing file counts as empty."""
     found, bad = [], 0
     try:
         with path.open("rb") as file:

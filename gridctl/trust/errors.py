@@ -1,12 +1,12 @@
-"""What can go wrong with the fleet's trust, said so that an operator knows what to do."""
+"""Errors of the trust package. Their messages state what the operator should do."""
 
 
 class TrustError(Exception):
-    """Base of all errors of this room."""
+    """Base class of all errors in this package."""
 
 
 class KeyringUnavailable(TrustError):
-    """No keyring that may hold a root key can be used here (none runs, or it stores plain text)."""
+    """No keyring is suitable for a root key: none is running, or it stores plain text."""
 
 
 class KeyringIsLocked(TrustError):
@@ -14,11 +14,11 @@ class KeyringIsLocked(TrustError):
 
 
 class NotUsable(TrustError):
-    """A name, an address, a time or a reason that somebody gave cannot be used."""
+    """A given name, address, lifetime or reason is invalid."""
 
 
 class NotIssued(TrustError):
-    """Nothing was ever issued to that party."""
+    """No certificate was ever issued to the target."""
 
 
 class TokenRefused(TrustError):

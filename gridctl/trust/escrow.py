@@ -1,7 +1,7 @@
-"""Each tenant's escrow: the keys to which nodes wrap the data keys of its checkpoints.
+"""Per-tenant escrow keys, which nodes use to wrap the data keys of the tenant's checkpoints.
 
-`trust/escrow/TENANT.json`, beside the issuer's key and as secret: a controller releases keys unattended.
-Without that file no checkpoint of the tenant opens.
+`trust/escrow/TENANT.json` is stored beside the issuer's key and protected the same way, because the
+controller releases keys unattended. Without this file, none of the tenant's checkpoints can be decrypted.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,10 @@ from gridctl.errors import Refused
 
 
 class Escrow:
-    """Raises `Refused`. `generations`: public key -> private key, the oldest first; "": it was destroyed."""
+    """A tenant's escrow keys. Raises `Refused`.
+
+    `generations` maps public to private keys, oldest first; "" marks a destroyed key.
+    """
 
     def __init__(self, trust: Path, tenant: str) -> None:
         if not NAME.fullmatch(tenant):
@@ -27,7 +30,10 @@ class Escrow:
         self.path, self._tenant = trust / "escrow" / f"{tenant}.json", tenant
         try:
             self.generations = msgspec.json.decode(self.path.read_bytes(), type=dict[str, str])
-            if any(its and keys.public_of(_key(its)) != public for public, its in self.generations.items()):
+            if any(
+                private and keys.public_of(_key(private)) != public
+                for public, private in self.generations.items()
+            ):
                 raise ValueError("a key is not that of its name")
         except FileNotFoundError:
             self.generations = {}
@@ -37,21 +43,21 @@ class Escrow:
             ) from None
 
     def public(self) -> str:
-        """The newest; the first is made now."""
+        """Return the newest public key, generating the first one if needed."""
         return list(self.generations)[-1] if self.generations else self.rotate()
 
     def rotate(self) -> str:
-        """A new one. Those before go on to open what was wrapped to them."""
+        """Generate a key and return its public half. Older keys still unwrap what was wrapped with them."""
         key = X25519PrivateKey.generate()
         self._save(self.generations | {keys.public_of(key): key.private_bytes_raw().hex()})
         return keys.public_of(key)
 
     def retire(self) -> None:
-        """Destroys all but the newest."""
+        """Destroy all keys but the newest."""
         self._save(self.generations | dict.fromkeys(list(self.generations)[:-1], ""))
 
     def release(self, shards: Sequence[Shard], terms: Terms) -> str:
-        """`Release.wrapped_keys`"""
+        """Return the shards' data keys, wrapped for `terms.offer`, as `Release.wrapped_keys`."""
         return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.purpose_of(terms))
 
     def _data_key(self, shard: Shard) -> bytes:

@@ -1,17 +1,17 @@
-"""What `gridctl doctor` and a status line say about clocks, versions and attestation."""
+"""Warnings about clocks, versions and attestation, for `gridctl doctor` and the status line."""
 
 from collections.abc import Mapping
 
 from gridctl.trust.certificates import BACKDATE_S
 
-#: Below this, ordering what happened on two machines is still right to the eye.
+#: With less skew than this, events on two machines still appear in the right order to a reader.
 SKEW_WARN_S = 2.0
 
 
 def skew_warning(local_unix_s: float, remote_unix_s: float) -> str | None:
-    """A line where two clocks, read at the same moment, differ by more than 2 s; else None.
+    """Return a warning if two clocks, read at the same moment, differ by more than 2 s; else None.
 
-    A hand-over itself uses no wall clock; certificates, token expiry and timelines do.
+    A handover does not use the wall clock; certificates, token expiry and timelines do.
     """
     skew_s = remote_unix_s - local_unix_s
     if abs(skew_s) <= SKEW_WARN_S:
@@ -23,7 +23,7 @@ def skew_warning(local_unix_s: float, remote_unix_s: float) -> str | None:
 
 
 def version_warnings(local: str, remote: Mapping[str, str]) -> list[str]:
-    """One line for each node (name -> version) that runs another version than this one."""
+    """Return a warning for each node in `remote` (name -> version) whose version differs from `local`."""
     return [
         f"node {node} runs gridagent {version}, this gridctl is {local}: bring them to one version"
         for node, version in sorted(remote.items())
@@ -32,9 +32,9 @@ def version_warnings(local: str, remote: Mapping[str, str]) -> list[str]:
 
 
 def attestation_state(node: str) -> str:
-    """Whether a node has proven its boot state: always "not_attested" today.
+    """Return whether a node has proven its boot state: always "not_attested".
 
-    Attestation (a quote of the node's TPM against known measurements) comes later. Until then nothing
-    is claimed, and a policy with `require_attestation` refuses every node.
+    Attestation (a quote of the node's TPM against known measurements) is not implemented yet, so a policy
+    with `require_attestation` refuses every node.
     """
     return "not_attested"

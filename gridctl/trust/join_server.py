@@ -1,8 +1,8 @@
-"""The controller's endpoint where nodes enrol and renew. Works with the issuer's key alone.
+"""The controller's endpoint for node enrolment and renewal. Needs only the issuer's key.
 
-GET  /v1/ca     -> {ca}                  anybody; the caller compares its fingerprint
-POST /v1/join   {secret, csr} -> {chain, ca, crl}   whoever holds an open token
-POST /v1/renew  {csr} -> {chain, ca, crl}           a node with a certificate in force
+GET  /v1/ca     -> {ca}                  unauthenticated; the caller checks the fingerprint
+POST /v1/join   {secret, csr} -> {chain, ca, crl}   needs an unused token
+POST /v1/renew  {csr} -> {chain, ca, crl}           needs a valid node certificate
 """
 
 import asyncio
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-#: Told of every join and renewal, done or refused; for the journal. All values are plain data.
+#: Called for every join and renewal, granted or refused, for the journal. All values are plain data.
 Audit = Callable[[dict[str, Any]], object]
 
 JOIN_URL_FILE = "join.url"
@@ -54,11 +54,11 @@ class _Refused(Exception):
 async def serve_join(
     authority: Authority, host: str, port: int, audit: Audit = lambda _: None
 ) -> tuple[str, Callable[[], Awaitable[None]]]:
-    """Serves until `stop()` is awaited. Returns (url, stop); port 0 lets the kernel choose.
+    """Start serving and return (url, stop); serves until `stop()` is awaited. Port 0 picks a free port.
 
-    `host` is the address that nodes call: it stands in the certificate. Raises `TrustError` if it is
-    a wildcard, `OSError` if it cannot be bound. While it serves, `trust/join.url` tells the address
-    to `Authority.enroll`.
+    `host` is the address that nodes connect to, and goes into the certificate. Raises `TrustError` if it is
+    a wildcard, `OSError` if it cannot be bound. While serving, `trust/join.url` holds the address for
+    `Authority.enroll`.
     """
     from aiohttp import web
 
@@ -82,12 +82,12 @@ async def serve_join(
     url = f"https://[{host}]:{bound}" if ":" in host else f"https://{host}:{bound}"
     url_file = authority.trust_dir / JOIN_URL_FILE
     write_file(url_file, url.encode(), 0o644)
-    keeping = asyncio.create_task(listener.keep_fresh())
+    refresher = asyncio.create_task(listener.keep_fresh())
 
     async def stop() -> None:
-        keeping.cancel()
+        refresher.cancel()
         with suppress(asyncio.CancelledError):
-            await keeping
+            await refresher
         await runner.cleanup()
         with suppress(OSError):
             if url_file.read_text() == url:
@@ -97,7 +97,7 @@ async def serve_join(
 
 
 class _Listener:
-    """The endpoint's TLS: a certificate of its own that is replaced before it (or the issuer) ends."""
+    """The endpoint's TLS context. Its certificate is replaced before it or its issuer expires."""
 
     def __init__(self, authority: Authority, host: str) -> None:
         import ssl
@@ -109,13 +109,13 @@ class _Listener:
         self.context: ssl.SSLContext = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         self.context.num_tickets = 0
-        self.context.verify_mode = ssl.CERT_OPTIONAL  # who joins has no certificate yet
+        self.context.verify_mode = ssl.CERT_OPTIONAL  # a joining node has no certificate yet
         self.context.verify_flags |= ssl.VERIFY_X509_STRICT
         self.context.load_verify_locations(authority.trust_dir / "ca.crt")
         self.refresh()
 
     def refresh(self) -> None:
-        """Loads a new certificate where the issuer changed or a day has gone by."""
+        """Load a new certificate if the issuer has changed or a day has passed."""
         issuer = (self._authority.trust_dir / "issuer.crt").read_bytes()
         if issuer == self._issuer and time.time() - self._loaded_unix_s < 86400.0:
             return
@@ -131,7 +131,7 @@ class _Listener:
     async def keep_fresh(self) -> None:
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
-            with suppress(TrustError, OSError, ValueError):  # an expired issuer: `doctor` says so
+            with suppress(TrustError, OSError, ValueError):  # `doctor` reports an expired issuer
                 self.refresh()
 
 
@@ -191,7 +191,7 @@ class _Endpoint:
 
 
 def _read_csr(pem: str) -> tuple[str, certificates.PublicKey]:
-    """Name and key of a signing request; whatever else it asks for is ignored."""
+    """Return the name and key of a signing request; its other fields are ignored."""
     try:
         csr = x509.load_pem_x509_csr(pem.encode())
         key = csr.public_key()

@@ -1,4 +1,4 @@
-"""The operating system's keyring: which ones may hold a key of ours, and their errors as ours."""
+"""Choose an OS keyring that may hold gridctl's keys, and translate its errors."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,7 @@ _BACKENDS = frozenset(
 
 
 def backend() -> "KeyringBackend":
-    """The keyring to use. Raises `KeyringUnavailable` where it is none of the known, encrypted ones."""
+    """Return the keyring to use. Raises `KeyringUnavailable` unless it is a known, encrypted one."""
     import keyring
     from keyring.backends.chainer import ChainerBackend
 
@@ -37,12 +37,12 @@ def backend() -> "KeyringBackend":
 
 
 def name(backend: "KeyringBackend") -> str:
-    """What a backend is, as a dotted name."""
+    """Return a backend's dotted class name."""
     return f"{type(backend).__module__}.{type(backend).__qualname__}"
 
 
 def call(backend: "KeyringBackend", act: Callable[[], Any]) -> Any:
-    """Runs one call of a backend; whatever it raises becomes an error of ours."""
+    """Run one backend call, converting any error to `KeyringIsLocked` or `KeyringUnavailable`."""
     from keyring.errors import KeyringLocked
 
     try:

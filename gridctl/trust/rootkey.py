@@ -1,6 +1,6 @@
-"""Where the root key rests: the OS keyring, else a file encrypted under a passphrase.
+"""Store the root key in the OS keyring, or else in a file encrypted under a passphrase.
 
-It is needed only to make a fleet and to renew or revoke an issuer; the controller never needs it.
+It is needed only to create a fleet and to renew or revoke an issuer; the controller never needs it.
 """
 
 import base64
@@ -20,7 +20,7 @@ from gridagent.identity import write_file
 from gridctl.trust import certificates, keyrings
 from gridctl.trust.errors import KeyringUnavailable, TrustError
 
-#: Asks for a passphrase; the text says what for.
+#: Prompts for a passphrase with the given text.
 Ask = Callable[[str], str]
 
 ENCRYPTED_FILE = "root.key.enc"
@@ -31,10 +31,10 @@ _SCRYPT = {"n": 1 << 17, "r": 8, "p": 1}
 
 
 def store(folder: Path, ca: x509.Certificate, key: certificates.Key, ask: Ask | None, say: Ask) -> None:
-    """Puts the key of `ca` into the keyring, or else into `folder` under a passphrase.
+    """Store the key of `ca` in the keyring, or else in `folder` under a passphrase.
 
-    `say` gets one line that tells where the key went, and why not into the keyring. Raises
-    `KeyringIsLocked`, and `TrustError` where neither a keyring nor a passphrase is to be had.
+    `say` receives one line with the key's location and, if it is not the keyring, the reason. Raises
+    `KeyringIsLocked`, or `TrustError` if neither a keyring nor a passphrase is available.
     """
     try:
         where = _store_in_keyring(ca, key)
@@ -52,7 +52,7 @@ def store(folder: Path, ca: x509.Certificate, key: certificates.Key, ask: Ask | 
 
 
 def load(folder: Path, ca: x509.Certificate, ask: Ask | None) -> certificates.Key:
-    """The root key. Raises `TrustError` (locked, missing, wrong passphrase, not the key of `ca`)."""
+    """Return the root key. Raises `TrustError` (locked, missing, wrong passphrase, not the key of `ca`)."""
     path = folder / ENCRYPTED_FILE
     text = _load_from_file(path, ca, ask) if path.exists() else _load_from_keyring(ca)
     key = serialization.load_pem_private_key(text, password=None)
@@ -101,10 +101,10 @@ def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, ask:
     if ask("The same passphrase again: ") != passphrase:
         raise TrustError("the two passphrases differ; run this again")
     salt, nonce = os.urandom(16), os.urandom(12)
-    sealed = AESGCM(_stretch(passphrase, salt)).encrypt(
+    ciphertext = AESGCM(_stretch(passphrase, salt)).encrypt(
         nonce, certificates.key_pem(key), _account(ca).encode()
     )
-    fields = {"salt": salt, "nonce": nonce, "sealed": sealed}
+    fields = {"salt": salt, "nonce": nonce, "sealed": ciphertext}
     document = {name: base64.b64encode(value).decode() for name, value in fields.items()}
     write_file(path, json.dumps({"cipher": "scrypt-aes256gcm", **_SCRYPT, **document}).encode(), 0o600)
 
@@ -121,12 +121,12 @@ def _load_from_file(path: Path, ca: x509.Certificate, ask: Ask | None) -> bytes:
             *_SCRYPT.values(),
         ):
             raise ValueError("unknown cipher")
-        salt, nonce, sealed = (base64.b64decode(document[name]) for name in ("salt", "nonce", "sealed"))
+        salt, nonce, ciphertext = (base64.b64decode(document[name]) for name in ("salt", "nonce", "sealed"))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise TrustError(f"{path} is damaged ({error}): restore it from a backup") from None
     key = _stretch(ask("Passphrase of the fleet's root key: "), salt)
     try:
-        return AESGCM(key).decrypt(nonce, sealed, _account(ca).encode())
+        return AESGCM(key).decrypt(nonce, ciphertext, _account(ca).encode())
     except InvalidTag:
         raise TrustError(f"wrong passphrase for {path}, or the file is damaged") from None
 

@@ -1,7 +1,7 @@
-"""One-time enrolment tokens: stored hashed, one node each, an hour of life.
+"""One-time enrolment tokens: stored hashed, each valid for one node and one hour.
 
-`tokens/SHA256` is an open token, `tokens/SHA256.used` a spent one. Spending is one rename, so that of
-two claims at the same moment one wins, whichever processes they come from.
+`tokens/SHA256` is an unused token, `tokens/SHA256.used` a spent one. Spending is an atomic rename, so only
+one of two concurrent claims succeeds, even across processes.
 """
 
 import hashlib
@@ -14,12 +14,12 @@ from gridagent.identity import write_file
 from gridctl.trust.errors import TokenRefused
 
 TTL_S = 3600.0
-#: Spent and expired tokens are kept this long, so that a late claim is told why it fails.
+#: Spent and expired tokens are kept this long, so that a late claim gets a precise error.
 _KEEP_S = 7 * 86400.0
 
 
 def create(folder: Path, node: str, host: str, now_unix_s: float) -> str:
-    """A new secret (256 random bits) that enrols `node`, serving at `host`, once, within `TTL_S`."""
+    """Return a new secret (256 random bits) that enrols `node`, serving at `host`, once, within `TTL_S`."""
     folder.mkdir(mode=0o700, exist_ok=True)
     for path in folder.iterdir():
         if now_unix_s - path.stat().st_mtime > _KEEP_S:
@@ -31,7 +31,7 @@ def create(folder: Path, node: str, host: str, now_unix_s: float) -> str:
 
 
 def claim(folder: Path, secret: str, node: str, now_unix_s: float) -> str:
-    """Spends a token for `node`. Returns the host where the node will serve. Raises `TokenRefused`."""
+    """Spend a token for `node` and return the host where the node will serve. Raises `TokenRefused`."""
     path = folder / _digest(secret)
     used = path.with_suffix(".used")
     try:
@@ -51,7 +51,7 @@ def claim(folder: Path, secret: str, node: str, now_unix_s: float) -> str:
 
 
 def withdraw(folder: Path, node: str) -> None:
-    """Makes every open token of a node useless."""
+    """Invalidate all unused tokens of a node."""
     for path in folder.iterdir() if folder.is_dir() else ():
         if not path.suffix and json.loads(path.read_bytes())["node"] == node:
             path.unlink(missing_ok=True)
