@@ -1,1 +1,1 @@
-"""The outside, one file each. Nothing here decides."""
+"""Adapters to external systems, one module each. They make no decisions."""

@@ -1,4 +1,4 @@
-"""The nodes' agents, over HTTPS with client certificates (docs/api.md)."""
+"""The client for the nodes' agents, over HTTPS with client certificates (docs/api.md)."""
 
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -37,22 +37,22 @@ CheckPeer = Callable[[str, Any], None]
 
 CONNECT_S = 3.0
 READ_S = 10.0
-#: A node gives an object store a little less.
+#: Slightly longer than a node's own timeout for its object store.
 LIST_S = 100.0
-#: An agent that has nothing to say sends a beat more often than this; silence means a dead connection.
+#: An idle agent sends heartbeats more often than this, so longer silence means a dead connection.
 STREAM_SILENCE_S = 60.0
 
 
 class AgentError(GridctlError):
-    """A call of an agent brought no answer of the contract."""
+    """A call to an agent did not return a valid result."""
 
 
 class AgentUnreachable(AgentError):
-    """No whole answer came: whether the call took effect is unknown. Asking again with its id is safe."""
+    """No complete response arrived, so the call may have taken effect. A retry with the same id is safe."""
 
 
 class AgentRefused(AgentError):
-    """The agent answered that it does not do it. `code` is a stable word, `status` the HTTP status."""
+    """The agent refused the request. `code` is a stable identifier, `status` the HTTP status."""
 
     def __init__(self, code: str, text: str, status: int = 0) -> None:
         super().__init__(text)
@@ -62,11 +62,13 @@ class AgentRefused(AgentError):
 
 
 class Agents:
-    """All agents of a fleet, with connections that are kept. Close it on the loop that used it.
+    """A client for all agents of a fleet, with persistent connections. Close it on the loop that used it.
 
-    `check_peer` looks at every answer's connection: TLS has checked the chain and the address, not
-    the role, the name and revocations since. `flaw`: what may be wrong with the own certificate, asked
-    where no answer came.
+    Args:
+        context: The TLS context.
+        check_peer: Checks the connection of every response. TLS has verified the chain and the address,
+            but not the role, the name or later revocations.
+        flaw: Describes any problem with the client's own certificate; called when no response arrives.
     """
 
     def __init__(
@@ -78,7 +80,7 @@ class Agents:
         self._context = context
         self._check_peer = check_peer
         self._flaw = flaw
-        #: One for each agent: with every request a pool of httpx compares all its connections with all.
+        #: One per agent: an httpx pool does work quadratic in its connections on every request.
         self._pools: dict[str, httpx.AsyncHTTPTransport] = {}
 
     async def close(self) -> None:
@@ -95,19 +97,19 @@ class Agents:
         return await self._call("POST", f"{url}/v1/lease", LeaseReply, body=request)
 
     async def put_crl(self, url: str, pem: bytes) -> None:
-        """Gives the agent a revocation list; it refuses one that is older than its own."""
+        """Send the agent a revocation list; it refuses one that is older than its own."""
         await self._call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
 
     async def probe(self, url: str, node: str, its_url: str) -> float | None:
-        """Has the agent try to reach another node: the round trip in us, which its stream has too."""
-        there = urlsplit(its_url)
-        asked = {"node": node, "host": there.hostname, "port": there.port or 443}
+        """Have the agent probe another node. Return the round trip in us, which its stream also reports."""
+        target = urlsplit(its_url)
+        params = {"node": node, "host": target.hostname, "port": target.port or 443}
         return number(
-            (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=asked)).get("rtt_us")
+            (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=params)).get("rtt_us")
         )
 
     async def introduce(self, url: str, others: dict[str, str]) -> list[str]:
-        """Has the agent keep connections to other nodes, given with their URLs. Returns those that answer."""
+        """Have the agent keep connections to other nodes (name -> URL). Return those that respond."""
         return await self._call(
             "POST", f"{url}/v1/introduce", list[str], body=Introduction(urls=others), read_s=2 * READ_S
         )
@@ -116,7 +118,7 @@ class Agents:
         return await self._call("POST", f"{url}/v1/freeze", FreezeReply, body=request)
 
     async def operate(self, url: str, request: OpRequest) -> OpStatus:
-        """Starts the operation, or joins the one with this id; returns when it has ended."""
+        """Start the operation, or join the one with this id, and wait until it ends."""
         return await self._call(
             "POST", f"{url}/v1/ops", OpStatus, body=request, read_s=request.deadline_s + READ_S
         )
@@ -127,12 +129,12 @@ class Agents:
         )
 
     async def evidence(self, url: str, name: str, offset: int) -> bytes:
-        """A part of an archive from `offset` on, nothing at its end."""
-        answer = await self._ask("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
-        return answer.content
+        """Return a chunk of an archive from `offset`; empty at the end."""
+        response = await self._ask("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
+        return response.content
 
     async def holdings(self, url: str, where: str, job: str) -> Holdings:
-        """Checkpoints on the "node", or in its "object" store."""
+        """List checkpoints on the "node" or in its "object" store."""
         return await self._call(
             "GET", f"{url}/v1/checkpoints/{where}", Holdings, params={"job": job}, read_s=LIST_S
         )
@@ -141,7 +143,7 @@ class Agents:
         return await self._call("GET", f"{url}/v1/manifest/{tier}/{path}", list[Item], read_s=LIST_S)
 
     async def stream(self, url: str, after: int) -> AsyncIterator[StreamRecord]:
-        """Records with a seq above `after` until the connection ends. Raises `AgentError`."""
+        """Yield records with a seq above `after` until the connection ends. Raises `AgentError`."""
         import httpx
 
         decode = msgspec.json.Decoder(StreamRecord).decode
@@ -196,7 +198,7 @@ class Agents:
     async def _answer(
         self, method: str, url: str, read_s: float, **asked: Any
     ) -> "AsyncIterator[httpx.Response]":
-        """Of the right peer, and no refusal; its body is not read yet."""
+        """Yield the response with its body unread, after checking the peer and raising on a refusal."""
         import httpx
 
         agent = url.partition("/v1/")[0]

@@ -1,6 +1,6 @@
-"""Archives of evidence as files here: written a part at a time, kept only if they are what the node said.
+"""Store evidence archives locally: written in chunks, and kept only if they match the node's digests.
 
-What is in them is read again only if it is what the journal says.
+An archive is read back only if it matches the digest in the journal.
 """
 
 import contextlib
@@ -16,38 +16,38 @@ import msgspec
 
 from gridagent.wire import Evidence, StreamRecord
 
-#: What a node may send, and what it may unpack to, whatever it says of itself.
+#: The limit on an archive's packed and unpacked size, whatever size the node declares.
 BYTES_MAX = 1 << 30
 _CHUNK_BYTES = 1 << 20
 
 
 class NotAsTold(Exception):
-    """What came is not what the node said it is."""
+    """An archive does not match its declared size, digests or contents."""
 
 
 class ArchiveFile:
-    """A file on its way. Raises `OSError` where it cannot be written, `NotAsTold`."""
+    """An archive being downloaded. Raises `OSError` if it cannot be written, or `NotAsTold`."""
 
     def __init__(self, path: Path, told: Evidence) -> None:
         if not 0 <= told.bytes <= BYTES_MAX:
             raise NotAsTold(f"an archive of {told.bytes} bytes is taken from nobody")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._path, self._told = path, told
-        self._part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")  # two may fetch it at once
+        self._part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")  # fetches may overlap
         self._file: BinaryIO = os.fdopen(
             os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600), "w+b"
         )
         self.size = 0
 
     def write(self, data: bytes) -> None:
-        """Takes the next part."""
+        """Append the next chunk."""
         self._file.write(data)
         self.size += len(data)
         if self.size > self._told.bytes:
             raise NotAsTold(f"more than the {self._told.bytes} bytes came that the node spoke of")
 
     def keep(self) -> None:
-        """Checks every digest, and gives the file its name."""
+        """Verify all digests and rename the file to its final name."""
         self._file.flush()
         os.fsync(self._file.fileno())
         self._file.seek(0)
@@ -63,8 +63,8 @@ class ArchiveFile:
         self._part.rename(self._path)
 
     def drop(self) -> None:
-        """Leaves nothing behind, unless it was kept."""
-        with contextlib.suppress(OSError):  # a full disk does not take what was not written yet
+        """Delete the partial file, unless `keep` has succeeded."""
+        with contextlib.suppress(OSError):  # flushing fails on a full disk
             self._file.close()
         self._part.unlink(missing_ok=True)
 
@@ -98,9 +98,9 @@ def _digest(content: IO[bytes]) -> str:
 
 
 def spooled(path: Path, sha256: str) -> list[StreamRecord]:
-    """What a node has told within the hour before an archive of it was taken, in order.
+    """Return the node's records from the hour before the archive was taken, in order.
 
-    Raises `OSError` where the file is not there, `NotAsTold` where it is another than the journal says.
+    Raises `OSError` if the file is missing, `NotAsTold` if it does not match the journal's digest.
     """
     with path.open("rb") as file:
         if (digest := _digest(file)) != sha256:
@@ -118,5 +118,5 @@ def spooled(path: Path, sha256: str) -> list[StreamRecord]:
 def _records(lines: IO[bytes]) -> Iterator[StreamRecord]:
     decode = msgspec.json.Decoder(StreamRecord).decode
     for line in lines:
-        with contextlib.suppress(msgspec.MsgspecError):  # cut off where it was too much
+        with contextlib.suppress(msgspec.MsgspecError):  # a line truncated at the size limit
             yield decode(line)

@@ -1,7 +1,7 @@
-"""Opens what `gridctl diagnose` is given: small inputs are held, large ones read anew whenever asked for.
+"""Open the inputs of `gridctl diagnose`. Small ones stay in memory; large ones are reread on demand.
 
-Of all inputs together at most `HELD_BYTES` are held. What cannot be read a second time (a pipe) and is larger
-lies in a temporary file without a name meanwhile.
+At most `HELD_BYTES` are in memory for all inputs together. A larger input that cannot be reread (a pipe) is
+copied to an anonymous temporary file.
 """
 
 import codecs
@@ -26,14 +26,14 @@ _MARK_BYTES = 4  #: the longest byte order mark
 
 @contextmanager
 def materials(paths: Iterable[Path]) -> Iterator[list[Material]]:
-    """The materials of files; "-" is standard input. They can be read until the context ends.
+    """Open files as inputs, readable until the context exits; "-" is standard input.
 
-    Raises `OSError` where a file cannot be read, `ConfigError` where there is no room for a large pipe.
-    A file that grows meanwhile is read as far as it went at first.
+    Raises `OSError` if a file cannot be read, `ConfigError` if there is no space for a large pipe.
+    A growing file is read only up to its initial size.
     """
     with ExitStack() as closing:
-        shelf = _Shelf(closing)
-        yield [shelf.take(path) for path in paths]
+        loader = _Shelf(closing)
+        yield [loader.take(path) for path in paths]
 
 
 class _Shelf:
@@ -48,13 +48,13 @@ class _Shelf:
             return self._take(str(path), file, path)
 
     def _take(self, name: str, file: BinaryIO, path: Path | None) -> Material:
-        again = _is_regular(file)
-        begin = file.tell() if again else 0
+        rereadable = _is_regular(file)
+        begin = file.tell() if rereadable else 0
         first = file.read(self._room_bytes + 1)
         if len(first) <= self._room_bytes:
             self._room_bytes -= len(first)
             return Material(name, plain(first.decode(_encoding(first), errors="replace")))
-        if not again:
+        if not rereadable:
             file = self._copied(name, first, file)
             return Material(name, _pieces_of(file, 0, file.tell()))
         end = os.fstat(file.fileno()).st_size
@@ -79,12 +79,12 @@ class _Shelf:
 def _is_regular(file: BinaryIO) -> bool:
     try:
         return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
-    except io.UnsupportedOperation:  # no file at all
+    except io.UnsupportedOperation:  # no file descriptor
         return False
 
 
 def _pieces_of_file(path: Path, size_bytes: int) -> Callable[[], Iterator[str]]:
-    """Opened for each look: thousands of logs may be given, and a process may have a thousand files open."""
+    """Return a reader that reopens the file each time: thousands of logs would exceed the open-file limit."""
 
     def pieces() -> Iterator[str]:
         with path.open("rb") as file:
@@ -94,7 +94,7 @@ def _pieces_of_file(path: Path, size_bytes: int) -> Callable[[], Iterator[str]]:
 
 
 def _pieces_of(file: BinaryIO, begin: int, end: int) -> Callable[[], Iterator[str]]:
-    """By place, for several looks may be under way at a time."""
+    """Return a reader that reads by offset, so that several passes can run at once."""
 
     def blocks() -> Iterator[bytes]:
         for at in range(begin, end, _BLOCK_BYTES):
@@ -104,9 +104,9 @@ def _pieces_of(file: BinaryIO, begin: int, end: int) -> Callable[[], Iterator[st
 
 
 def whole_lines(blocks: Iterable[bytes]) -> Iterator[str]:
-    """Text in pieces that end with a line; of a line longer than `WHOLE_CHARS_MAX` the rest is left out.
+    """Yield text in pieces that end at a line end; a line longer than `WHOLE_CHARS_MAX` is truncated.
 
-    UTF-8, or what a byte order mark says; without a terminal's colours.
+    Decodes UTF-8 unless a byte order mark names another encoding, and strips terminal colours.
     """
     yield from filter(None, map(plain, _ended(_decoded(blocks))))
 
@@ -115,19 +115,19 @@ def _ended(blocks: Iterable[str]) -> Iterator[str]:
     held: list[str] = []
     held_chars = 0
     for block in blocks:
-        cut = block.rfind("\n") + 1
-        if cut:
-            yield "".join([*held, block[:cut]])
+        split = block.rfind("\n") + 1
+        if split:
+            yield "".join([*held, block[:split]])
             held, held_chars = [], 0
-        if cut < len(block) and held_chars <= WHOLE_CHARS_MAX:
-            held.append(block[cut:])
-            held_chars += len(block) - cut
+        if split < len(block) and held_chars <= WHOLE_CHARS_MAX:
+            held.append(block[split:])
+            held_chars += len(block) - split
     if held:
         yield "".join(held)
 
 
 def _encoding(first: bytes) -> str:
-    """UTF-8 but for the mark of another encoding, as Windows tools and serial consoles' loggers set it."""
+    """Return UTF-8, or the encoding of a byte order mark as written by Windows tools and serial loggers."""
     if first.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
         return "utf-32"
     return "utf-16" if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"

@@ -1,5 +1,4 @@
-"""What agents say of their records, and other writers of recordings may not: in which order they came, of
-which boot they are, and how late a line of a log is told."""
+"""Infer what agents report but other recording writers may omit: arrival order, boot id and log delay."""
 
 import math
 import sqlite3
@@ -16,31 +15,31 @@ from gridagent.signals.lines import KernelLine, unwrap
 #: Seconds since the start, node, kind, all other fields.
 Entry = tuple[float, str, str, dict[str, Any]]
 
-#: So many entries show how a file is ordered.
+#: The number of entries inspected to detect a file's ordering.
 _HEAD = 20_000
-#: A step of one node's time counts up to this: more may be a jump of its clock.
+#: The cap on one step of a node's time; a larger step may be a clock jump.
 _STEP_MAX_S = 60.0
-#: A date without a zone may be so far from the same time in UTC.
+#: The largest offset from UTC of a date without a time zone.
 _ZONES_S = 14 * 3600.0
 _YEAR_S, _DAY_S = 366 * 86400.0, 86400.0
-#: No machine is back from a reboot sooner.
+#: No reboot is faster than this.
 _REBOOT_MIN_S = 30.0
-#: Lines of several processors, and of several readers, overtake each other by less.
+#: Lines from different CPUs or readers are out of order by less than this.
 _OVERTAKEN_S = 60.0
 
 
 def interleaved(entries: Iterator[Entry], nodes: int) -> Iterator[Entry]:
-    """As they would have arrived. Those of a file that tells node after node, or in batches, are sorted.
+    """Return the entries in arrival order, sorting a file that is written node by node or in batches.
 
-    Every other file keeps its order, which says more than the nodes' clocks do. Raises `OSError`.
+    Other files keep their order, which is more reliable than the nodes' clocks. Raises `OSError`.
     """
     head = list(islice(entries, _HEAD))
-    whole = chain(head, entries)
-    return _by_time(whole) if _in_batches(head, nodes) else whole
+    everything = chain(head, entries)
+    return _by_time(everything) if _in_batches(head, nodes) else everything
 
 
 def _in_batches(head: Sequence[Entry], nodes: int) -> bool:
-    """Does a third of the nodes' time pass while no other node has a word?"""
+    """Return whether over a third of the nodes' time passes between consecutive entries of one node."""
     last_s: dict[str, float] = {}
     before, alone_s, all_s = "", 0.0, 0.0
     for t_s, node, _, _ in head:
@@ -52,7 +51,7 @@ def _in_batches(head: Sequence[Entry], nodes: int) -> bool:
 
 
 def _by_time(entries: Iterable[Entry]) -> Iterator[Entry]:
-    """Each node's own order stays. SQLite sorts in a temporary file what does not fit its few megabytes."""
+    """Sort by time, keeping each node's own order. SQLite spills to a temporary file above a few MB."""
     reached_s: dict[str, float] = {}
 
     def row(entry: Entry) -> tuple[float, bytes]:
@@ -73,17 +72,17 @@ def _by_time(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 class Boots:
-    """Follows one node's entries: `boot` is that of the last one. `start_unix_s`: of the recording."""
+    """Tracks one node's boots: `boot` is that of its last entry. `start_unix_s` is the recording's start."""
 
     def __init__(self, start_unix_s: float | None) -> None:
         self.boot = ""
         self._start_unix_s = start_unix_s
-        self._named: str | None = ""  # as beats call it; None: it has begun, and no beat has told of it yet
+        self._named: str | None = ""  # the boot id in heartbeats; None: a new boot with no heartbeat yet
         self._heard_s = math.inf
         self._uptime_s = 0.0
 
     def take(self, t_s: float, kind: str, fields: dict[str, Any]) -> None:
-        """A line printed long before gets `late_s`: whoever reads a log from its start tells such."""
+        """Track one entry. Set `late_s` on an old line, such as a reader sends when it rereads a log."""
         if kind == "beat" and isinstance(named := fields.get("boot"), str):
             if self._named not in (None, named):
                 self.boot, self._uptime_s = named, 0.0
@@ -100,7 +99,7 @@ class Boots:
         if printed.uptime_s is None or not self.boot:
             return 0.0
         if self._named and max(printed.uptime_s, _REBOOT_MIN_S) <= t_s - self._heard_s:
-            # Its kernel is younger than its last beat: this is the first word of the next boot.
+            # The uptime is shorter than the time since the last heartbeat, so the node has rebooted.
             self.boot, self._named, self._uptime_s = f"before {t_s}", None, 0.0
         self._uptime_s = max(self._uptime_s, printed.uptime_s)
         behind_s = self._uptime_s - printed.uptime_s

@@ -1,7 +1,7 @@
-"""Reads recordings: what agents export, in order, as JSON lines; plain, .gz or .zst.
+"""Read recordings: agents' records, in order, as JSON lines; plain, .gz or .zst.
 
-Line by line, so that memory does not depend on the length. A last line that is torn ends the recording;
-any other line that cannot be read is counted and left out.
+Reading is line by line, so memory does not depend on the length. A truncated last line ends the recording;
+any other unreadable line is counted and skipped.
 """
 
 import gzip
@@ -36,14 +36,14 @@ _NAMES = ("id", "rack", "nvlink_domain", "cooling_zone", "driver")
 
 
 class Job(msgspec.Struct, frozen=True):
-    """A job of the header: which rank runs where."""
+    """A job in the header, with the node of each rank."""
 
     id: str
     ranks: dict[str, str] = {}
 
 
 class Header(msgspec.Struct, frozen=True):
-    """The first line. What is not known here is ignored: an older reader reads a newer recording."""
+    """The first line. Unknown fields are ignored, so that an older reader can read a newer recording."""
 
     recording: int
     name: str = ""
@@ -54,10 +54,10 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class Recording:
-    """An open recording: `header`, then its records once. `unreadable` counts lines that were left out."""
+    """An open recording: `header`, then a single pass over its records. `unreadable` counts skipped lines."""
 
     def __init__(self, path: Path) -> None:
-        """Raises `ConfigError` where the file is no recording, `OSError` where it cannot be read."""
+        """Raises `ConfigError` if the file is not a recording, `OSError` if it cannot be read."""
         self.unreadable = 0
         self._torn = ""
         self._closing = ExitStack()
@@ -72,17 +72,17 @@ class Recording:
             raise
 
     def close(self) -> None:
-        """Closes the file."""
+        """Close the file."""
         self._closing.close()
 
     @property
     def flaws(self) -> list[str]:
-        """What a reader should be told once the records were read."""
+        """Return warnings for the user; complete once all records have been read."""
         left_out = [f"{self.unreadable} lines could not be read and were left out"] * bool(self.unreadable)
         return left_out + [f"it breaks off, and what came later is unknown: {self._torn}"] * bool(self._torn)
 
     def records(self) -> Iterator[StreamRecord]:
-        """The records as they would have arrived; `t_unix_s` counts from the recording's start."""
+        """Yield the records in arrival order; `t_unix_s` counts from the recording's start."""
         start_unix_s = unwrap(f"{self.header.start} .").t_unix_s
         boots: dict[str, Boots] = defaultdict(lambda: Boots(start_unix_s))
         entries = interleaved(self._entries(), len(self.header.nodes))
@@ -106,7 +106,7 @@ class Recording:
                 self.unreadable += 1
 
     def _whole(self, lines: BinaryIO) -> Iterator[bytes]:
-        """The lines of a file that may end anywhere, also in the middle of its packing."""
+        """Yield the lines of a file that may be truncated anywhere, even inside its compressed stream."""
         try:
             while line := lines.readline(_LINE_BYTES_MAX):
                 yield line
@@ -124,24 +124,24 @@ class Recording:
 
 
 def packing(path: Path, raw: BinaryIO) -> BinaryIO:
-    """What writes into `raw` as the end of the file's name says; the same bytes for the same input."""
+    """Return a writer into `raw`, compressed as the suffix of `path` requires; the bytes are reproducible."""
     if path.suffix == ".gz":
         return cast(BinaryIO, gzip.GzipFile("", "wb", 6, raw, mtime=0))
     return cast(BinaryIO, zstd.ZstdFile(raw, "wb")) if path.suffix == ".zst" else raw
 
 
 def _decoded(text: bytes, kind: type[T]) -> T:
-    """Null is as good as left out, and a name may be written as a number: writers differ in that."""
+    """Decode JSON, treating null as absent and accepting numbers as names, since writers differ."""
 
     def members(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        told = ((name, value) for name, value in pairs if value is not None)
-        return {name: str(value) if name in _NAMES and type(value) is int else value for name, value in told}
+        given = ((name, value) for name, value in pairs if value is not None)
+        return {name: str(value) if name in _NAMES and type(value) is int else value for name, value in given}
 
     return msgspec.convert(json.loads(text, object_pairs_hook=members), kind)
 
 
 def truth_path(recording: Path) -> Path:
-    """Where the truth of a recording stands: NAME.truth.json beside NAME.jsonl, NAME.jsonl.gz or .zst."""
+    """Return the ground-truth path: NAME.truth.json beside NAME.jsonl, NAME.jsonl.gz or .zst."""
     name = recording.name
     for ending in (".gz", ".zst", ".jsonl"):
         name = name.removesuffix(ending)
@@ -149,7 +149,7 @@ def truth_path(recording: Path) -> Path:
 
 
 def truth_of(recording: Path) -> Truth:
-    """What really happened. Raises `ConfigError` where that is not known or cannot be read."""
+    """Return a recording's ground truth. Raises `ConfigError` if it is missing or invalid."""
     path = truth_path(recording)
     try:
         return _decoded(path.read_bytes(), Truth)
@@ -160,7 +160,7 @@ def truth_of(recording: Path) -> Truth:
 
 
 def job_members(jobs: Iterable[Job]) -> dict[str, set[str]]:
-    """Node -> the ids of the jobs that have a rank on it."""
+    """Map each node to the ids of the jobs that have a rank on it."""
     members: dict[str, set[str]] = {}
     for job in jobs:
         for node in job.ranks.values():

@@ -1,4 +1,4 @@
-"""Writes recordings: what `gridctl.ports.recording.reader` reads. One file, plain or .gz, a line a record."""
+"""Write recordings for `gridctl.ports.recording.reader`: one file, plain or .gz, one line per record."""
 
 import contextlib
 import gzip
@@ -16,9 +16,9 @@ from gridagent.wire import StreamRecord
 from gridctl.errors import ConfigError
 from gridctl.ports.recording.reader import Header
 
-#: How much a recorder that is killed may lose.
+#: A killed recorder loses at most this many seconds.
 FLUSH_S = 2.0
-#: A clock that is set back by more is told as it is: a jump. By less, its node's records keep their order.
+#: A larger backward step of a clock is recorded as a jump; a smaller one is clamped to keep the node's order.
 SET_BACK_S = 30.0
 _OWN = ("t", "node", "kind")
 
@@ -26,7 +26,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def check_name(path: Path) -> None:
-    """Raises `ConfigError` for a file that is there already, or whose name is none of a recording."""
+    """Raise `ConfigError` if the file exists or its name lacks a recording's suffix."""
     if not path.name.endswith((".jsonl", ".jsonl.gz")):
         raise ConfigError(f"{path}: a recording is named .jsonl or .jsonl.gz")
     if path.exists():
@@ -34,7 +34,7 @@ def check_name(path: Path) -> None:
 
 
 class Recorder:
-    """An open recording. Raises `ConfigError` for the name, `OSError` where it cannot be written."""
+    """An open recording. Raises `ConfigError` for a bad name, `OSError` if it cannot be written."""
 
     def __init__(
         self, path: Path, header: Header, start_unix_s: float, clock: Callable[[], float] = time.monotonic
@@ -57,7 +57,7 @@ class Recorder:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Ends the file well. After a disk that refused it is readable up to there."""
+        """Close the file. After a write error it is readable up to that point."""
         if error is None:
             self.close()
         else:
@@ -65,7 +65,7 @@ class Recorder:
                 self.close()
 
     def write(self, record: StreamRecord) -> None:
-        """Takes one record."""
+        """Write one record."""
         t_s = round(record.t_unix_s - self._start_unix_s, 6)
         last_s = self._last_s.get(record.node, t_s)
         if last_s - SET_BACK_S < t_s < last_s:
@@ -77,7 +77,7 @@ class Recorder:
         self.records += 1
 
     def flush(self) -> None:
-        """Hands what is written to the kernel, now and then; to be called often."""
+        """Flush to the kernel, at most once per `FLUSH_S`; call this often."""
         if self._clock() >= self._flush_s:
             self._flush_s = self._clock() + FLUSH_S
             if self._packer:
@@ -85,7 +85,7 @@ class Recorder:
             self._raw.flush()
 
     def close(self) -> None:
-        """Writes the end."""
+        """Finish, fsync and close the file."""
         try:
             if self._packer:
                 self._packer.close()

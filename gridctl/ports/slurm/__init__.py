@@ -1,4 +1,4 @@
-"""Slurm behind one interface: through slurmrestd where that can and answers, else through the commands."""
+"""One interface to Slurm: slurmrestd for the calls it supports while it responds, else Slurm's commands."""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -15,22 +15,22 @@ T = TypeVar("T")
 
 
 class Slurm(Commands):
-    """Raises as `Commands`. It judges nothing: who may change what is said in `runbook/slurm/drains.py`."""
+    """A Slurm client that raises as `Commands`. Permission checks are in `runbook/slurm/drains.py`."""
 
     def __init__(self, access: SlurmAccess) -> None:
         super().__init__(access)
         self._rest = Rest(access, self.token) if access.rest else None
-        self.detour = ""  #: why slurmrestd was given up
+        self.detour = ""  #: why it fell back from slurmrestd to the commands
 
     async def nodes(self) -> list[SlurmNode]:
         switches = await self.switches()
         found = await self._listed("nodes", shapes.node)
-        return [replace(its, switches=switches.get(its.name, [])) for its in found]
+        return [replace(node, switches=switches.get(node.name, [])) for node in found]
 
     async def jobs(self) -> list[SlurmJob]:
-        """Also those that have ended a moment ago."""
+        """Return all jobs, including those that ended recently."""
         steps = await self.steps()
-        return [replace(its, steps=steps.get(its.id, {})) for its in await self._listed("jobs", shapes.job)]
+        return [replace(job, steps=steps.get(job.id, {})) for job in await self._listed("jobs", shapes.job)]
 
     async def reservations(self) -> list[Reservation]:
         return await self._listed("reservations", shapes.reservation)

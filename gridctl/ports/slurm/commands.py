@@ -1,4 +1,4 @@
-"""Slurm through its commands. Each has a time limit, for they hang while slurmctld is down."""
+"""Run Slurm's commands, each with a timeout because they hang while slurmctld is down."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import Reservation, SlurmAccess
 from gridctl.ports.slurm.shapes import SlurmAway
 
-#: Somebody's defaults would hide jobs, or narrow whom a signal reaches; our own are no job's business.
+#: Unset for commands: a user's defaults could hide jobs or narrow a signal, and jobs must not inherit ours.
 _PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
 _TIMES = {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
 _AWAY = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
@@ -32,33 +32,38 @@ _OF_A_RESERVATION = {
 
 
 class Commands:
-    """Raises `SlurmAway`, `Refused` where Slurm says no, `ConfigError` where it is not installed."""
+    """Slurm's commands. Raises `SlurmAway`, `Refused` if Slurm refuses, `ConfigError` if not installed."""
 
     def __init__(self, access: SlurmAccess) -> None:
         self.access, self.user_id = access, os.getuid()
         self._timeout_s = access.timeout_s
-        self._environment = {name: its for name, its in os.environ.items() if not name.startswith(_PERSONAL)}
+        self._environment = {
+            name: value for name, value in os.environ.items() if not name.startswith(_PERSONAL)
+        }
         if access.conf:
             self._environment["SLURM_CONF"] = access.conf
 
     async def read(self, what: str) -> bytes:
-        """nodes, jobs or reservations, as JSON. scontrol has none before 23.02, sinfo another since."""
+        """Return nodes, jobs or reservations as JSON.
+
+        scontrol has no JSON output before 23.02, and sinfo's has a different format from then on.
+        """
         if what == "jobs":
             return await self._run("squeue", "--all", "--json")
         if what == "reservations":
             rows = await self._rows("reservation", "ReservationName")
-            found = [{ours: row.get(its) for its, ours in _OF_A_RESERVATION.items()} for row in rows]
+            found = [{key: row.get(field) for field, key in _OF_A_RESERVATION.items()} for row in rows]
             return msgspec.json.encode({what: found})
         if b" 22." in await self._run("sinfo", "--version"):
             return await self._run("sinfo", "--all", "--json")
         return await self._run("scontrol", "--all", "--json", "show", "nodes")
 
     async def signal(self, job: int, name: str) -> None:
-        """To the tasks of all its steps."""
+        """Send a signal to the tasks of all steps of a job."""
         await self._run("scancel", f"--signal={name}", str(job))
 
     async def switches(self) -> dict[str, list[str]]:
-        """By node, from its own upwards."""
+        """Return each node's switches, from its leaf switch upwards."""
         found = defaultdict(list)
         for row in sorted(await self._rows("topology", "SwitchName"), key=lambda row: int(row["Level"])):
             for name in expand(row.get("Nodes", "")):
@@ -66,7 +71,7 @@ class Commands:
         return found
 
     async def steps(self) -> dict[int, dict[str, list[str]]]:
-        """By job: see `SlurmJob.steps`."""
+        """Return the steps by job id; see `SlurmJob.steps`."""
         found: dict[int, dict[str, list[str]]] = defaultdict(dict)
         for line in (
             (await self._run("squeue", "--all", "--steps", "-hO", "jobid:|,stepid:|,nodes:")).decode().split()
@@ -76,47 +81,47 @@ class Commands:
         return found
 
     async def token(self) -> str:
-        """A JWT of our own account, for two minutes."""
+        """Return a JWT for the current account, valid for two minutes."""
         return (await self._run("scontrol", "token", "lifespan=120")).decode()
 
     async def drain(self, names: list[str], reason: str) -> None:
-        """Their jobs go on."""
+        """Drain nodes; their running jobs continue."""
         await self._run(
             "scontrol", "update", f"NodeName={compress(names)}", "State=DRAIN", f"Reason={reason}"
         )
 
     async def down(self, name: str, reason: str) -> None:
-        """At once; it ends jobs, see `runbook/slurm/allocations.py`."""
+        """Set a node down at once, which ends its jobs; see `runbook/slurm/allocations.py`."""
         await self._run("scontrol", "update", f"NodeName={name}", "State=DOWN", f"Reason={reason}")
 
     async def script(self, job: int) -> str:
-        """As it was submitted."""
+        """Return a job's batch script as submitted."""
         return (await self._run("scontrol", "write", "batch_script", str(job), "-")).decode(errors="replace")
 
     async def submit(self, name: str, node: str, script: str) -> None:
-        """A job on that node alone, whose output lies beside its file."""
+        """Submit a single-node job to `node`; its output is written beside its script."""
         folder = os.path.dirname(script := os.path.abspath(script))
         await self._run("sbatch", "-N1", f"-w{node}", f"-J{name}", f"-D{folder}", "--no-requeue", script)
 
     async def cancel(self, job: int) -> None:
-        """One that has ended is no error."""
+        """Cancel a job. It is not an error if the job has already ended."""
         await self._run("scancel", "--quiet", str(job))
 
     async def shrink(self, job: int, names: list[str]) -> None:
-        """To these nodes. Its tasks on the others are killed."""
+        """Shrink a job to these nodes, killing its tasks on the others."""
         with tempfile.TemporaryDirectory() as folder:  # scontrol leaves scripts behind
             await self._run("scontrol", "update", f"JobId={job}", f"NodeList={compress(names)}", cwd=folder)
 
     async def resume(self, names: list[str]) -> None:
-        """Whoever has taken them out."""
+        """Resume nodes, no matter who took them out of service."""
         await self._run("scontrol", "update", f"NodeName={compress(names)}", "State=RESUME")
 
     async def reboot(self, names: list[str], reason: str) -> None:
-        """Once their jobs have ended. They stay out: by itself Slurm would resume even a drained one."""
+        """Reboot nodes after their jobs end; keep them down, or Slurm would resume even drained ones."""
         await self._run("scontrol", "reboot", "ASAP", "nextstate=DOWN", f"reason={reason}", compress(names))
 
     async def reserve(self, its: Reservation) -> None:
-        """For our own account."""
+        """Create a reservation for the current account."""
         times = (
             time.strftime("%FT%T", time.gmtime(t_unix_s)) for t_unix_s in (its.start_unix_s, its.end_unix_s)
         )
@@ -127,7 +132,7 @@ class Commands:
         )
 
     async def unreserve(self, name: str) -> None:
-        """Whoever has made it."""
+        """Delete a reservation, no matter who created it."""
         await self._run("scontrol", "delete", f"ReservationName={name}")
 
     async def _rows(self, what: str, first: str) -> list[dict[str, str]]:
@@ -146,7 +151,7 @@ class Commands:
                 f"fleet.toml has [slurm], and {words[0]} cannot be run: {error.strerror}"
             ) from None
         try:
-            out, said = await asyncio.wait_for(child.communicate(), self._timeout_s)
+            stdout, stderr = await asyncio.wait_for(child.communicate(), self._timeout_s)
         except TimeoutError:
             raise SlurmAway(
                 f"{words[0]} gave no answer within {self._timeout_s:g} s: is slurmctld up?"
@@ -156,9 +161,9 @@ class Commands:
                 with contextlib.suppress(ProcessLookupError):
                     child.kill()
                 await child.communicate()
-        why = f"{words[0]}: {(said or out[:400]).decode(errors='replace').strip()[-400:]}"
-        if said and _AWAY.search(why):
+        why = f"{words[0]}: {(stderr or stdout[:400]).decode(errors='replace').strip()[-400:]}"
+        if stderr and _AWAY.search(why):
             raise SlurmAway(why)
         if child.returncode:
             raise Refused("slurm-refused", why)
-        return out
+        return stdout

@@ -1,6 +1,6 @@
-"""Slurm through slurmrestd, as far as every release can: it reads.
+"""Read from Slurm through slurmrestd; reading is the part that works on every release.
 
-A signal that way has ended a job whose tasks handled it (22.05), which scancel's does not.
+On 22.05, a signal sent this way ended a job whose tasks handled it; one from scancel does not.
 """
 
 import os
@@ -14,26 +14,26 @@ from gridctl.errors import Refused
 from gridctl.model.slurm import SlurmAccess
 from gridctl.ports.slurm.shapes import SlurmAway, errors_in
 
-#: Of the API, from 25.11 back to 22.05; a server has a few of them.
+#: API versions, from Slurm 25.11 back to 22.05; each server supports a few of them.
 _VERSIONS = [f"v0.0.{number}" for number in range(44, 37, -1)]
 _JWT = re.compile(r"(?:SLURM_JWT=)?([A-Za-z0-9_.=-]+)")
 
 
 class Rest:
-    """Raises `SlurmAway`. `mint` gives a token where no file has one."""
+    """A slurmrestd client. Raises `SlurmAway`. `mint` creates a token if no token file is configured."""
 
     def __init__(self, access: SlurmAccess, mint: Callable[[], Awaitable[str]]) -> None:
         self._access, self._mint, self._minted = access, mint, ""
         self._version, self._tls = _VERSIONS[0], ssl.create_default_context()
 
     async def read(self, what: str) -> bytes:
-        """nodes, jobs or reservations, as JSON."""
+        """Return nodes, jobs or reservations as JSON."""
         for version in dict.fromkeys((self._version, *_VERSIONS)):
             self._version = version
             status, content = await self._ask(what)
             if status != 404:
                 break
-        if status != 200:  # 22.05 says no more of a bad token than of a dead slurmctld
+        if status != 200:  # 22.05 does not distinguish a bad token from a dead slurmctld
             raise SlurmAway(f"slurmrestd answers {status} ({errors_in(content)}): has the token expired?")
         return content
 
@@ -43,17 +43,17 @@ class Rest:
         access = self._access
         try:
             if access.token_file:
-                told = Path(access.token_file).read_text("ascii", "replace")
+                text = Path(access.token_file).read_text("ascii", "replace")
             else:
-                told = self._minted = self._minted or await self._mint()
-            if not (token := _JWT.fullmatch(told.strip())):
+                text = self._minted = self._minted or await self._mint()
+            if not (token := _JWT.fullmatch(text.strip())):
                 raise SlurmAway(f"{access.token_file or 'scontrol'} has no token for slurmrestd")
             headers = {"X-SLURM-USER-NAME": pwd.getpwuid(os.getuid()).pw_name, "X-SLURM-USER-TOKEN": token[1]}
             async with httpx.AsyncClient(
                 timeout=access.timeout_s, trust_env=False, verify=self._tls
             ) as client:
                 url = f"{access.rest.rstrip('/')}/slurm/{self._version}/{path}"
-                answer = await client.get(url, headers=headers)
+                response = await client.get(url, headers=headers)
         except (OSError, Refused, httpx.HTTPError, httpx.InvalidURL) as error:
             raise SlurmAway(f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}") from None
-        return answer.status_code, answer.content
+        return response.status_code, response.content

@@ -1,4 +1,7 @@
-"""Slurm's JSON, from 22.05 (v0.0.38) on. Later releases have lists for commas and objects for numbers."""
+"""Parse Slurm's JSON, from 22.05 (v0.0.38) on.
+
+Later releases use lists instead of comma-separated strings, and objects instead of numbers.
+"""
 
 from collections.abc import Callable
 from typing import Any, TypeVar
@@ -14,31 +17,34 @@ T = TypeVar("T")
 
 
 class SlurmAway(Unanswered):
-    """Slurm has said nothing that can be relied on. A change may have been made all the same."""
+    """Slurm gave no reliable reply. A requested change may still have been made."""
 
 
 def errors_in(content: bytes) -> str:
-    """What an answer complains of, or what it is if it is none of Slurm's; "": all is well."""
+    """Return a reply's errors, or the start of the reply if it is not Slurm's; "" if there are none."""
     try:
         errors = msgspec.json.decode(content).get("errors") or []
-        return "; ".join(str(its.get("description") or its.get("error")) for its in errors)[:300]
+        return "; ".join(str(entry.get("description") or entry.get("error")) for entry in errors)[:300]
     except (msgspec.MsgspecError, ValueError, AttributeError, TypeError):
         return ascii(content[:100].decode(errors="replace"))
 
 
 def parsed(content: bytes, what: str, one: Callable[[dict[str, Any]], T]) -> list[T]:
-    """Raises `SlurmAway`. Without its controller sinfo ends with 0 and an empty list: only `errors` tells."""
-    content = content.decode(errors="replace").encode()  # a job's name is any bytes
+    """Parse each item of a listing with `one`. Raises `SlurmAway`.
+
+    Without slurmctld, sinfo exits 0 with an empty list; only `errors` shows the failure.
+    """
+    content = content.decode(errors="replace").encode()  # a job name may contain arbitrary bytes
     if errors := errors_in(content):
         raise SlurmAway(f"Slurm does not tell its {what} ({errors}): is slurmctld up? `scontrol ping`")
     try:
-        return [one(its) for its in msgspec.json.decode(content)[what]]
+        return [one(entry) for entry in msgspec.json.decode(content)[what]]
     except (LookupError, TypeError, ValueError, AttributeError) as error:
         raise SlurmAway(f"Slurm's {what} have a shape that gridctl does not know: {error!r}") from None
 
 
 def node(told: dict[str, Any]) -> SlurmNode:
-    """A state that is not understood is unknown, and so never available."""
+    """Parse a node. An unrecognised state becomes UNKNOWN, which never counts as available."""
     return SlurmNode(
         name=told["name"],
         state=parse_state(told["state"], told.get("state_flags")) or State("UNKNOWN"),
@@ -52,7 +58,7 @@ def node(told: dict[str, Any]) -> SlurmNode:
 
 
 def job(told: dict[str, Any]) -> SlurmJob:
-    """Without its steps."""
+    """Parse a job, without its steps."""
     return SlurmJob(
         id=told["job_id"],
         name=told.get("name") or "",
@@ -67,7 +73,7 @@ def job(told: dict[str, Any]) -> SlurmJob:
 
 
 def reservation(told: dict[str, Any]) -> Reservation:
-    """One of licences alone has no nodes."""
+    """Parse a reservation; one for licences only has no nodes."""
     return Reservation(
         name=told["name"],
         nodes=expand(told.get("node_list") or ""),
