@@ -1,5 +1,5 @@
-"""Telling people of incidents.
+"""Send incident notifications.
 
-Whom (`config`), what is due (`duty`), in which words (`messages`), and the way there (`post`). One notice an
-incident, however many symptoms it has; who acknowledges it stops it everywhere.
+`config` has the receivers, `schedule` decides what is due, `messages` formats it and `send` delivers it.
+An incident gets one notification however many symptoms it has; an acknowledgement stops it on all receivers.
 """

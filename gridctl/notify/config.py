@@ -1,4 +1,4 @@
-"""`notify.toml`: who is told of what, and how."""
+"""Load `notify.toml`: who is notified of what, and how."""
 
 import re
 import tomllib
@@ -12,7 +12,7 @@ import msgspec
 from gridctl.errors import ConfigError
 from gridctl.model.findings import SEVERITIES
 
-#: What routes, groups and silences may look at.
+#: The labels that routes, groups and silences may use.
 LABELS = ("incident", "kind", "severity", "node", "rack", "job", "owner")
 
 Kind = Literal["alertmanager", "pagerduty", "slack", "webhook", "mail"]
@@ -22,23 +22,21 @@ _REFERENCE = re.compile(r"(env|file):.+")
 
 
 def schemes_of(kind: Kind) -> tuple[str, ...]:
-    """With what the address of such a receiver begins."""
+    """Return the URL schemes allowed for a kind of receiver."""
     return ("smtp://", "smtps://") if kind == "mail" else ("http://", "https://")
 
 
 class Receiver(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A `[[receiver]]`. `url` and `secret` may be "env:NAME" or "file:PATH": then they stand nowhere else."""
+    """A `[[receiver]]`. `url` and `secret` may be "env:NAME" or "file:PATH", to be stored only there."""
 
     name: str
     kind: Kind
-    url: str  #: of Alertmanager its root; of mail smtp://HOST:PORT (STARTTLS where offered) or smtps://
-    secret: str = (
-        ""  #: PagerDuty's routing key, a bearer token, the key that signs a webhook, a mail password
-    )
-    user: str = ""  #: mail: who logs in
+    url: str  #: Alertmanager: its root; mail: smtp://HOST:PORT (STARTTLS where offered) or smtps://
+    secret: str = ""  #: PagerDuty's routing key, a bearer token, a webhook signing key or a mail password
+    user: str = ""  #: mail: the login name
     sender: str = ""  #: mail: From
-    to: list[str] = []  #: mail: who gets it
-    ca: str = ""  #: file of a private CA that vouches for the receiver
+    to: list[str] = []  #: mail: the recipients
+    ca: str = ""  #: file of a private CA that signed the receiver's certificate
 
     def __post_init__(self) -> None:
         schemes = schemes_of(self.kind)
@@ -53,7 +51,7 @@ class Receiver(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class Level(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A `[[route.escalate]]`: who is told if nobody has acknowledged by then."""
+    """A `[[route.escalate]]`: who is notified if nobody has acknowledged within `after_s`."""
 
     after_s: float
     receivers: list[str]
@@ -64,17 +62,16 @@ class Level(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A `[[route]]`: the first one that fits an incident is its route."""
+    """A `[[route]]`. An incident takes the first route that matches."""
 
     name: str
-    receivers: list[str] = []  #: none: whatever fits here is told to nobody
+    receivers: list[str] = []  #: empty: nobody is notified of matching incidents
     severity_min: str = "warning"
-    match: dict[str, str] = {}  #: label -> pattern (* and ?); several apart by spaces
-    group_by: list[str] = msgspec.field(
-        default_factory=lambda: ["incident"]
-    )  #: incidents that are alike in these are told together
-    wait_s: float = 0.0  #: so long others of the group are waited for
-    again_s: float = 300.0  #: between two words on a group that grows
+    match: dict[str, str] = {}  #: label -> patterns (* and ?), separated by spaces
+    #: Incidents that agree in these labels are reported together.
+    group_by: list[str] = msgspec.field(default_factory=lambda: ["incident"])
+    wait_s: float = 0.0  #: how long to wait for more incidents of the group
+    again_s: float = 300.0  #: the minimum time between two notifications about a growing group
     escalate: list[Level] = []
 
     def __post_init__(self) -> None:
@@ -92,17 +89,17 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
             )
 
     def fits(self, labels: Labels) -> bool:
-        """Is that for this route?"""
-        weighs = SEVERITIES.index(labels["severity"]) >= SEVERITIES.index(self.severity_min)
-        return weighs and matches(self.match, labels)
+        """Return whether an incident with these labels matches the route."""
+        severe_enough = SEVERITIES.index(labels["severity"]) >= SEVERITIES.index(self.severity_min)
+        return severe_enough and matches(self.match, labels)
 
     def group(self, labels: Labels) -> tuple[str, ...]:
-        """What incidents have in common that are told together."""
+        """Return the key shared by incidents that are reported together."""
         return (self.name, *(labels[name] for name in self.group_by))
 
 
 class Owner(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An `[[owner]]`: whose the jobs of these names are; the first one that fits counts."""
+    """An `[[owner]]`: the owner of jobs whose names match `job`. The first match wins."""
 
     job: str
     owner: str
@@ -121,31 +118,32 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             if twice := sorted({name for name in found if found.count(name) > 1}):
                 raise ValueError(f"{what} {', '.join(twice)} stands in it twice")
         for route in self.route:
-            told = [*route.receivers, *(name for level in route.escalate for name in level.receivers)]
-            if unknown := sorted(set(told) - set(names)):
+            receivers = [*route.receivers, *(name for level in route.escalate for name in level.receivers)]
+            if unknown := sorted(set(receivers) - set(names)):
                 raise ValueError(f"route {route.name}: there is no receiver {', '.join(unknown)}")
 
     def route_of(self, labels: Labels) -> Route | None:
-        """The route of an incident; None: nobody is told."""
+        """Return an incident's route, or None if nobody is notified."""
         return next((route for route in self.route if route.fits(labels)), None)
 
     def owner_of(self, job: str) -> str:
-        """Whose a job is; "" if nobody says."""
-        return next((its.owner for its in self.owner if job and fnmatchcase(job, its.job)), "")
+        """Return a job's owner, or "" if none is configured."""
+        return next((entry.owner for entry in self.owner if job and fnmatchcase(job, entry.job)), "")
 
     def named(self, name: str) -> Receiver | None:
         return next((receiver for receiver in self.receiver if receiver.name == name), None)
 
 
 def matches(patterns: dict[str, str], labels: Labels) -> bool:
-    """Does each label have one of its patterns?"""
+    """Return whether each label in `patterns` matches one of its patterns."""
     return all(
-        any(fnmatchcase(labels[name], pattern) for pattern in some.split()) for name, some in patterns.items()
+        any(fnmatchcase(labels[name], pattern) for pattern in choices.split())
+        for name, choices in patterns.items()
     )
 
 
 def load(path: Path) -> Config:
-    """What a site has written; nobody is told anything where there is no file. Raises `ConfigError`."""
+    """Load the configuration; without the file nobody is notified. Raises `ConfigError`."""
     try:
         return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Config)
     except FileNotFoundError:

@@ -1,6 +1,6 @@
-"""What receivers get to read, as each kind wants it. Pure.
+"""Format notifications for each kind of receiver. Pure functions.
 
-Texts of incidents come from logs: control characters go, and each form escapes what it takes for markup.
+Incident texts come from logs, so control characters are removed and each format escapes its own markup.
 """
 
 import hashlib
@@ -18,13 +18,13 @@ LINE_CHARS_MAX = 300
 LINES_MAX = 20
 
 _PAGERDUTY = {"info": "info", "warning": "warning", "critical": "error", "fatal": "critical"}
-#: An alert that nobody tells of any more ends after this: a controller that is away is blind, and ends none.
+#: An alert that is not refreshed expires after this. A controller that is down cannot tell that one is over.
 _ALERT_LASTS_S = 86400.0
 _ACKED = "acknowledged by "
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
-    """A notice in words."""
+    """The rendered text of a notice."""
 
     notice: Notice
     severity: str
@@ -39,15 +39,17 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def one_line(text: str) -> str:
-    """Text from outside as a part of a line: nothing in it starts a new one or steers a terminal."""
+    """Sanitise untrusted text for one line: remove line breaks and terminal controls, and truncate it."""
     kept = "".join(" " if unicodedata.category(char).startswith(("C", "Z")) else char for char in text)
     return kept if len(kept) <= LINE_CHARS_MAX else kept[: LINE_CHARS_MAX - 1] + "…"
 
 
 def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
-    """Words for a notice. `subjects`: its incidents, the first of the thread first."""
-    severity = max((one.labels["severity"] for one in subjects), key=SEVERITIES.index, default="warning")
-    acked_by = one_line(next((one.acked_by for one in subjects if one.acked_by), ""))
+    """Render a notice. `subjects` are its incidents, starting with the thread's first."""
+    severity = max(
+        (subject.labels["severity"] for subject in subjects), key=SEVERITIES.index, default="warning"
+    )
+    acked_by = one_line(next((subject.acked_by for subject in subjects if subject.acked_by), ""))
     first = subjects[0]
     more = f" and {len(subjects) - 1} more" if len(subjects) > 1 else ""
     what = {
@@ -56,11 +58,13 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
         "grown": "more: ",
         "opened": f"nobody has acknowledged, level {notice.escalation}: " if notice.escalation else "",
     }[notice.event]
-    lines = [line for one in subjects[:LINES_MAX] for line in _of_one(one)]
+    lines = [line for subject in subjects[:LINES_MAX] for line in _of_one(subject)]
     if len(subjects) > LINES_MAX:
         lines.append(f"... and {len(subjects) - LINES_MAX} more")
     if notice.event in ("opened", "grown"):
-        waiting = [one.id for one in subjects if not (one.acked_by or one.closed)] or [notice.thread]
+        waiting = [subject.id for subject in subjects if not (subject.acked_by or subject.closed)] or [
+            notice.thread
+        ]
         lines.append(f"look: gridctl incident show {waiting[0]}")
         lines += [f"take it: gridctl incident ack {name}" for name in waiting[:LINES_MAX]]
     return Message(
@@ -88,12 +92,12 @@ def _of_one(one: Subject) -> list[str]:
 
 
 def utc(t_unix_s: float) -> str:
-    """A moment, to the second, in UTC."""
+    """Format a time in UTC, to the second."""
     return datetime.fromtimestamp(t_unix_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def pagerduty(message: Message, routing_key: str) -> dict[str, Any]:
-    """A body for Events API v2: the thread is the key under which an event is one."""
+    """Return a body for Events API v2, with the thread as the deduplication key."""
     action = {"acked": "acknowledge", "closed": "resolve"}.get(message.notice.event, "trigger")
     body: dict[str, Any] = {
         "routing_key": routing_key,
@@ -111,34 +115,37 @@ def pagerduty(message: Message, routing_key: str) -> dict[str, Any]:
             "component": first.labels["job"],
             "group": first.labels["rack"],
             "class": first.labels["kind"],
-            "custom_details": {"incidents": [one.id for one in message.subjects], "text": message.text},
+            "custom_details": {
+                "incidents": [subject.id for subject in message.subjects],
+                "text": message.text,
+            },
         }
     return body
 
 
 def alerts(message: Message, now_unix_s: float) -> list[dict[str, Any]]:
-    """A body for Alertmanager's /api/v2/alerts: an alert for each incident of the thread.
+    """Return a body for Alertmanager's /api/v2/alerts, with one alert per incident of the thread.
 
-    Alertmanager keeps alerts in memory only, so that they are told again and again while they last.
+    Alertmanager keeps alerts only in memory, so they are resent periodically while they last.
     """
-    over = message.notice.event == "closed"
+    closed = message.notice.event == "closed"
     return [
         {
-            "labels": {**alert_labels(message.notice, one), "severity": one.labels["severity"]},
+            "labels": {**alert_labels(message.notice, subject), "severity": subject.labels["severity"]},
             "annotations": {
-                "summary": one_line(one.title),
-                "description": "\n".join(_of_one(one)),
-                "acknowledged_by": one_line(one.acked_by),
+                "summary": one_line(subject.title),
+                "description": "\n".join(_of_one(subject)),
+                "acknowledged_by": one_line(subject.acked_by),
             },
-            "startsAt": utc(one.opened_unix_s),
-            "endsAt": utc(now_unix_s if over or one.closed else now_unix_s + _ALERT_LASTS_S),
+            "startsAt": utc(subject.opened_unix_s),
+            "endsAt": utc(now_unix_s if closed or subject.closed else now_unix_s + _ALERT_LASTS_S),
         }
-        for one in message.subjects
+        for subject in message.subjects
     ]
 
 
 class Held(msgspec.Struct, frozen=True, rename="camel"):
-    """An alert or a silence that an Alertmanager has."""
+    """An alert or a silence, as returned by Alertmanager."""
 
     starts_at: str = ""
     labels: dict[str, str] = {}
@@ -149,24 +156,30 @@ class Held(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def alerts_over(told: list[dict[str, Any]], held: list[Held], now_unix_s: float) -> list[dict[str, Any]]:
-    """The ends of alerts that these take the place of: with another severity or kind one is another alert."""
-    labels = {(one["labels"]["route"], one["labels"]["incident"]): one["labels"] for one in told}
+    """Return bodies that end the alerts superseded by `told`: a new severity or kind makes a new alert."""
+    labels = {(alert["labels"]["route"], alert["labels"]["incident"]): alert["labels"] for alert in told}
     return [
-        {"labels": one.labels, "startsAt": one.starts_at, "endsAt": utc(now_unix_s)}
-        for one in held
-        if labels.get((one.labels.get("route"), one.labels.get("incident")), one.labels) != one.labels
+        {"labels": alert.labels, "startsAt": alert.starts_at, "endsAt": utc(now_unix_s)}
+        for alert in held
+        if labels.get((alert.labels.get("route"), alert.labels.get("incident")), alert.labels) != alert.labels
     ]
 
 
 def silences_over(message: Message, held: list[Held]) -> list[str]:
-    """Ids of our own silences of incidents that nobody has in hand any more. People's silences stay."""
-    free = [one.id for one in message.subjects if not one.acked_by]
-    ours = (one for one in held if one.comment.startswith(_ACKED) and one.status.get("state") == "active")
-    return [one.id for one in ours if any(matcher.get("value") in free for matcher in one.matchers)]
+    """Return the ids of gridctl's silences of incidents no longer acknowledged. Users' silences stay."""
+    unacked = [subject.id for subject in message.subjects if not subject.acked_by]
+    ours = (
+        silence
+        for silence in held
+        if silence.comment.startswith(_ACKED) and silence.status.get("state") == "active"
+    )
+    return [
+        silence.id for silence in ours if any(matcher.get("value") in unacked for matcher in silence.matchers)
+    ]
 
 
 def alert_labels(notice: Notice, one: Subject) -> dict[str, str]:
-    """Labels of an alert, but for its severity."""
+    """Return an alert's labels, except for its severity."""
     fixed = {
         name: one_line(one.labels[name]) for name in ("incident", "kind", "node", "rack", "job", "owner")
     }
@@ -174,12 +187,12 @@ def alert_labels(notice: Notice, one: Subject) -> dict[str, str]:
 
 
 def alert_silence(message: Message, now_unix_s: float, until_unix_s: float) -> list[dict[str, Any]]:
-    """Bodies for Alertmanager's /api/v2/silences: an acknowledged incident is not told of any more."""
+    """Return bodies for Alertmanager's /api/v2/silences, to silence acknowledged incidents."""
     return [
         {
             "matchers": [
                 {"name": name, "value": value, "isRegex": False, "isEqual": True}
-                for name, value in alert_labels(message.notice, one).items()
+                for name, value in alert_labels(message.notice, subject).items()
                 if name in ("alertname", "incident")
             ],
             "startsAt": utc(now_unix_s),
@@ -187,21 +200,21 @@ def alert_silence(message: Message, now_unix_s: float, until_unix_s: float) -> l
             "createdBy": message.acked_by or "gridctl",
             "comment": f"{_ACKED}{message.acked_by}",
         }
-        for one in message.subjects
+        for subject in message.subjects
     ]
 
 
 def slack(message: Message) -> dict[str, Any]:
-    """A body for an incoming webhook of Slack and of what is like it (Mattermost, Rocket.Chat).
+    """Return a body for an incoming webhook of Slack or a compatible service (Mattermost, Rocket.Chat).
 
-    A log line calls nobody (Mattermost heeds a bare @channel) and shows no picture of somebody's server.
+    Escaped so that a log line cannot mention anyone (Mattermost honours a bare @channel) or embed an image.
     """
     text = f"{message.subject}\n{message.text}".replace("@", "@\u200b").replace("](", "]\u200b(")
     return {"text": text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")}
 
 
 def webhook(message: Message) -> dict[str, Any]:
-    """A body for a site's own receiver."""
+    """Return a body for a site's own webhook."""
     notice = message.notice
     return {
         "version": 1,
@@ -215,17 +228,22 @@ def webhook(message: Message) -> dict[str, Any]:
         "text": message.text,
         "acked_by": message.acked_by,
         "incidents": [
-            {**one.labels, "title": one.title, "opened_unix_s": one.opened_unix_s, "closed": one.closed}
-            for one in message.subjects
+            {
+                **subject.labels,
+                "title": subject.title,
+                "opened_unix_s": subject.opened_unix_s,
+                "closed": subject.closed,
+            }
+            for subject in message.subjects
         ],
     }
 
 
 def mail_ids(notice: Notice) -> tuple[str, str]:
-    """Message-ID of this mail, and of its thread: mail programs show together what refers to the same."""
-    own = hashlib.sha256(" ".join(notice.key).encode()).hexdigest()[:32]
-    first = hashlib.sha256(f"{notice.route} {notice.thread} {notice.receiver}".encode()).hexdigest()[:32]
-    return f"<{own}@gridctl>", f"<{first}@gridctl>"
+    """Return the Message-IDs of this mail and of its thread; mail clients group mails by the latter."""
+    message_id = hashlib.sha256(" ".join(notice.key).encode()).hexdigest()[:32]
+    thread_id = hashlib.sha256(f"{notice.route} {notice.thread} {notice.receiver}".encode()).hexdigest()[:32]
+    return f"<{message_id}@gridctl>", f"<{thread_id}@gridctl>"
 
 
 def _dedup(notice: Notice) -> str:

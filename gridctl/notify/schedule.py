@@ -1,13 +1,13 @@
-"""Which notices are due. Pure: what is known of the incidents and what was sent go in, notices come out.
+"""Decide which notices are due. A pure function of the incidents and of what was already sent.
 
-A *thread* is what is told together: the incidents of one group of a route, from the first one's opening to
-the last one's end. Its id is that of the first incident; receivers know it by that.
+A *thread* is the incidents of one group of a route, reported together from the first one's opening until the
+last one is closed. Its id is that of the first incident, and identifies it to receivers. The events are:
 
-    opened     to the route's receivers, and to those of an escalation when its time has come; that is counted
-               from the first word, or from the first attempt at it where nobody takes it
-    grown      others of the group have come since
-    acked      everybody in it is acknowledged: whoever was told need not go on
-    closed     everybody in it is closed
+    opened     to the route's receivers, and to each escalation level after its delay, counted from the first
+               notification, or from the first attempt if no delivery succeeds
+    grown      more incidents have joined the group
+    acked      all its incidents are acknowledged, so receivers can stop alerting
+    closed     all its incidents are closed
 """
 
 from collections.abc import Iterator, Mapping
@@ -21,7 +21,7 @@ from gridctl.notify.config import Config, Labels, Route, matches
 
 
 class Subject(msgspec.Struct, frozen=True, kw_only=True):
-    """An incident as notices see it."""
+    """The fields of an incident that notices use."""
 
     labels: Labels
     title: str
@@ -44,39 +44,39 @@ class Notice(msgspec.Struct, frozen=True, kw_only=True):
     receiver: str
     event: str  #: opened, grown, acked, closed
     incidents: list[str]
-    escalation: int = 0  #: of "opened": the level, from 1; 0 is the first word
+    escalation: int = 0  #: for "opened": the level, from 1; 0 is the first notification
 
     @property
     def key(self) -> tuple[str, str, str, str, str]:
-        """What is sent once."""
+        """Return the deduplication key; each key is sent once."""
         about = "" if self.event in ("acked", "closed") else " ".join(self.incidents)
         return (self.route, self.thread, self.receiver, self.event, about)
 
 
 class Thread(msgspec.Struct, kw_only=True):
-    """What was told so far."""
+    """What has been sent about one thread."""
 
     id: str
     route: str
     incidents: list[str]
-    told: dict[str, set[str]] = {}  #: receiver -> incidents that it knows of
-    acked: set[str] = set()  #: receivers that know that everything is acknowledged
-    closed: set[str] = set()  #: receivers that know that it is over
-    opened_unix_s: float = 0.0  #: when the first receiver was told
-    grown_unix_s: float = 0.0  #: when the newest word on its growth was said
+    told: dict[str, set[str]] = {}  #: receiver -> the incidents reported to it
+    acked: set[str] = set()  #: receivers that were sent "acked"
+    closed: set[str] = set()  #: receivers that were sent "closed"
+    opened_unix_s: float = 0.0  #: when the first receiver was notified
+    grown_unix_s: float = 0.0  #: when the latest "opened" or "grown" was sent
 
 
 class Past:
-    """What was sent: a fold over the journal's records of kind `notice`, and of silences."""
+    """The notification history, built from the journal's `notice` and silence records."""
 
     def __init__(self) -> None:
-        self.threads: dict[tuple[str, str], Thread] = {}  #: (route, thread) -> those that are not over
-        self.known: set[tuple[str, str]] = set()  #: (route, incident) in a thread that is not over
-        self.untold: dict[str, float] = {}  #: incident -> since when nobody takes a word on it
+        self.threads: dict[tuple[str, str], Thread] = {}  #: open threads, by (route, thread)
+        self.known: set[tuple[str, str]] = set()  #: (route, incident) pairs in an open thread
+        self.untold: dict[str, float] = {}  #: undelivered incident -> time of the first failed attempt
         self.silences: dict[str, Silence] = {}
 
     def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
-        """Folds one record in; one of another kind is passed over."""
+        """Apply one journal record; unrelated kinds are ignored."""
         if kind == "notice" and data.get("state") in ("sent", "given-up"):
             self._sent(msgspec.convert(data, Notice), t_unix_s)
         elif kind == "notice" and data.get("state") == "failed" and data.get("event") == "opened":
@@ -127,8 +127,10 @@ class Past:
 
 
 def due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, past: Past) -> list[Notice]:
-    """What is to be sent now, the oldest thread first. `subjects`: by id, at least all that are open and all
-    that `past` has in a thread."""
+    """Return the notices to send now, oldest thread first.
+
+    `subjects` is by id, and must include all open incidents and all those in a thread of `past`.
+    """
     return list(_due(now_unix_s, subjects, config, past))
 
 
@@ -139,15 +141,14 @@ def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, pas
         members = [subjects[name] for name in thread.incidents if name in subjects]
         route = routes.get(route_name)
         open_members = [member for member in members if not member.closed]
-        if (
-            not open_members or route is None
-        ):  # over; a route that is no more begins nothing and ends what it began
-            if members and not open_members:  # of what a damaged journal has lost nothing can be said
+        # The thread is over, or its route was removed: such a route only closes the threads it opened.
+        if not open_members or route is None:
+            if members and not open_members:  # incidents lost from a damaged journal may still be open
                 yield from _ended(thread)
             continue
         joined = new.pop(route.group(open_members[0].labels), [])
         yield from _going_on(now_unix_s, route, thread, open_members, joined, past)
-    for joined in sorted(new.values(), key=lambda some: some[0].opened_unix_s):
+    for joined in sorted(new.values(), key=lambda group: group[0].opened_unix_s):
         route = config.route_of(joined[0].labels)
         assert route is not None, "only what has a route is in a new group"
         if now_unix_s >= joined[0].opened_unix_s + route.wait_s:
@@ -162,12 +163,12 @@ def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, pas
 def _new_groups(
     now_unix_s: float, subjects: Mapping[str, Subject], config: Config, past: Past
 ) -> dict[tuple[str, ...], list[Subject]]:
-    """Incidents that nobody of their route was told of, by group, the oldest first.
+    """Return the incidents not yet reported on their route, by group, oldest first.
 
-    One that has become worse may have another route than before, whose people hear of it then.
+    An incident whose severity has risen may match a new route, whose receivers are then notified.
     """
     found: dict[tuple[str, ...], list[Subject]] = {}
-    for subject in sorted(subjects.values(), key=lambda one: (one.opened_unix_s, one.id)):
+    for subject in sorted(subjects.values(), key=lambda subject: (subject.opened_unix_s, subject.id)):
         if subject.closed or subject.acked_by:
             continue
         route = config.route_of(subject.labels)
@@ -197,9 +198,9 @@ def _going_on(
         for receiver in sorted(thread.told):
             if set(names) - thread.told[receiver] or receiver in thread.acked:  # new, or open again
                 yield _notice(thread, receiver, "grown", names)
-    # What came after the others were acknowledged has its own time to be.
-    came_unix_s = min(-inf if one.id == thread.id else one.opened_unix_s for one in unacked)
-    yield from _escalated(now_unix_s - max(thread.opened_unix_s, came_unix_s), route, thread, names)
+    # An incident that joined after the others were acknowledged gets its own escalation delay.
+    joined_unix_s = min(-inf if member.id == thread.id else member.opened_unix_s for member in unacked)
+    yield from _escalated(now_unix_s - max(thread.opened_unix_s, joined_unix_s), route, thread, names)
 
 
 def _escalated(waited_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:

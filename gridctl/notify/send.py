@@ -1,4 +1,4 @@
-"""The way to a receiver: HTTPS or mail. What was sent is the caller's to keep."""
+"""Deliver a message to a receiver by HTTPS or mail. The caller records what was sent."""
 
 import asyncio
 import contextlib
@@ -24,20 +24,20 @@ from gridctl.notify.messages import Message
 if TYPE_CHECKING:
     import httpx
 
-TIMEOUT_S = 10.0  #: for each answer
-WHOLE_S = 30.0  #: for all of it: one that answers a byte a second is not waited for either
-#: What a receiver says of its refusal is read so far; what it says of a success is not.
+TIMEOUT_S = 10.0  #: per response
+WHOLE_S = 30.0  #: for the whole delivery, so that a receiver that trickles bytes also times out
+#: How much of an error response is read; the body of a success is not read.
 _SAID_BYTES_MAX = 200
-#: A receiver that asks for more time than this is asked before.
+#: The cap on a receiver's Retry-After.
 _AGAIN_MAX_S = 3600.0
-#: An acknowledged alert is silenced for so long in Alertmanager, or until its incident is opened again.
+#: An acknowledged alert is silenced in Alertmanager for this long, or until its incident is reopened.
 ACKED_S = 7 * 86400.0
 _HELD_BYTES_MAX = 4 << 20
 _SECRET_BYTES_MAX = 64 * 1024
 
 
 class NotTold(GridctlError):
-    """A receiver did not take a notice. `again_s`: when it wants to be asked again; 0: it does not say."""
+    """A notification was not delivered. `again_s`: the receiver's Retry-After, or 0 if it gave none."""
 
     def __init__(self, text: str, again_s: float = 0.0) -> None:
         super().__init__(text)
@@ -45,7 +45,7 @@ class NotTold(GridctlError):
 
 
 def resolve(text: str) -> str:
-    """What "env:NAME" and "file:PATH" stand for; any other text is meant as it is. Raises `NotTold`."""
+    """Resolve "env:NAME" and "file:PATH"; return any other text unchanged. Raises `NotTold`."""
     kind, _, rest = text.partition(":")
     if kind == "env":
         if not (value := os.environ.get(rest, "").strip()):
@@ -61,7 +61,7 @@ def resolve(text: str) -> str:
 
 
 async def send(receiver: Receiver, message: Message) -> None:
-    """Tells a receiver. Raises `NotTold`; then it may be tried again, and may have got it all the same."""
+    """Send a message. Raises `NotTold`; a retry is then allowed, though the message may have arrived."""
     url, secret = resolve(receiver.url), resolve(receiver.secret)
     if not url.startswith(schemes := schemes_of(receiver.kind)):
         raise NotTold(f"its url must begin with {' or '.join(schemes)}")
@@ -82,8 +82,8 @@ async def send(receiver: Receiver, message: Message) -> None:
         raise
     except TimeoutError:
         raise NotTold(f"{place} does not come to an end within {WHOLE_S:.0f} s") from None
-    except Exception as error:  # of libraries that do not say which: for an address, a secret, an answer
-        # An address may hold a secret: only where it leads is said.
+    except Exception as error:  # the libraries raise undocumented errors for a bad URL, secret or response
+        # The URL may contain a secret, so report only its scheme, host and port.
         raise NotTold(f"{place}: {type(error).__name__}: {error}".replace(url, place)) from None
 
 
@@ -101,27 +101,29 @@ async def _post(
 
 
 async def _alertmanager(http: "httpx.AsyncClient", root: str, message: Message, secret: str) -> None:
-    """Tells the alerts; then ends what it holds of these incidents from before and is true no more."""
+    """Post the alerts, then end these incidents' outdated alerts and silences."""
     now_unix_s = time.time()
-    told = messages.alerts(message, now_unix_s)
-    await _ask(http, f"{root}/alerts", told, secret)
+    alerts = messages.alerts(message, now_unix_s)
+    await _ask(http, f"{root}/alerts", alerts, secret)
     if message.notice.event == "acked":
         for body in messages.alert_silence(message, now_unix_s, now_unix_s + ACKED_S):
             await _ask(http, f"{root}/silences", body, secret)
-    its = f'incident=~"{"|".join(one.id for one in message.subjects)}"'
-    if over := messages.alerts_over(told, await _held(http, f"{root}/alerts", its, secret), now_unix_s):
-        await _ask(http, f"{root}/alerts", over, secret)
+    matcher = f'incident=~"{"|".join(subject.id for subject in message.subjects)}"'
+    if resolved := messages.alerts_over(
+        alerts, await _held(http, f"{root}/alerts", matcher, secret), now_unix_s
+    ):
+        await _ask(http, f"{root}/alerts", resolved, secret)
     silences = await _held(http, f"{root}/silences", 'alertname="gridctl_incident"', secret)
     for name in messages.silences_over(message, silences):
         await _ask(http, f"{root}/silence/{quote(name, safe='')}", None, secret, method="DELETE")
 
 
 async def _held(http: "httpx.AsyncClient", url: str, which: str, bearer: str) -> list[messages.Held]:
-    """What an Alertmanager has; nothing where it does not say: some let others write and not read."""
-    async with http.stream("GET", url, params={"filter": which}, headers=_headers(bearer)) as answer:
-        said = await _begin_of(answer, _HELD_BYTES_MAX)
+    """Return Alertmanager's alerts or silences; [] if unreadable, as some allow writes but not reads."""
+    async with http.stream("GET", url, params={"filter": which}, headers=_headers(bearer)) as response:
+        body = await _begin_of(response, _HELD_BYTES_MAX)
     try:
-        return msgspec.json.decode(said, type=list[messages.Held])
+        return msgspec.json.decode(body, type=list[messages.Held])
     except msgspec.MsgspecError:
         return []
 
@@ -134,12 +136,12 @@ def _headers(bearer: str) -> dict[str, str]:
 
 
 async def _begin_of(answer: "httpx.Response", bytes_max: int) -> bytes:
-    said = bytearray()
+    body = bytearray()
     async for part in answer.aiter_raw():
-        said += part
-        if len(said) >= bytes_max:
+        body += part
+        if len(body) >= bytes_max:
             break
-    return bytes(said[:bytes_max])
+    return bytes(body[:bytes_max])
 
 
 async def _ask(
@@ -154,17 +156,17 @@ async def _ask(
     content, headers = b"" if body is None else msgspec.json.encode(body), _headers(bearer)
     if signing:
         headers["X-Gridctl-Signature"] = f"sha256={hmac.digest(signing.encode(), content, 'sha256').hex()}"
-    async with http.stream(method, url, content=content, headers=headers) as answer:
-        if answer.is_success:
+    async with http.stream(method, url, content=content, headers=headers) as response:
+        if response.is_success:
             return
-        text = messages.one_line((await _begin_of(answer, _SAID_BYTES_MAX)).decode(errors="replace"))
-        wait = answer.headers.get("Retry-After", "")
+        text = messages.one_line((await _begin_of(response, _SAID_BYTES_MAX)).decode(errors="replace"))
+        wait = response.headers.get("Retry-After", "")
         again_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
-        raise NotTold(f"{_place(url)} answers {answer.status_code}: {text}", min(again_s, _AGAIN_MAX_S))
+        raise NotTold(f"{_place(url)} answers {response.status_code}: {text}", min(again_s, _AGAIN_MAX_S))
 
 
 class _Smtp(smtplib.SMTP):
-    """A connection that ends after `WHOLE_S`, whatever the server does meanwhile."""
+    """An SMTP connection that is shut down after `WHOLE_S`, whatever the server does."""
 
     _end: threading.Timer | None = None
 
@@ -190,7 +192,7 @@ class _SmtpTls(_Smtp, smtplib.SMTP_SSL):
 
 
 def _mail(receiver: Receiver, message: Message, url: str, password: str, context: ssl.SSLContext) -> None:
-    """By SMTP; with STARTTLS wherever the server offers it, and never a password without TLS."""
+    """Send by SMTP, with STARTTLS if the server offers it. Never send a password without TLS."""
     where = urlsplit(url)
     tls = where.scheme == "smtps"
     host, port = where.hostname or "", where.port or (465 if tls else 25)
@@ -212,14 +214,14 @@ def _mail(receiver: Receiver, message: Message, url: str, password: str, context
 
 
 def letter(receiver: Receiver, message: Message) -> EmailMessage:
-    """A notice as a mail: plain text."""
-    own, first = messages.mail_ids(message.notice)
+    """Build the plain-text mail for a message."""
+    message_id, thread_id = messages.mail_ids(message.notice)
     mail = EmailMessage()
     mail["From"] = receiver.sender
     mail["To"] = ", ".join(receiver.to)
     mail["Subject"] = message.subject
-    mail["Message-ID"] = own
-    mail["References"] = first
+    mail["Message-ID"] = message_id
+    mail["References"] = thread_id
     mail["Auto-Submitted"] = "auto-generated"
     mail.set_content(message.text + "\n")
     return mail
@@ -233,9 +235,9 @@ def _context(receiver: Receiver) -> ssl.SSLContext:
 
 
 def _place(url: str) -> str:
-    """Where an address leads, without its path, its query and whatever else may be secret."""
+    """Return a URL's scheme, host and port; its path, query and other parts may be secret."""
     try:
         where = urlsplit(url)
         return f"{where.scheme}://{where.hostname or '?'}" + (f":{where.port}" if where.port else "")
-    except ValueError:  # says what stands in it
+    except ValueError:  # its message would quote the URL
         raise NotTold("its url is none") from None
