@@ -1,6 +1,6 @@
-"""The forecasts that a watchdog's lines would have given day by day, against the truth of a recording.
+"""Score the daily forecasts implied by a replay's output against the recording's ground truth.
 
-As `gridctl risk --skill` does it from a journal, but what came is what the truth says, found or not.
+Like `gridctl risk --skill` on a journal, but outcomes come from the ground truth, detected or not.
 """
 
 from collections.abc import Iterable, Mapping
@@ -13,12 +13,12 @@ from gridctl.assess.skill import Outcome
 from gridctl.model.findings import WatchedNode
 from gridctl.model.truth import Truth
 
-#: What a journal would hold as a person's word that a node is open again.
+#: Note actions that a journal would record as an operator's uncordon.
 _OPENED = ("undrain", "maintenance_end")
 
 
 class Hindsight:
-    """Takes the records and lines of a replay."""
+    """Collects the records and output lines of a replay."""
 
     def __init__(self, known: Tables, nodes: Iterable[WatchedNode]) -> None:
         self._known = known
@@ -28,22 +28,22 @@ class Hindsight:
         ]
 
     def record(self, record: StreamRecord) -> None:
-        """Takes a record: only what people say of a node counts."""
+        """Consume a record; only operators' notes about a node are used."""
         if record.kind == "note" and record.v.get("action") in _OPENED:
             data = {"what": "uncordon", "node": record.node, "t_unix_s": record.t_unix_s}
             self._entries.append(Entry(t_unix_s=record.t_unix_s, kind="audit", data=data))
 
     def line(self, line: Mapping[str, Any]) -> None:
-        """Takes a line as `gridctl replay` prints it."""
+        """Consume a line as `gridctl replay` prints it."""
         if line["type"] in ("finding", "verdict", "decision") and line["node"]:
             data = {"layer": "", "fault": "", **line, "t_unix_s": line["t"]}
             kind = "decision" if line["type"] == "decision" else "finding"
             self._entries.append(Entry(t_unix_s=line["t"], kind=kind, data=data))
 
     def outcomes(self, truth: Truth) -> list[Outcome]:
-        """Every forecast and what came of it; none of a recording of less than two days.
+        """Return every forecast with its outcome; none for a recording shorter than two days.
 
-        A forecast is about one node: what befalls a job or a place as a whole is the fault of none of them.
+        Forecasts are per node, so a fault that spans several nodes (a job, a location) counts for none.
         """
         faults: dict[str, list[tuple[float, str]]] = {}
         for fault in truth.faults:

@@ -1,4 +1,4 @@
-"""A recording through the watchdog, in its own time: records in, the lines of `gridctl replay` out."""
+"""Run a recording through the watchdog in recorded time, producing the lines of `gridctl replay`."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from statistics import median_low
@@ -14,16 +14,16 @@ from gridctl.model.findings import Output, WatchedNode
 from gridctl.rules.tables import DetectPolicy
 
 TICK_S = 1.0
-#: A clock that is ahead, or jumps, by more than this tells nothing about the time of other nodes.
+#: A clock that is ahead, or jumps, by more than this is not used as evidence of other nodes' time.
 JUMP_S = 30.0
-#: The fleet's time is what this share of its nodes has reached: neither the fastest nor the slowest decides.
+#: Fleet time is what this share of the nodes has reached, so neither the fastest nor the slowest sets it.
 REACHED_SHARE = 0.25
 
 Line = dict[str, Any]
 
 
 class Playback:
-    """Feeds a `Watch`. Equal records give equal lines."""
+    """Feeds records to a `Watch`. Deterministic."""
 
     def __init__(
         self, policy: DetectPolicy, nodes: Iterable[WatchedNode], jobs: Mapping[str, set[str]]
@@ -38,30 +38,30 @@ class Playback:
 
     @property
     def now_s(self) -> float:
-        """What time it is in the recording, see `FleetClock`."""
+        """Return the current time in the recording; see `FleetClock`."""
         return self._clock.now_s
 
     def feed(self, record: StreamRecord) -> Iterator[Line]:
-        """Takes one record."""
+        """Process one record and yield the resulting lines."""
         before_s = self.now_s
-        heard_s = self._clock.feed(record.node, record.t_unix_s)
-        if self._clock.leapt:  # the others have their say before the next tick
+        received_s = self._clock.feed(record.node, record.t_unix_s)
+        if self._clock.leapt:  # let the other nodes report before the next tick
             yield from self.tick(before_s)
             self.watch.resume(self._clock.leapt, before_s, self.now_s)
             self._clock.leapt, self._ticked_s = [], self.now_s
-        yield from self.take(record, heard_s)
+        yield from self.take(record, received_s)
         if self._clock.now_s >= self._ticked_s + TICK_S:
             self._ticked_s = self._clock.now_s
             yield from self.tick(self._ticked_s)
 
     def take(self, record: StreamRecord, heard_s: float) -> Iterator[Line]:
-        """The same where a reader knows better what time it is; it calls `tick` then."""
+        """Like `feed`, for a caller that keeps the time itself and calls `tick`."""
         if record.kind == "progress" and (spare := self._spares.pop(record.node, None)):
             self.watch.update(msgspec.structs.replace(spare, spare=False))  # a rank runs on it now
         yield from self._lines(self.ingest.record(record, heard_s))
 
     def tick(self, now_s: float) -> Iterator[Line]:
-        """Lets time pass."""
+        """Advance the watchdog to `now_s`."""
         yield from self._lines(self.watch.tick(now_s))
 
     def _lines(self, outputs: Iterable[Output]) -> Iterator[Line]:
@@ -73,10 +73,10 @@ class Playback:
 
 
 class FleetClock:
-    """What time it is, from nodes that each have a clock of their own.
+    """Derives one fleet time from the nodes' own clocks.
 
-    Order holds per node only: a clock may be ahead or jump. So time is what a part of the fleet has reached,
-    jumps of single clocks taken out.
+    Timestamps are ordered only per node, since a clock may be ahead or jump. Fleet time is therefore what
+    a share of the nodes has reached, after removing the jumps of individual clocks.
     """
 
     def __init__(self, nodes: Iterable[str]) -> None:
@@ -85,11 +85,11 @@ class FleetClock:
         self._own_s: dict[str, tuple[float, float]] = {}  #: node -> (its last time, the fleet's time then)
         self._ahead_s: dict[str, float] = {}  #: node -> by how much its clock is off
         self._beyond: set[str] = set()
-        self._jumped_s: dict[str, float] = {}  #: node -> how far, of all who have spoken since the first did
-        self.leapt: list[str] = []  #: who has spoken just now, and was taken for early: the reader empties it
+        self._jumped_s: dict[str, float] = {}  #: node -> its jump, while every node that reports has jumped
+        self.leapt: list[str] = []  #: nodes whose jump has just proved to be real time; the caller clears it
 
     def feed(self, node: str, t_s: float) -> float:
-        """Takes the time of a node's record; returns when that was, in the fleet's time."""
+        """Consume a record's timestamp and return it in fleet time."""
         last_s, at_s = self._own_s.get(node, (self.now_s, self.now_s))
         self._own_s[node] = (t_s, self.now_s)
         jump_s = (t_s - last_s) - (self.now_s - at_s)
@@ -100,7 +100,7 @@ class FleetClock:
             if 2 * len(self._jumped_s) > len(self._latest_s):
                 self._leap()
         elif self._jumped_s and node not in self._jumped_s:
-            self._jumped_s.clear()  # for this one no such time has passed
+            self._jumped_s.clear()  # this node saw no gap, so the jumps were not real time
         seen_s = t_s - self._ahead_s.get(node, 0.0)
         if seen_s > self._latest_s.get(node, -1.0):
             self._latest_s[node] = seen_s
@@ -114,7 +114,7 @@ class FleetClock:
         self._ahead_s[node] = ahead_s if abs(ahead_s) > JUMP_S else 0.0
 
     def _leap(self) -> None:
-        """Most clocks have jumped and none has not: that time has passed, and nothing was told in it."""
+        """Advance over a real gap in the records: most clocks have jumped, and no node contradicts them."""
         by_s = median_low(self._jumped_s.values())
         self.leapt, self._jumped_s = list(self._jumped_s), {}
         for node in self.leapt:
@@ -134,7 +134,7 @@ class FleetClock:
 
 
 def as_line(out: Output) -> Line:
-    """What `gridctl replay` prints of an output."""
+    """Convert an output to the line that `gridctl replay` prints."""
     return {
         "t": round(out.t_unix_s, 6),
         "type": type(out).__name__.lower(),

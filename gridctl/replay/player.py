@@ -1,7 +1,7 @@
-"""A recording up to a moment, as a console shows a fleet: the watchdog's word on it, and what devices told.
+"""Show a recording at a chosen time as the console shows a fleet, with watchdog results and device values.
 
-Time goes forwards only: to go back, the recording is read from its beginning again. So a story costs the
-time to read that far, and the memory of the watchdog; no more of the recording is kept.
+Playback only runs forwards; seeking back rereads the recording from its start. A seek thus costs the time to
+read that far, and memory holds only the watchdog's state, not the recording.
 """
 
 from collections import deque
@@ -23,29 +23,29 @@ from gridctl.ports.recording.reader import Header, Recording, job_members
 from gridctl.replay.playback import Playback
 from gridctl.rules.tables import DetectPolicy
 
-#: A node that told nothing for so long does not answer.
+#: A node that is silent for longer than this is shown as unreachable.
 SILENT_S = 30.0
 EVENTS_MAX = 10_000
 _CORDONS = {"drain": True, "maintenance_begin": True, "undrain": False, "maintenance_end": False}
 
 
 class Event(msgspec.Struct, frozen=True):
-    """Something that was found or decided. `t_s` from the recording's beginning."""
+    """A finding, decision or incident. `t_s` counts from the recording's start."""
 
     t_s: float
     text: str
 
 
 class Story:
-    """Raises `ConfigError` for what is no recording, `OSError` where it cannot be read."""
+    """A seekable replay. Raises `ConfigError` if the file is not a recording, `OSError` if unreadable."""
 
     def __init__(self, path: Path, policy: DetectPolicy) -> None:
         self._path, self._policy = path, policy
-        self.ended = False  #: there is no more
+        self.ended = False  #: all records have been read
         self._begin()
 
     def close(self) -> None:
-        """Closes the file."""
+        """Close the file."""
         self._recording.close()
 
     def _begin(self) -> None:
@@ -63,11 +63,11 @@ class Story:
         self._worlds = {job.id: len(job.ranks) for job in self.header.jobs}
         self._incidents: dict[str, IncidentRow] = {}
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self.t_s = 0.0  #: how far it is, from the recording's beginning
+        self.t_s = 0.0  #: the current position, from the recording's start
         self.ended = False
 
     def to(self, t_s: float) -> None:
-        """On to this moment, or back to it. Beyond the end there is the end."""
+        """Seek forwards or backwards to `t_s`, stopping at the end of the recording."""
         if t_s < self.t_s:
             self.close()
             self._begin()
@@ -76,14 +76,14 @@ class Story:
         self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
 
     def to_next(self) -> None:
-        """On to when something is found or decided next, or to the end."""
+        """Advance to the next event, or to the end."""
         count, last = len(self.events), self.events[-1] if self.events else None
         while (len(self.events), self.events[-1] if self.events else None) == (count, last) and self._one():
             pass
         self.t_s = max(self.t_s, self._playback.now_s)
 
     def before(self) -> float:
-        """When something was found or decided before now; 0: nothing was."""
+        """Return the time of the previous event, or 0 if there is none."""
         return max((event.t_s for event in self.events if event.t_s < self.t_s - 1.0), default=0.0)
 
     def _one(self) -> bool:
@@ -115,7 +115,7 @@ class Story:
         rank, loss, step_s = v["rank"], v.get("loss"), v.get("step_s")
         self._worlds[job] = max(self._worlds.get(job, 0), rank + 1)
         epoch = v.get("epoch", 0)
-        told = RankStatus(
+        status = RankStatus(
             job=job,
             rank=rank,
             world_size=self._worlds[job],
@@ -128,15 +128,15 @@ class Story:
             step_s_median=float(step_s) if isinstance(step_s, int | float) else 0.0,
             loss=float(loss) if isinstance(loss, int | float) else None,
         )
-        self._ranks[job, rank] = (record.node, told)
+        self._ranks[job, rank] = (record.node, status)
 
     def _said(self, line: dict[str, Any]) -> None:
         kind, node = line["type"], line["node"] or ""
-        weighs = SEVERITIES.index(line["severity"]) >= SEVERITIES.index("warning")
+        significant = SEVERITIES.index(line["severity"]) >= SEVERITIES.index("warning")
         where = (
             f"{line['device']} of {node}" if node and line["device"] != "node" else node or "several nodes"
         )
-        if kind in ("decision", "incident") or (kind == "finding" and weighs):
+        if kind in ("decision", "incident") or (kind == "finding" and significant):
             self.events.append(
                 Event(line["t"], f"{kind}: {line['kind']} on {where}: {'; '.join(line['why'])}")
             )
@@ -161,10 +161,10 @@ class Story:
             if row.node == node and row.state == "open":
                 self._incidents[name] = msgspec.structs.replace(row, **fields)
 
-    # What it looks like
+    # Building the view
 
     def picture(self) -> Picture:
-        """The fleet as it was then."""
+        """Return the fleet's state at the current position."""
         nodes = [self._node(name) for name in sorted(self._known)]
         unclosed = {row.node: row.id for row in self._incidents.values() if row.state == "open"}
         waiting = {node.name for node in self.header.nodes if node.spare}
@@ -198,12 +198,12 @@ class Story:
         )
 
     def _node(self, name: str) -> Node:
-        known, heard_s = self._known[name], self._heard_s.get(name)
-        silent_s = self._playback.now_s - (0.0 if heard_s is None else heard_s)
-        if heard_s is None:
+        known, received_s = self._known[name], self._heard_s.get(name)
+        silent_s = self._playback.now_s - (0.0 if received_s is None else received_s)
+        if received_s is None:
             return Node(name=name, url="", rack=known.rack, error="it has told nothing yet")
         seen = sum(device.startswith("gpu:") for device in self._devices.of(name))
-        ranks = [told for node, told in self._ranks.values() if node == name]
+        ranks = [status for node, status in self._ranks.values() if node == name]
         parked = [SpareStatus(session=f"spare of {name}", pid=0, connected=True, state="parked")]
         return Node(
             name=name,
@@ -211,7 +211,7 @@ class Story:
             rack=known.rack,
             reachable=silent_s <= SILENT_S,
             error=f"it has told nothing for {silent_s:.0f} s" if silent_s > SILENT_S else "",
-            seen_unix_s=heard_s,
+            seen_unix_s=received_s,
             status=NodeStatus(
                 node=name,
                 url="",
@@ -231,7 +231,7 @@ class Story:
 
 
 def _unix_s(start: str) -> float:
-    """The recording's beginning; one that is not known is 1970."""
+    """Parse the recording's start time; return 0 (1970) if it is unknown."""
     try:
         moment = datetime.fromisoformat(start)
     except ValueError:

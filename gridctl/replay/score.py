@@ -1,12 +1,12 @@
-"""How good the watchdog was: the lines of a replay against what really happened.
+"""Score the watchdog: compare a replay's output lines with the ground truth.
 
-Found: a line of an accepted kind on the fault's node (for a fault of many nodes also one of no node) at or
-after its begin, not a suppressed one; where the job must move, a line that moves it. Delay: the first such
-line less the moment it could be known. False: a node that is moved and has no fault for which it must.
-Premature: moved before such a fault began. All these as others score recordings, too.
+Found: an unsuppressed line of an accepted kind on the fault's node (or on no node, for a multi-node fault),
+not before the fault starts; if the job must move, the line must preempt it. Delay: from when the fault was
+detectable to the first such line. False: a node preempted without a fault that requires it. Premature:
+preempted before such a fault began. These definitions match how others score recordings.
 
-Beyond that a preemption is a decision that moves a job; it is unnecessary where no fault that asks for it
-holds on its node at that time, so that a second one on a node that had a fault before counts as well.
+In addition, a preemption (a decision that moves a job) is unnecessary if no fault that requires it is active
+on its node at that time. This also catches a second preemption of a node that had a fault earlier.
 """
 
 import math
@@ -24,15 +24,15 @@ Line = Mapping[str, Any]
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of one fault."""
+    """The detection result for one fault."""
 
     fault: Fault
-    delay_s: float | None  #: nothing: missed
+    delay_s: float | None  #: None: missed
     device_named: bool = False
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):
-    """One recording, or several together."""
+    """The score of one recording, or the total of several."""
 
     name: str
     node_months: float
@@ -40,7 +40,7 @@ class Score(msgspec.Struct, frozen=True, kw_only=True):
     false_nodes: list[str]
     premature_nodes: list[str]
     preemptions: int
-    unnecessary: list[str]  #: "node at 123 s: kind", with what happened there if the truth says it
+    unnecessary: list[str]  #: "node at 123 s: kind", with the node's preceding true event, if any
     evicted: int
     evicted_max: int | None
     incidents: int
@@ -48,17 +48,19 @@ class Score(msgspec.Struct, frozen=True, kw_only=True):
     node_s: float
 
     def delays_s(self, **members: object) -> list[float]:
-        """The delays of the faults found whose members are these, the shortest first."""
-        found = (one for one in self.faults if one.delay_s is not None)
-        chosen = (one for one in found if all(getattr(one.fault, m) == v for m, v in members.items()))
-        return sorted(one.delay_s for one in chosen if one.delay_s is not None)
+        """Return the sorted delays of the detected faults whose fields equal `members`."""
+        found = (result for result in self.faults if result.delay_s is not None)
+        chosen = (
+            result for result in found if all(getattr(result.fault, m) == v for m, v in members.items())
+        )
+        return sorted(result.delay_s for result in chosen if result.delay_s is not None)
 
     def missed(self) -> list[Fault]:
-        return [one.fault for one in self.faults if one.delay_s is None]
+        return [result.fault for result in self.faults if result.delay_s is None]
 
 
 class Judge:
-    """Takes the lines of a replay, keeps those that count, and scores them."""
+    """Collects the relevant lines of a replay and scores them."""
 
     def __init__(self, truth: Truth) -> None:
         self._truth = truth
@@ -67,7 +69,7 @@ class Judge:
         self._blind_s = 0.0
 
     def feed(self, line: Line) -> None:
-        """Takes one line."""
+        """Consume one line."""
         if line["type"] == "verdict":
             self._seen(line["node"], line["t"], line["kind"] == "blind" or line["rule"].startswith("blind."))
         if line["type"] != "suppressed" and (line["type"] != "verdict" or line["preempt_job"]):
@@ -80,11 +82,11 @@ class Judge:
             self._blind_s += max(0.0, t_s - since_s)
 
     def score(self, name: str, nodes: int, seconds: float) -> Score:
-        """The score of a recording of so many nodes and so long."""
+        """Return the score of a recording with this number of nodes and duration."""
         rows = sorted(self._rows, key=lambda row: row["t"])
         truth = self._truth
         decisions = [row for row in rows if row["type"] == "decision" and row["preempt_job"] and row["node"]]
-        still_s = sum(max(0.0, seconds - since_s) for since_s in self._blind.values())
+        ongoing_s = sum(max(0.0, seconds - since_s) for since_s in self._blind.values())
         false, premature = _wrong_nodes(rows, truth)
         return Score(
             name=name,
@@ -97,7 +99,7 @@ class Judge:
             evicted=len({row["node"] for row in decisions}),
             evicted_max=truth.counts.evictions_max,
             incidents=sum(row["type"] == "incident" for row in rows),
-            blind_node_s=self._blind_s + still_s,
+            blind_node_s=self._blind_s + ongoing_s,
             node_s=nodes * seconds,
         )
 
@@ -110,7 +112,7 @@ class Judge:
 
 
 def total(scores: Iterable[Score]) -> Score:
-    """Several recordings as one."""
+    """Combine the scores of several recordings."""
     scores = list(scores)
     caps = [score.evicted_max for score in scores if score.evicted_max is not None]
     return Score(
@@ -149,7 +151,7 @@ def _accepted(row: Line, fault: Fault) -> bool:
 
 
 def _found(rows: list[Line], fault: Fault, faults: list[Fault]) -> Found:
-    """The first line that tells of the fault, before the same comes again on its node."""
+    """Find the first line that reports the fault, before the same kind of fault recurs on its node."""
     same = [
         other.t
         for other in faults
@@ -164,7 +166,7 @@ def _found(rows: list[Line], fault: Fault, faults: list[Fault]) -> Found:
 
 
 def _wrong_nodes(rows: list[Line], truth: Truth) -> tuple[list[str], list[str]]:
-    """Nodes that are moved and must not be, and nodes that are moved too early."""
+    """Return the nodes that were preempted wrongly, and those preempted too early."""
     begin_s: dict[str, float] = {}
     for fault in truth.faults:
         if fault.preempt_job:
@@ -185,7 +187,7 @@ def _from_s(fault: Fault) -> float:
 
 
 def _called_for(row: Line, faults: list[Fault]) -> bool:
-    """Does a fault that asks for a preemption hold on this node now?"""
+    """Return whether a fault that requires preemption is active on the line's node at its time."""
     return any(
         fault.preempt_job
         and row["node"] in fault.members()
@@ -195,14 +197,14 @@ def _called_for(row: Line, faults: list[Fault]) -> bool:
 
 
 def quantile(ordered: list[float], share: float) -> float | None:
-    """The value that this share of the values does not exceed (nearest rank); None where there are none."""
+    """Return the nearest-rank quantile of sorted values, or None if there are none."""
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)] if ordered else None
 
 
 def upper_bound(events: int, trials: int, confidence: float = 0.95) -> float | None:
-    """The exact one-sided bound of a share (Clopper and Pearson): not more, with this confidence.
+    """Return the exact one-sided upper confidence bound of a proportion (Clopper-Pearson).
 
-    The share p at which so few events are as unlikely as 1 - confidence.
+    This is the p at which P(at most `events`) is 1 - confidence.
     """
     if not trials:
         return None
@@ -216,12 +218,12 @@ def upper_bound(events: int, trials: int, confidence: float = 0.95) -> float | N
 
 
 def _at_most(events: int, trials: int, p: float) -> float:
-    """The probability of at most so many events, binomial."""
+    """Return the binomial probability of at most `events` events."""
     if p <= 0 or p >= 1:
         return float(p <= 0)
-    whole = math.lgamma(trials + 1)
+    log_factorial = math.lgamma(trials + 1)
     terms = (
-        whole
+        log_factorial
         - math.lgamma(k + 1)
         - math.lgamma(trials - k + 1)
         + k * math.log(p)
