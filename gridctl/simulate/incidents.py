@@ -106,7 +106,7 @@ def _slow_death(story: Story, chance: random.Random) -> Counts:
     begin_s, unmonitored_s = _BEGIN_S, _BEGIN_S + 1500.0
 
     def corrected(t_s: float, v: Values) -> None:
-        """Add 4,600 errors a second at first, rising to 17,700; none while the GPU is idle."""
+        """Add 4,600 errors a second at first, rising to 17,700; none after `unmonitored_s`."""
         busy_s = min(t_s, unmonitored_s) - begin_s
         v["ecc_sbe_total"] += int(4600.0 * busy_s + 13_100.0 * busy_s**2 / 3000.0)
 
@@ -254,7 +254,7 @@ def _off_the_bus(story: Story, chance: random.Random) -> Counts:
     return {"incidents_max": 1}
 
 
-#: In the order in which they were found. docs/detection.md lists the public reports.
+#: In the order in which they were found. See "Public incidents" in docs/detection.md.
 INCIDENTS: dict[str, Incident] = {
     "crash-churn": Incident(
         "672 teardowns (Xid 45) on 3 nodes within 3 h, nothing else", 3.2, 12, _crash_churn
