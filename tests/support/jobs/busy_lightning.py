@@ -51,6 +51,24 @@ class Model(pl.LightningModule):
         return {"optimizer": optimizer, "lr_scheduler": {"scheduler": plateau, "monitor": "median"}}
 
 
+class Data(pl.LightningDataModule):
+    """Its hook draws random numbers and counts, and a callback anneals the noise."""
+
+    def __init__(self):
+        super().__init__()
+        self.dataset, self.noise, self.batches = dataset, 0.5, 0
+
+    def train_dataloader(self):
+        return DataLoader(self.dataset, 4, shuffle=True)
+
+    def val_dataloader(self):
+        return DataLoader(self.dataset, 26)
+
+    def on_after_batch_transfer(self, batch, index):
+        self.batches += self.trainer.training
+        return batch[0], batch[1] + torch.randn_like(batch[1]) * self.noise / (1 + self.batches)
+
+
 class Journal(pl.Callback):
     def __init__(self):
         self.total = 0.0
@@ -66,6 +84,7 @@ class Journal(pl.Callback):
         print(trainer.global_step, index, self.total, file=self.file, flush=True)
 
     def on_validation_end(self, trainer, module):
+        trainer.datamodule.noise *= 0.9
         metrics = {name: value.item() for name, value in sorted(trainer.callback_metrics.items())}
         print(metrics, file=self.file, flush=True)
 
@@ -89,4 +108,4 @@ pl.Trainer(
         callbacks.EarlyStopping("val_loss", patience=20),
         callbacks.ModelCheckpoint(every_n_train_steps=7, save_top_k=-1, save_last=True),
     ],
-).fit(Model(), DataLoader(dataset, 4, shuffle=True), DataLoader(dataset, 26))
+).fit(Model(), datamodule=Data())

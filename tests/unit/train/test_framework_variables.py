@@ -4,6 +4,7 @@ import sys
 import types
 
 import pytest
+from torch.utils.data import DataLoader
 
 from gridagent.train.frameworks.objects import ObjectState
 from gridagent.train.frameworks.variables import Unmoved, Variables
@@ -106,3 +107,31 @@ def test_other_values_are_reported_once_they_change(process, start, change):
     expected = {"x", "helpers.x", "class Callback.shared", "closure make.<locals>.change.inner"}
     expected |= set() if attributes.state_dict() else {"callback.own"}
     assert {text.split("`")[1] for text in unmoved.changed()} == expected
+
+
+class Counting:
+    """As a collator or a loss function."""
+
+    def __init__(self):
+        self.calls = 0
+
+    def __call__(self, batch):
+        self.calls += 1
+        return batch
+
+
+def test_a_collator_that_counts_is_reported():
+    loader = DataLoader(range(4), collate_fn=Counting())
+    unmoved = Unmoved([], (), [loader])
+    unmoved.note()
+    assert unmoved.changed() == []
+    next(iter(loader))
+    assert [text.split("`")[1] for text in unmoved.changed()] == ["Counting.calls"]
+
+
+def test_a_callable_object_of_the_script_moves(monkeypatch):
+    monkeypatch.setitem(sys.modules, Counting.__module__, types.ModuleType("__main__"))
+    trainer = types.SimpleNamespace(loss=Counting())
+    state = ObjectState({"trainer": trainer})
+    trainer.loss([])
+    assert state.state_dict() == {"trainer": {"loss": {"calls": 1}}}

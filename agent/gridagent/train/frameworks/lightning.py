@@ -154,6 +154,7 @@ class _FitRun(Run):
             callbacks=callbacks,
             step=self._loop._batches_that_stepped,
             module_internals=_MODULE_INTERNALS,
+            holders={} if trainer.datamodule is None else {"datamodule": trainer.datamodule},
         )
         self._wrap_loop()
 
@@ -175,6 +176,9 @@ class _FitRun(Run):
             for kind in ("total", "current")
         }
         return {**progress, **trackers, "fit": self._trainer.fit_loop, "epoch": loop, "val": loop.val_loop}
+
+    def training_loaders(self) -> list[Any]:
+        return list(self._trainer.fit_loop._combined_loader.flattened)
 
     def keeps_state(self, module: nn.Module) -> bool:
         metric = any(kind.__module__ == "torchmetrics.metric" for kind in type(module).__mro__)
@@ -249,10 +253,12 @@ class _FitRun(Run):
         trainer, loop, hooks = self._trainer, self._loop, self._adapter.hooks
         self._redone_unix_s = (self._step.began_unix_s, time.time())
         (batch, *_), _ = self._loader.last
-        batch = trainer.lightning_module._on_before_batch_transfer(
-            trainer.precision_plugin.convert_input(batch)
-        )
-        arguments = (self._step.output, trainer.strategy.batch_to_device(batch), loop.batch_idx)
+        with self.without_effects():
+            batch = trainer.precision_plugin.convert_input(batch)
+            batch = trainer.strategy.batch_to_device(
+                trainer.lightning_module._on_before_batch_transfer(batch)
+            )
+        arguments = (self._step.output, batch, loop.batch_idx)
         loop._results.batch, self._stepped = arguments[1], False
         hooks._call_callback_hooks(trainer, "on_train_batch_end", *arguments)
         hooks._call_lightning_module_hook(trainer, "on_train_batch_end", *arguments)

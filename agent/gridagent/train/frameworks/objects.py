@@ -4,6 +4,7 @@ An attribute moves once it differs from its value at start-up. An unchanged one 
 since it may be specific to that process: a process id, a device, an open file.
 """
 
+import contextlib
 import random
 import sys
 from argparse import Namespace
@@ -64,7 +65,7 @@ def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] 
     if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
         return value.state_dict, value.load_state_dict
     own = is_scripts(type(value)) or isinstance(value, SimpleNamespace | Namespace)
-    if own and hasattr(value, "__dict__") and not callable(value):
+    if own and hasattr(value, "__dict__") and not isinstance(value, type):
         return lambda: vars(value), lambda state: vars(value).update(state)
     return None
 
@@ -140,6 +141,14 @@ class ObjectState:
         for (name, key), value in wanted.items():
             _write(self._variables(name), key, value)
         self._moving = set(wanted)
+
+    @contextlib.contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Undo what the block does to the attributes."""
+        kept = Kept.of("", self.state_dict())
+        yield
+        if not kept.same(Kept.of("", self.state_dict())):
+            self.load_state_dict(unpack(kept.packed, kept.values()))
 
     def owners(self) -> list[Any]:
         """Return the objects."""

@@ -85,6 +85,7 @@ class Run:
         callbacks: ObjectState,
         step: int,
         module_internals: Collection[str] = (),
+        holders: Mapping[str, Any] | None = None,
     ) -> None:
         """Make the session.
 
@@ -95,6 +96,7 @@ class Run:
             callbacks: their state. A new process gets it after it has started them.
             step: steps done before this run.
             module_internals: attributes that the framework keeps on modules, and that need not move.
+            holders: objects of the script that hold data besides their state, by name.
         """
         Run.count += 1
         self.muted = False  #: suppress side effects that the rank has already had
@@ -107,16 +109,16 @@ class Run:
         owners = [*(owner for state in states for owner in state.owners()), *own.values()]
         # A loader's generators move with its position.
         loaders = generators_of(instances("torch.utils.data", "DataLoader")).values()
-        known = callbacks.known.union(map(id, (*owners, *loaders)))
-        self._globals = Variables([*owners, *model.modules()], known)
+        known = callbacks.known.union(map(id, (*owners, *loaders, *(holders or {}).values())))
+        self._globals = Variables([*owners, *model.modules()], known, holders)
         generators = self._globals.generators()
         self._globals.known.update(map(id, generators.values()))
         self.session = session = Session(
             model=model, **objects, **generators, modules=modules, callbacks=callbacks, globals=self._globals
         )
-        self._unmoved = Unmoved([*states, self._globals], self._globals.known)
-        self._noted = False
-        session.unverified = self._unmoved.changed
+        self._states, self._modules = [*states, self._globals], modules
+        self._unmoved: Unmoved | None = None
+        session.unverified = lambda: self._unmoved.changed() if self._unmoved else []
 
         def covered() -> set[str]:
             internals = [(path, key) for path, _ in unwrap(model).named_modules() for key in module_internals]
@@ -137,6 +139,18 @@ class Run:
         """Return whether this module might keep lists or tensors besides its parameters and buffers."""
         return any(map(is_scripts, type(module).__mro__))
 
+    def training_loaders(self) -> list[Any]:
+        """Return the loaders whose collators and data sets are to be watched."""
+        return []
+
+    @contextlib.contextmanager
+    def without_effects(self) -> Iterator[None]:
+        """Undo the random draws and attribute changes of hooks that the rank has already run."""
+        rng = Rng.read(self.session.state.generators)
+        with self._modules.unchanged(), self._globals.unchanged():
+            yield
+        rng.put_back()
+
     def start_callbacks(self) -> None:
         """In a new process: call the hooks with which a run begins, which were held back."""
 
@@ -148,8 +162,8 @@ class Run:
 
     def end_step(self, loss: Any) -> None:
         """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""
-        if not self._noted and self.session.is_owner:  # what the first step sets up, a spare sets up too
-            self._noted = True
+        if self._unmoved is None and self.session.is_owner:  # a spare repeats what the first step sets up
+            self._unmoved = Unmoved(self._states, self._globals.known, self.training_loaders())
             self._unmoved.note()
         self.session.end_step(loss=loss)
         if self.session.takeovers != self._takeovers:

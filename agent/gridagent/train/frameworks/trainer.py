@@ -179,6 +179,9 @@ class _TrainerRun(Run):
         self.session.state.logs["log_history"] = self._history
         self._wrap_loop()
 
+    def training_loaders(self) -> list[Any]:
+        return [self._loader.wrapped]
+
     def _wrap_loop(self) -> None:
         trainer = self._trainer
         wrap(trainer, "_run_epoch", self._run_epochs)

@@ -10,13 +10,13 @@ import sys
 import types
 from argparse import Namespace
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, MutableMapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, MutableMapping
 from pathlib import PurePath
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, IterableDataset
 
 from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_scripts, is_scripts_module
 from gridagent.train.state.change_detection import ValueDigest, digest_value
@@ -147,14 +147,22 @@ class _Search:
 
 
 class Variables(ObjectState):
-    """The variables that the code of `__main__` and of `objects` names. `known` as for `ObjectState`."""
+    """The variables that the code of `__main__` and of `objects` names.
 
-    def __init__(self, objects: Iterable[Any], known: Collection[int] = ()) -> None:
+    Args:
+        known: as for `ObjectState`.
+        holders: objects that hold data besides their state, by name. Their attributes count as variables.
+    """
+
+    def __init__(
+        self, objects: Iterable[Any], known: Collection[int] = (), holders: Mapping[str, Any] | None = None
+    ) -> None:
         search = _Search()
+        search.found |= {name: vars(holder) for name, holder in (holders or {}).items()}
         for value in list(vars(sys.modules["__main__"]).values()):
             if is_a(value, _CODE):
                 search.follow(value)
-        for owner in objects:
+        for owner in (*objects, *(holders or {}).values()):
             for value in (owner, *vars(owner).values()):
                 search.follow(value)
         self._scopes = dict(sorted(search.found.items()))
@@ -190,8 +198,11 @@ class Variables(ObjectState):
 class Unmoved:
     """Watches what the script's variables and objects hold that cannot move."""
 
-    def __init__(self, states: Iterable[ObjectState], known: Collection[int]) -> None:
+    def __init__(
+        self, states: Iterable[ObjectState], known: Collection[int], loaders: Iterable[Any] = ()
+    ) -> None:
         self._states, self._known = list(states), frozenset(known)
+        self._feeders = {id(part): part for loader in loaders for part in _feeders(loader)}
         self._first: dict[str, ValueDigest] | None = None
 
     def note(self) -> None:
@@ -202,21 +213,39 @@ class Unmoved:
         """Return a text for the plan on each value that differs from what was noted."""
         first, now = self._first, self._now(everything=False)
         return [
-            f"`{place}` has changed and does not move with the rank. If it affects training, keep it as an"
-            " attribute of a callback: as numbers, tensors, containers or an object with state_dict()"
+            f"`{place}` has changed and does not move with the rank. If it affects training, compute it from"
+            " the step, or keep it in a callback as numbers, tensors or an object with state_dict()"
             for place, value in now.items()
             if first is not None and not (place in first and first[place].same(value))
         ]
 
     def _now(self, *, everything: bool) -> dict[str, ValueDigest]:
-        found = {}
+        found: dict[str, list[Any]] = {}
+        for place, value in self._values(everything=everything):
+            found.setdefault(place, []).append(value)
+        return {place: digest_value(values, self._known, sampled=True) for place, values in found.items()}
+
+    def _values(self, *, everything: bool) -> Iterator[tuple[str, Any]]:
         for state in self._states:
             moving = set() if everything else set(state.followed())
             for name, key, value in state.everything():
-                if (name, key) not in moving and state.is_scripts(name) and _may_hold_state(value):
-                    place = f"{name}.{key}".removeprefix("__main__.")
-                    found[place] = digest_value(value, self._known, sampled=True)
-        return found
+                own = (state.is_scripts(name) or is_scripts(type(value))) and id(value) not in self._feeders
+                if own and (name, key) not in moving and _may_hold_state(value):
+                    yield f"{name}.{key}".removeprefix("__main__.").lstrip("0123456789 "), value
+        # The next batch is compared, but a counter or a schedule here may change only later ones.
+        for part in self._feeders.values():
+            collator = is_scripts(type(part)) and not is_a(part, Dataset)
+            for key, value in list(vars(part).items()):
+                if "epoch" not in key and (type(value) in PLAIN or (collator and _may_hold_state(value))):
+                    yield f"{type(part).__name__}.{key}", value
+
+
+def _feeders(loader: Any) -> Iterator[Any]:
+    """Yield a loader's collator and map-style data set, and those that they wrap."""
+    for part in (getattr(loader, "collate_fn", None), getattr(loader, "dataset", None)):
+        while hasattr(part, "__dict__") and not is_a(part, (*_CODE, IterableDataset)):
+            yield part
+            part = vars(part).get("data_collator", vars(part).get("dataset"))
 
 
 def is_a(value: Any, kinds: type | tuple[type, ...]) -> bool:

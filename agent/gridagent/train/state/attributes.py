@@ -265,10 +265,12 @@ def _train(parameter: nn.Parameter, trained: bool) -> None:
 
 
 def derived(module: nn.Module, key: str) -> bool:
-    """Return whether a torch hook recomputes this tensor from parameters before each forward pass.
+    """Return whether a library recomputes this attribute from state that moves.
 
-    torch.nn.utils.weight_norm, spectral_norm and prune store it under the original parameter's name.
+    weight_norm, spectral_norm and prune store such a tensor under the original parameter's name.
     """
+    if key == "_kernels_mode":  # a pretrained model of transformers sets it in train() and eval()
+        return True
     names = module._parameters
     return f"{key}_orig" in names or (f"{key}_g" in names and f"{key}_v" in names)
 
