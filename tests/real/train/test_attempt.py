@@ -32,7 +32,7 @@ def test_groups_that_break_cost_no_step_and_no_bit(trained: TrainingFleet, momen
     assert_same(run, run.finish(), trained.control(job))
     for rank in range(3):
         log = (run.folder / f"rank-{rank}.log").read_text()
-        assert log.count(f"rank {rank} stands") == 2, log
+        assert log.count(f"rank {rank} is blocked") == 2, log
 
 
 @pytest.mark.parametrize("moment", ["backward", "voted", *in_full("forward", "vote")])
@@ -60,7 +60,7 @@ def test_a_void_backward_pass_is_not_computed_to_its_end(
     job = Job("deep", args, steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
-    assert "rank 1 stands" in run.logs()
+    assert "rank 1 is blocked" in run.logs()
     assert len((run.folder / "ends-1.txt").read_text()) == job.steps
 
 
@@ -71,7 +71,7 @@ def test_nothing_is_computed_of_a_step_that_is_void_as_it_begins(
     job = Job("counted", args, steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", f"fault=drop:{moment}:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
-    assert "rank 1 stands" in run.logs()
+    assert "rank 1 is blocked" in run.logs()
     assert len((run.folder / "forwards-1.txt").read_text()) == job.steps
 
 
@@ -81,7 +81,7 @@ def test_a_replica_that_is_frozen_in_the_void_step_is_left_alone(
     job = Job("adversarial", steps=16, script="reducers.py")
     run = trained.start(disturbed(job, "regroup", "fault=drop:backward:9:1"), hold=None)
     assert_same(run, run.finish(), trained.control(job))
-    assert (run.folder / "rank-1.log").read_text().count("rank 1 stands") == 1
+    assert (run.folder / "rank-1.log").read_text().count("rank 1 is blocked") == 1
 
 
 KINDS = [
@@ -203,7 +203,7 @@ def test_a_wrong_argument_raises_and_is_not_taken_for_a_dead_peer(trained, where
     run = trained.start(disturbed(Job("mistaken", (where,), world=1, script="hostile.py")), hold=None)
     assert run.ranks[0].process.wait(DEADLINE_S) == 1
     assert "Cannot use ReduceOp.BAND" in run.logs()
-    assert "is void" not in run.logs()
+    assert "is blocked" not in run.logs()
 
 
 def test_a_swap_of_a_script_that_makes_attempts(trained: TrainingFleet) -> None:

@@ -50,8 +50,8 @@ MORE_CASES = [
     (job_of("rng0"), "kill:late:9:0", "aborted", "is not what it had"),
     (job_of("bigbn"), "kill:late:9:1", "recovered", ""),
     (job_of("inplace", "obj"), "kill:late:9:1", "ended", "changed a batch in place"),
-    (job_of("loop", "plain"), "kill:late:9:1", "lost", "no batch comes through session.batches()"),
-    (job_of("loop", "draw"), "kill:late:9:1", "lost", "no batch comes through session.batches()"),
+    (job_of("loop", "plain"), "kill:late:9:1", "ended", "did not come through session.batches()"),
+    (job_of("loop", "draw"), "kill:late:9:1", "ended", "did not come through session.batches()"),
     (job_of("epoch"), "kill:late:12:1", "recovered", ""),
 ]
 CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]

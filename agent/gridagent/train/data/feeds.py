@@ -76,6 +76,10 @@ class Feeds:
         self._open.append(feed)
         return feed
 
+    def all_read(self) -> bool:
+        """Return whether the script has read every registered loader through the session."""
+        return self._read >= self._state.loaders.keys()
+
     def close(self, feed: Feed) -> None:
         """Close a feed that the script has finished reading."""
         self._open.remove(feed)

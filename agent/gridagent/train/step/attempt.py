@@ -22,7 +22,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import hold_s, requeue
+from gridagent.train.exit import hold_s, requeue, say
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
@@ -384,7 +384,8 @@ class Attempts:
         if counted and max(self._micros, self._micros_before) > 1:
             return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
         # A loop without batches restarts a step only if that step is a single attempt.
-        repeated_anyway = self._micros == 1 and (counted or not self._feeds.used)
+        # A registered loader that the script reads by itself would give the repeated step another batch.
+        repeated_anyway = self._micros == 1 and (counted or not self._feeds.used) and self._feeds.all_read()
         if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
         return self._batches.trouble()
@@ -480,7 +481,8 @@ class Attempts:
             requeue(runtime, f"step {runtime.step} is void ({why}) and cannot be repeated: {trouble}")
         if not failures.terminal(hold_s()):
             requeue(runtime, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
-        _log.warning("step %d is void, rank %d stands: %s", runtime.step, runtime.rank, why)
+        remedy = f"until recovery (`gridctl recover rank {runtime.job}`)"
+        say(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
         runtime.aborted = True
         runtime.stand(True)  # jobs posted from now on wait for the cleanup below
         if self._open and self._window is not None:
