@@ -149,7 +149,9 @@ def _park(arguments: argparse.Namespace) -> int:
     home = Home(arguments.home)
     config = home.config()
     os.environ.update(session_environment(home, config, job=""))
-    activity = "waits for a rank" if _answers(home) else f"waits for `gridagent serve --home {home.root}`"
+    activity = (
+        "waits for a rank" if _answers(home) else f"parks once `gridagent serve --home {home.root}` runs"
+    )
     print(f"gridagent: a spare of node {config.node}; it {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park

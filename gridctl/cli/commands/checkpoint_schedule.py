@@ -100,12 +100,10 @@ def advise(
         typer.Argument(help="Advise on this job. Without one, give --mtti and --stall; no fleet is needed."),
     ] = "",
     mtti: Annotated[
-        float | None, time_option("Between interrupts; else by the forecasts of its nodes.")
+        float | None, time_option("Mean time between interruptions; default: from the forecasts.")
     ] = None,
-    stall: Annotated[float | None, time_option("Training stands still for one; else as measured.")] = None,
-    restart: Annotated[
-        float | None, time_option("From an interrupt to the next step; else recovery_h.")
-    ] = None,
+    stall: Annotated[float | None, time_option("Stall per checkpoint; default: as measured.")] = None,
+    restart: Annotated[float | None, time_option("Time to restart the job; default: recovery_h.")] = None,
     apply: Annotated[
         bool, typer.Option("--apply", help="Apply the simulation's interval to the job.")
     ] = False,

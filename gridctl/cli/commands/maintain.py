@@ -65,9 +65,9 @@ Parallel = Annotated[
 PerRack = Annotated[
     int | None, typer.Option(min=1, help="Limit the nodes out of service per rack. [default: 1]")
 ]
-Takes = Annotated[float | None, time_option("Expected for a node, without its soak. [default: 15m]")]
-Soak = Annotated[float | None, time_option("Under load before it returns. [default: 10m]")]
-Age = Annotated[float | None, time_option("A job without so new a one waits; 0s: none does. [default: 1h]")]
+Takes = Annotated[float | None, time_option("Expected time per node, without the soak. [default: 15m]")]
+Soak = Annotated[float | None, time_option("Time under load before a node returns. [default: 10m]")]
+Age = Annotated[float | None, time_option("Wait for a checkpoint this new; 0s: never wait. [default: 1h]")]
 Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
@@ -219,9 +219,9 @@ def _steers(verb: str, text: str) -> None:
         _steer(context, verb, UpkeepWish(id=name), reason, yes=yes)
 
 
-_steers("pause", "Begin no further swap and no further work. What has begun comes to its end.")
-_steers("resume", "Go on after a pause.")
-_steers("cancel", "End it: nodes whose work has not begun are opened again.")
+_steers("pause", "Pause a maintenance. Swaps and work in progress finish.")
+_steers("resume", "Resume a paused maintenance.")
+_steers("cancel", "Cancel a maintenance. Nodes whose work has not started return to service.")
 
 
 def _steer(context: typer.Context, verb: str, wish: UpkeepWish, reason: str, *, yes: bool) -> None:

@@ -71,13 +71,13 @@ def _changes(verb: str, text: str) -> None:
         change(context, verb, SlurmWish(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
-_lists("nodes", list[SlurmNode], NODES, "Slurm's nodes, and whose each drain is.")
-_lists("jobs", list[SlurmJob], JOBS, "Slurm's jobs and their steps.")
-_lists("reservations", list[Reservation], RESERVATIONS, "Slurm's reservations.")
-_changes("drain", "Let no new job begin on nodes. Somebody else's reason is never written over.")
-_changes("resume", "Open nodes that gridctl has taken out, unless somebody has left a note on them.")
-_changes("reboot", "Let Slurm reboot nodes once their jobs have ended. They stay down until `resume`.")
-_changes("shrink", "Take a node out of the live job whose ranks have left it. It cannot be put back.")
+_lists("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who drained them.")
+_lists("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
+_lists("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
+_changes("drain", "Drain nodes. Another person's reason is never overwritten.")
+_changes("resume", "Resume nodes that gridctl drained. A node with somebody's note stays drained.")
+_changes("reboot", "Reboot nodes once their jobs end. They stay down until `resume`.")
+_changes("shrink", "Remove a vacated node from a running job. This cannot be undone.")
 
 
 @app.command()

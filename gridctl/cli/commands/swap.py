@@ -98,9 +98,8 @@ def propose(context: typer.Context, request: Request, form: Format) -> None:
 def _of_a_cut(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
     pause = f"{cost.steps_lost} steps lost, pause about {duration(cost.pause_s)}"
-    preparation = (
-        f"{duration(cost.preparation_s)} of preparation{'' if plan.standing else ' beside the training'}"
-    )
+    meanwhile = "during which the job stays stalled" if plan.standing else "beside the training"
+    preparation = f"{duration(cost.preparation_s)} of preparation {meanwhile}"
     return [
         ("devices", " ".join(plan.devices)),
         ("job", f"{plan.job}, epoch {plan.epoch_from} -> {plan.epoch_to}"),

@@ -111,7 +111,8 @@ def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Po
     if status.quarantined:
         yield fatal(
             "spare-quarantined",
-            f"{node.name} is quarantined: its spare takes no rank until `gridctl uncordon {node.name}`",
+            f"{node.name} is quarantined: its spare takes no rank until"
+            f" `gridctl quarantine return {node.name}`",
         )
     elif status.cordoned:
         who = status.cordon_owner or "somebody"

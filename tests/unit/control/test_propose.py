@@ -48,7 +48,7 @@ class Seat:
         self.ledger = JournalState(Home.at(folder), "ann-1")
         if not self.ledger.incidents.all():
             self.ledger.append("incident", OPENED)
-        self.autopilot = Autopilot(self)
+        self.autopilot = Autopilot(self, self.assessor, self)
 
     def _weigh(self, _: object) -> Any:
         return SimpleNamespace(action="swap_now", automatic=self.automatic, why=["held back: a cap"])
@@ -91,7 +91,7 @@ class Seat:
         self.ledger.append("run", {**RUN, "state": "running", "who": who})
         self.ledger.append("step", {**RUN, "step": "preflight", "index": 0, "state": "done"})
         self.ledger.append("step", {**RUN, "step": "engage", "index": 1, "state": "started"})
-        self.autopilot = Autopilot(self)
+        self.autopilot = Autopilot(self, self.assessor, self)
 
     def take_up(self) -> None:
         asyncio.run(self.autopilot.take_up())
@@ -118,7 +118,7 @@ def test_what_is_not_automatic_is_planned_and_a_person_is_told_once(seat: Seat) 
     (note,) = seat.notes()
     assert "a person is needed: plan p1 is not applied by itself" in note
     assert "held back: a cap. `gridctl swap apply p1`" in note
-    seat.autopilot = Autopilot(seat)  # the next controller
+    seat.autopilot = Autopilot(seat, seat.assessor, seat)  # the next controller
     assert seat.propose()
     assert len(seat.notes()) == 1
 
@@ -177,7 +177,7 @@ def test_a_run_that_a_person_began_waits_and_says_so_once(seat: Seat) -> None:
     seat.interrupted("ann")
     for _ in range(2):
         seat.take_up()
-        seat.autopilot = Autopilot(seat)
+        seat.autopilot = Autopilot(seat, seat.assessor, seat)
     assert seat.resumed == []
     (note,) = seat.notes()
     assert "run r1 of ann was interrupted in step engage by the end of its controller and waits" in note

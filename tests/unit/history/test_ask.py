@@ -420,7 +420,7 @@ def test_questions_rest_on_the_limits_of_the_rules() -> None:
     import tomllib
     from importlib.resources import files
 
-    lemon = tomllib.loads((files("gridctl.rules.tables") / "cluster.toml").read_text())["lemon"]
+    lemon = tomllib.loads((files("gridctl.rules") / "cluster.toml").read_text())["lemon"]
     sql = questions(Path("nowhere"))["lemons"].sql
     assert f"<= b.t_unix_s + {lemon['window_days']:.0f} * 86400" in sql
     assert f"relapses >= {lemon['cycles_min']:.0f} AS lemon" in sql

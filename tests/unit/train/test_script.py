@@ -78,7 +78,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run]:
 
     def run_script(loop: str, at_boundary: Callable[[Session], None]) -> None:
         def observe(session: Session) -> None:
-            session.script.active = session.attention = True  # as with an agent that has a request
+            session.script.active = session.runtime.attention = True  # as with an agent that has a request
             monkeypatch.setattr(session, "_at_boundary", lambda: at_boundary(session))
 
         (tmp_path / "train.py").write_text(PRELUDE + loop)
