@@ -147,6 +147,8 @@ class _FitRun(Run):
             "validation": _Validation(self._loop.val_loop, trainer),
         }
         self._validation = objects["validation"]
+        for owner in (trainer.datamodule, trainer.lightning_module):
+            getattr(owner, "hparams", None)  # made at first use, for which a spare saves no checkpoint
         super().__init__(
             adapter.package.__name__.partition(".")[0],
             model,
