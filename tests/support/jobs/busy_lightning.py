@@ -76,7 +76,12 @@ class Journal(pl.Callback):
     def on_fit_start(self, trainer, module):
         self.file = (folder / f"losses-{trainer.global_rank}.txt").open("w")
 
+    def on_train_start(self, trainer, module):
+        torch.nn.init.zeros_(module.layers[0].bias)
+
     def on_train_epoch_start(self, trainer, module):
+        module.scale *= 0.99
+        module.layers[2].p *= 0.9
         print("epoch", trainer.current_epoch, file=self.file, flush=True)
 
     def on_train_batch_end(self, trainer, module, outputs, batch, index):

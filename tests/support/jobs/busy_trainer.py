@@ -53,7 +53,8 @@ class Journal(transformers.TrainerCallback):
     def __init__(self):
         self.recent, self.evaluations, self.pid = deque(maxlen=3), 0, os.getpid()
 
-    def on_train_begin(self, args, state, control, **kwargs):
+    def on_train_begin(self, args, state, control, model, **kwargs):
+        model.transformer.wpe.weight.data.mul_(0.5)
         self.file = (folder / f"losses-{args.process_index}.txt").open("w")
         self.write("begin")
 
@@ -61,7 +62,9 @@ class Journal(transformers.TrainerCallback):
         assert self.pid == os.getpid()
         print(*words, file=self.file, flush=True)
 
-    def on_epoch_begin(self, args, state, control, **kwargs):
+    def on_epoch_begin(self, args, state, control, model, optimizer, **kwargs):
+        model.transformer.drop.p *= 0.9
+        optimizer.param_groups[0]["eps"] *= 2
         self.write("epoch", state.epoch)
 
     def on_step_end(self, args, state, control, **kwargs):

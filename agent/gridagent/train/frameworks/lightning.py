@@ -21,6 +21,7 @@ from gridagent.train.frameworks.lightning_state import Fetcher, Results
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
 from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
+from gridagent.train.frameworks.start_hooks import observing
 
 #: What Lightning and torchmetrics keep on modules for their own use.
 _MODULE_INTERNALS = (
@@ -73,7 +74,8 @@ class _Adapter:
             self._run.batch_ended(args[0])
         # `setup` may build parts of the model, as the script's own start-up code does.
         if hook == "setup" or not is_warming():
-            call(trainer, hook, *args, **kwargs)
+            with observing(trainer.lightning_module) if hook in _START_HOOKS else contextlib.nullcontext():
+                call(trainer, hook, *args, **kwargs)
 
     def run_stage(self, run_stage: Callable[[Any], Any], trainer: Any) -> Any:
         if not trainer.training:

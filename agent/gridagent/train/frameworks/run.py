@@ -13,6 +13,7 @@ from gridagent.train.collectives.fake_group import FakeGroup
 from gridagent.train.collectives.group import ForwardingGroup
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import generators_of
+from gridagent.train.frameworks import start_hooks
 from gridagent.train.frameworks.notices import NOTICES, version_of
 from gridagent.train.frameworks.objects import ObjectState, is_scripts
 from gridagent.train.frameworks.variables import Unmoved, Variables
@@ -114,7 +115,13 @@ class Run:
         generators = self._globals.generators()
         self._globals.known.update(map(id, generators.values()))
         self.session = session = Session(
-            model=model, **objects, **generators, modules=modules, callbacks=callbacks, globals=self._globals
+            model=model,
+            **objects,
+            **generators,
+            modules=modules,
+            callbacks=callbacks,
+            globals=self._globals,
+            start_hooks=start_hooks.OBSERVED,
         )
         self._states, self._modules = [*states, self._globals], modules
         self._unmoved: Unmoved | None = None
@@ -175,15 +182,13 @@ class Run:
         return restored
 
     def _take_over(self) -> None:
-        rng = Rng.read({})
         try:
-            with _alone():
+            with start_hooks.undone(self.session.state), _alone():
                 self.start_callbacks()
         except Exception:  # this process already holds the rank
             _log.exception("a callback failed to start on rank %s; training goes on", self.session.rank)
         self._callbacks.apply()
         self._globals.apply()
-        rng.put_back()
         if not self.session.runtime.repeats_effects:
             self.unmute()
 

@@ -20,6 +20,7 @@ from gridagent.train.data.loaders import PreparedLoader
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
 from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
+from gridagent.train.frameworks.start_hooks import observing
 
 _PRIVATE = (
     "_prepare_for_training _run_epoch _finalize_training _maybe_log_save_evaluate _evaluate _get_grad_norm"
@@ -47,7 +48,10 @@ def install(module: ModuleType) -> None:
 
 def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, **kwargs: Any) -> Any:
     """Call the callbacks, except on a spare. They also trigger logging, evaluation and saving."""
-    return args[2] if is_warming() else call(handler, event, *args, **kwargs)
+    if is_warming():
+        return args[2]
+    with observing(handler.model) if event in _START_EVENTS else contextlib.nullcontext():
+        return call(handler, event, *args, **kwargs)
 
 
 def _prepare(prepare: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:

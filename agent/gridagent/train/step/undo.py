@@ -370,9 +370,13 @@ class Window:
 
     def rewind(self) -> None:
         """Restore the state at the start of the window. Raises `StateError` if that is impossible."""
-        state = self._state
         if why := self.spoilt():
             raise StateError(why)
+        self.restore()
+
+    def restore(self) -> None:
+        """Restore what `begin` saved, which is neither parameters nor the optimizers' moments."""
+        state = self._state
         for optimizer in state.optimizers.values():
             for key in OF_THE_SCALER:
                 vars(optimizer).pop(key, None)

@@ -1,0 +1,56 @@
+"""A new process calls the hooks that start a run and an epoch, so that callbacks open their files.
+
+The rank's state already contains what those hooks did to the model, so that part is undone.
+"""
+
+import contextlib
+from collections.abc import Iterator
+
+import torch
+from torch import nn
+
+from gridagent.train.state.fingerprint import checksum_of_all
+from gridagent.train.state.inventory import RankState, local
+from gridagent.train.state.rng import Rng
+from gridagent.train.step.undo import Window
+
+#: Registered with the session. Copying the parameters takes time and memory, so it is done only if needed.
+OBSERVED = {"change_parameters": False}
+_SAMPLED = 256
+
+
+@contextlib.contextmanager
+def observing(model: nn.Module | None) -> Iterator[None]:
+    """Note whether the block changes a parameter."""
+    before = _marks(model)
+    yield
+    OBSERVED["change_parameters"] |= _marks(model) != before
+
+
+@contextlib.contextmanager
+def undone(state: RankState) -> Iterator[None]:
+    """Restore the rank's state after the block, except for the optimizers' moments."""
+    rng, window = Rng.read(state.generators), Window(state)
+    window.begin()
+    modules = state.modules.values() if OBSERVED["change_parameters"] else ()
+    copies = [(local(p), local(p).to("cpu", copy=True)) for module in modules for p in module.parameters()]
+    try:
+        yield
+    finally:
+        for parameter, copy in copies:
+            parameter.copy_(copy)
+        if not window.trouble:
+            window.restore()
+        rng.put_back()
+
+
+def _marks(model: nn.Module | None) -> tuple[list[int], str]:
+    """Return the parameters' versions, and a checksum of their first elements for writes through `.data`."""
+    parameters = [p for p in (model.parameters() if model is not None else ()) if _is_readable(p)]
+    samples = (local(parameter).reshape(-1)[:_SAMPLED] for parameter in parameters)
+    return [parameter._version for parameter in parameters], checksum_of_all(samples)
+
+
+def _is_readable(parameter: nn.Parameter) -> bool:
+    plain = type(getattr(parameter, "_local_tensor", parameter)) in (nn.Parameter, torch.Tensor)
+    return plain and not parameter.is_meta and parameter.layout == torch.strided
