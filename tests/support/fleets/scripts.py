@@ -76,7 +76,8 @@ class ScriptFleet(CrashFleet):
         return self.controls[script]
 
 
-def end(run: Run, timeout_s: float = 3 * DEADLINE_S) -> None:
+def end(run: Run, timeout_s: float = 15 * DEADLINE_S) -> None:
+    """The timeout is for distilgpt2 on a loaded machine; pytest's own ends other tests sooner."""
     run.let_run()
     for holder in run.ranks.values():
         assert holder.process.wait(timeout_s) == 0, run.logs()
