@@ -24,7 +24,7 @@ demo: .venv/with-demo $(FRAMEWORK:%=.venv/with-%)
 	@if [ -t 0 ]; then $(BIN)/gridctl demo $(ARGS); \
 	else $(BIN)/gridctl demo --yes --reason "make demo without a terminal" $(ARGS); fi
 
-# Of each file of tests with real processes the first; `make test WHOLE=1`, as in CI, runs them all.
+# Of the tests with real processes those marked `quick`; `make test WHOLE=1`, as in CI, runs them all.
 test: .venv/ready .venv/test-packages .venv/duckdb-1
 	$(BIN)/python -m pytest -q -m "not matrix" $(if $(WHOLE),,--sample) -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(ARGS)
 

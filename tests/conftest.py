@@ -40,14 +40,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def is_in_sample(item: pytest.Item) -> bool:
-    real = item.nodeid.startswith(("tests/real/", "tests/compatibility/"))
-    return not real or item.get_closest_marker("quick") is not None
+def sample(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Of the tests with real processes, keep the first case of each that is marked `quick`."""
+    quick = [
+        item for item in items if item.get_closest_marker("quick") and not item.get_closest_marker("matrix")
+    ]
+    firsts = {item.nodeid.partition("[")[0]: item for item in reversed(quick)}.values()
+    slow = ("tests/real/", "tests/compatibility/", "tests/scenarios/incidents/test_fleet_day.py")
+    return [item for item in items if not item.nodeid.startswith(slow) or item in firsts]
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--sample"):
-        items[:] = filter(is_in_sample, items)
+        items[:] = sample(items)
     if os.environ.get("CI"):
         return
     for item in items:

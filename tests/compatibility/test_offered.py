@@ -16,6 +16,7 @@ def is_kept(promise, today):
     return promise in today or grown
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("release", sorted(HERE.glob("*/offered.txt")), ids=lambda path: path.parent.name)
 def test_nothing_that_a_release_offered_is_gone(release):
     today = set(subprocess.check_output([sys.executable, HERE / "offered.py"], text=True).splitlines())

@@ -40,6 +40,7 @@ def listening(
     listen(lambda: AmdSmi(root=str(stub.node), expected=expected, timing=timing), test)
 
 
+@pytest.mark.quick
 def test_everything_is_read_under_the_names_that_nvml_has(stub: AmdStub) -> None:
     stub.set("count", 2)
     stub.set("1/temp", 88)

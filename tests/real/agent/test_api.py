@@ -29,6 +29,7 @@ def agent(world: Fleet) -> Agent:
     return world.agent().start()
 
 
+@pytest.mark.quick
 def test_status_tells_what_lives_here(world: Fleet, agent: Agent) -> None:
     peer = world.peer(agent, job="j", rank=1, world_size=3)
     peer.send("progress", job="j", rank=1, epoch=0, entries=[[7, 1000.0, 0.25, 2.5, None]])

@@ -44,6 +44,7 @@ def code_of(call: object, *arguments: object) -> str:
     return caught.value.code
 
 
+@pytest.mark.quick
 def test_evidence_is_taken_without_a_lease_while_frozen_and_once_for_an_id(world: Fleet) -> None:
     agent = world.agent(config='sources = ["system"]\n').start()
     client = agent.client()

@@ -9,6 +9,7 @@ from support.fleets.agents import Fleet, Refused, connections, meeting, wait_for
 __all__ = ["world"]
 
 
+@pytest.mark.quick
 def test_agents_that_were_introduced_meet_over_the_connection_that_they_have(world: Fleet) -> None:
     first, second, source, chair, request = meeting(world)
     urls = {"n2": second.url, "n3": second.url, "n4": "https://127.0.0.1:1", "n5": "http://[", "n6": ""}

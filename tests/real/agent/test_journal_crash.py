@@ -25,6 +25,7 @@ while True:
 """
 
 
+@pytest.mark.quick
 def test_kill_9_loses_nothing_acknowledged(tmp_path: Path) -> None:
     chance = random.Random(7)
     acknowledged: dict[int, str] = {}

@@ -45,6 +45,7 @@ def listening(
     listen(lambda: Nvml(events=events, expected=expected, timing=timing), test)
 
 
+@pytest.mark.quick
 def test_everything_is_read_under_the_formats_names(stub: Stub) -> None:
     stub.set("count", 2)
     stub.set("1/temp", 88)

@@ -54,6 +54,7 @@ def rss_mib(pid: int) -> float:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE") / (1 << 20)
 
 
+@pytest.mark.quick
 def test_eight_gpus_are_on_the_pages_and_the_agent_is_light(agent: Agent) -> None:
     assert agent.process is not None
     wait_for("all GPUs on the page", lambda: metrics(agent).count("gridagent_gpu_remap_pending{") == 8)

@@ -58,6 +58,7 @@ def held_cut(world: Fleet, agent: Agent, op: str = "op-1") -> tuple[SessionPeer,
     return peer, running
 
 
+@pytest.mark.quick
 def test_only_the_holder_of_the_newest_fence_acts(world: Fleet, agent: Agent) -> None:
     client = agent.client()
     cordon = {"reason": "r"}

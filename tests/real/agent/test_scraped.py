@@ -70,6 +70,7 @@ def complaints(text: str) -> tuple[int, list[str]]:
     return checked.returncode, (checked.stdout + checked.stderr).splitlines()
 
 
+@pytest.mark.quick
 def test_promtool_finds_nothing_but_what_dcgm_calls_a_label(agent: Agent) -> None:
     text = page(agent)
     own = [line for line in text.splitlines(keepends=True) if "DCGM_" not in line]

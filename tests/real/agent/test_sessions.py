@@ -56,6 +56,7 @@ GARBAGE = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", GARBAGE)
 def test_garbage_closes_its_own_connection_only(world: Fleet, agent: Agent, name: str) -> None:
     good = world.peer(agent, job="j", rank=0, world_size=1)

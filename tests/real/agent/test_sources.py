@@ -59,6 +59,7 @@ def told(records: list[Record], device: str, metric: str) -> list[Any]:
     return [v["v"][metric] for v in samples if v["device"] == device and metric in v["v"]]
 
 
+@pytest.mark.quick
 def test_files_become_records_and_a_restart_tells_no_line_twice(world: Fleet, tmp_path: Path) -> None:
     node_of(tmp_path)
     kernel_says(tmp_path, 1, "first")

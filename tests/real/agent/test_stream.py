@@ -53,6 +53,7 @@ class Reader:
         assert not self._thread.is_alive()
 
 
+@pytest.mark.quick
 def test_the_stream_goes_on_over_restarts_without_loss_or_repeat(world: Fleet) -> None:
     agent = world.agent().start()
     reader = Reader(agent)

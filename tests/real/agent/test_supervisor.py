@@ -70,6 +70,7 @@ def is_gone(pid: int) -> bool:
         return True
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("code", "status"), [("sys.exit(9)", 9), ("os.kill(os.getpid(), 9)", -9)])
 def test_a_rank_that_ends_before_it_trains_ends_its_worker_alike(tmp_path, stack, code, status):
     worker = Worker(tmp_path, stack)

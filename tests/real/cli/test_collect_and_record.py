@@ -31,6 +31,7 @@ def audits(fleet: SwapFleet) -> list[dict[str, Any]]:
     return [r.data for r in read(fleet.home.journal) if r.data.get("what") == "evidence"]
 
 
+@pytest.mark.quick
 def test_evidence_of_a_node_is_fetched_checked_and_journaled(fleet: SwapFleet) -> None:
     fleet.nodes("n1", "n2")
     calls = data(fleet.root, "collect", "n1", "--dry-run")

@@ -113,6 +113,7 @@ def upkeep(fleet: SwapFleet, all_forms: Callable[..., None]) -> None:
         all_forms(command)
 
 
+@pytest.mark.quick
 def test_every_command_prints_real_values_in_every_form(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -73,6 +73,7 @@ def frozen(fleet: SwapFleet) -> list[dict[str, str]]:
 REASON = ("--yes", "--reason", "smoke")
 
 
+@pytest.mark.quick
 def test_where_no_controller_can_start_the_freeze_goes_straight_to_the_agents(fleet: SwapFleet) -> None:
     with home_in(fleet, fleet.root / "broken") as home:
         home.journal.write_text("no folder")

@@ -29,6 +29,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return root
 
 
+@pytest.mark.quick
 def test_four_forms_say_the_same(home: Path) -> None:
     query = (
         "SELECT incident, title, 1 / 3 AS x, NULL AS nothing, [1, 2] AS list, 2 AS incident FROM incidents"

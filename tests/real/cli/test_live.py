@@ -29,6 +29,7 @@ def fleet() -> Iterator[SwapFleet]:
         yield made
 
 
+@pytest.mark.quick
 def test_what_nodes_are_is_in_the_history(fleet: SwapFleet) -> None:
     gridctl(fleet.root, "nodes")
     query = "SELECT node, rack, serial, spare FROM nodes WHERE serial IS NOT NULL ORDER BY node"

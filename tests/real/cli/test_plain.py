@@ -17,6 +17,7 @@ def fleet() -> Iterator[SwapFleet]:
         yield made
 
 
+@pytest.mark.quick
 def test_words_of_the_console_and_commands_in_a_pipe(fleet: SwapFleet) -> None:
     typed = "\n".join(
         ["nodes", "nodes name=n2", "node n1", "incidents", "", "policy show 79", "nodes grue>1", "node n9",

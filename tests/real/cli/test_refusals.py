@@ -75,6 +75,7 @@ def told(fleet: SwapFleet) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("spare", "policy", "words"),
     [

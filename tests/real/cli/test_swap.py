@@ -28,6 +28,7 @@ def left_to_do(home: Path, incident: str) -> list[str]:
     return [its["what"] for its in found["follow_ups"]]
 
 
+@pytest.mark.quick
 def test_a_person_moves_a_rank_and_looks_at_it_afterwards() -> None:
     with swap_fleet(execute=True) as fleet:
         fleet.nodes("n1", "n2", "n3", "n4")

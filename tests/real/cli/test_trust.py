@@ -56,6 +56,7 @@ def make_fleet(home: Path) -> None:
     assert PASSPHRASE not in person.screen
 
 
+@pytest.mark.quick
 def test_without_keyring_and_terminal_no_fleet_is_made(home: Path) -> None:
     done = gridctl(home, "init", "rome", expect=Exit.ERROR)
     assert "passphrase" in done.stderr

@@ -67,6 +67,7 @@ def untouched(fleet: SwapFleet, client: Client) -> None:
     assert fleet.agents["n2"].client().status().cordoned is False
 
 
+@pytest.mark.quick
 def test_a_controller_killed_three_times_in_one_run_does_nothing_twice(fleet: SwapFleet) -> None:
     client = fleet.controller()
     second = client.plan(Request(node="n3", who="bob"))

@@ -30,6 +30,7 @@ def messages(connection: socket.socket) -> Iterator[wire.Message]:
         yield from unframer.feed(data)
 
 
+@pytest.mark.quick
 def test_what_a_dying_agent_was_asked_fails_at_once_and_the_link_finds_the_next_agent() -> None:
     with tempfile.TemporaryDirectory(prefix="g") as folder, ThreadPoolExecutor(1) as pool:
         path = Path(folder) / "agent.sock"

@@ -27,6 +27,7 @@ def fleet() -> Iterator[CrashFleet]:
         made.close()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("point", "victim"), CELLS, ids=lambda word: word.replace(" ", "-"))
 def test_somebody_is_killed_in_a_swap(fleet: CrashFleet, point: str, victim: str) -> None:
     Cell(fleet, next(p for p in POINTS if p.id == point), victim).check()

@@ -59,6 +59,7 @@ def begin(fleet: SwapFleet, gpu: int) -> Incident:
     return wait_for("an incident is open", lambda: open_ones(fleet))[0]
 
 
+@pytest.mark.quick
 def test_an_incident_from_its_first_line_to_its_verdict(fleet: SwapFleet) -> None:
     root, name = fleet.root, begin(fleet, 1).id
     assert data(root, "incidents")[0]["acked_by"] == ""

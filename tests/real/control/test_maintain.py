@@ -49,6 +49,7 @@ def cordoned(site: Site) -> list[str]:
     return [name for name, agent in site.fleet.agents.items() if agent.client().status().cordoned]
 
 
+@pytest.mark.quick
 def test_limits_hold_and_a_killed_controller_does_nothing_twice(site: Site) -> None:
     with site.holding("renew"):
         name = site.begin("n[1-3]", "--max-parallel", "3")

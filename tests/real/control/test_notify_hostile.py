@@ -11,6 +11,7 @@ from support.services.notices import Evil, World, config, evil, floods, served, 
 HEADERS = b"HTTP/1.1 %d OK\r\nContent-Length: 1000000000000\r\n\r\n"
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("how", [trickles, floods])
 @pytest.mark.parametrize("status", [200, 500])
 def test_an_answer_without_an_end_is_not_read_to_its_end(

@@ -33,6 +33,7 @@ PATIENCE_S = 60.0
 ALERTMANAGER = shutil.which("prometheus-alertmanager")
 
 
+@pytest.mark.quick
 def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
     async def play() -> None:
         async with served() as server:

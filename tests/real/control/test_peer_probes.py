@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
+import pytest
+
 from gridagent.journal import read
 from support.fleets.swap_fleet import swap_fleet, wait_for
 
@@ -20,6 +22,7 @@ def nobody_at(url: str) -> Iterator[None]:
         yield
 
 
+@pytest.mark.quick
 def test_a_machine_that_answers_nobody_is_given_up_and_one_without_its_agent_is_not() -> None:
     with swap_fleet() as fleet:
         witness, _, alive, dead = fleet.nodes("n1", "n2", "n3", "n4")

@@ -68,6 +68,7 @@ def node(client: Client, name: str) -> Node:
     return next(node for node in client.view("nodes", Node) if node.name == name)
 
 
+@pytest.mark.quick
 def test_a_node_that_never_speaks_is_asked_ever_more_rarely_and_holds_up_nobody(fleet: SwapFleet) -> None:
     mute = Mute("127.0.0.201")
     with contextlib.closing(mute), beside(fleet, x1=mute.url) as client:

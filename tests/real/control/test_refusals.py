@@ -84,6 +84,7 @@ def home_of(fleet: SwapFleet, root: Path, who: str = "operator", head: str = "")
                 os.kill(int(home.lock.read_text()), signal.SIGKILL)
 
 
+@pytest.mark.quick
 def test_a_gate_that_does_not_fit(client: Client, plan: Plan) -> None:
     assert apply(client, plan, digest="f" * 64).code == "wrong-digest"
     assert apply(client, plan, reason="").code == "not-confirmed"

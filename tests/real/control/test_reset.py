@@ -90,6 +90,7 @@ def site(stub: Stub) -> Iterator[Site]:
         yield Site(fleet, stub)
 
 
+@pytest.mark.quick
 def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site: Site) -> None:
     root = site.fleet.root
     (incident,) = site.client.view("incidents", Incident)

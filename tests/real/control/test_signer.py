@@ -79,6 +79,7 @@ def in_journal(home: Path) -> list[Record]:
 KEY = "AuditKey.of(account(home.trust, home.journal), make=True)"
 
 
+@pytest.mark.quick
 def test_signs_soon_after_the_start_and_every_hour_if_anything_was_written(
     keyring: dict[str, str], tmp_path: Path
 ) -> None:

@@ -72,6 +72,7 @@ def cordon(fleet: CrashFleet, node: int) -> None:
     client.lease(fence=fence, ttl_s=0.0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("way", ["commands", "rest"])
 def test_the_contract(cluster: Cluster, way: str) -> None:
     url = f"http://127.0.0.1:{cluster.rest_port}" * (way == "rest")

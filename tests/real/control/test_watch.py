@@ -35,6 +35,7 @@ def said(fleet: SwapFleet) -> list[tuple[str, str]]:
     return [(r.kind, str(r.data.get("kind", ""))) for r in read(fleet.home.journal) if r.kind in kinds]
 
 
+@pytest.mark.quick
 def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
     with swap_fleet() as fleet:
         fleet.nodes("n1", "n3", "n4")

@@ -59,6 +59,7 @@ def sequences(lines: IO[str] | None, count: int) -> list[int]:
     return [json.loads(lines.readline())["event"]["sequence"] for _ in range(count)]
 
 
+@pytest.mark.quick
 def test_a_writer_and_its_follower(home: Path) -> None:
     writer = running(sys.executable, "-c", WRITER, str(home / "journal"), home=home, stdin=subprocess.PIPE)
     with follow(home) as follower, writer as wrote:

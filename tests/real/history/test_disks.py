@@ -73,6 +73,7 @@ VERBS = [
 ]
 
 
+@pytest.mark.quick
 def test_what_cannot_be_written_is_said_and_leaves_nothing(stuck: Path) -> None:
     home, before = stuck / "home", names(stuck)
     for verb in VERBS:

@@ -62,6 +62,7 @@ def forge(place: Place, table: str, select: str) -> None:
     path.write_text(json.dumps(catalog))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("table", "select"),
     [

@@ -33,6 +33,7 @@ EARLIER = {
 FOLDER = Path(__file__).parent / "data" / "earlier"
 
 
+@pytest.mark.quick
 def test_every_home_that_is_kept_is_read() -> None:
     assert {path.name.removesuffix(".tar.gz") for path in FOLDER.glob("*.tar.gz")} == EARLIER.keys()
 

@@ -44,6 +44,7 @@ def history(tmp_path: Path) -> History:
     return History(tmp_path)
 
 
+@pytest.mark.quick
 def test_incidents_are_folded(history: History) -> None:
     newest, oldest = history.incidents()
     assert (newest["incident"], newest["state"], newest["closed_unix_s"]) == ("i2", "open", None)

@@ -55,6 +55,7 @@ def texts(history: History) -> tuple[str, str]:
     return markdown.write(made), page.write(made)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("how", DAMAGE)
 def test_a_file_that_is_damaged_meanwhile_takes_nothing_of_the_journal(home: Path, how: str) -> None:
     sound = texts(History(home / "journal"))

@@ -87,6 +87,7 @@ def history(tmp_path: Path) -> Measured:
     return made
 
 
+@pytest.mark.quick
 def test_telemetry_that_is_kept_is_in_the_report(history: Measured) -> None:
     made = report(read(history, INCIDENT))
     loss, step_s, temperature, errors = made.plots

@@ -62,6 +62,7 @@ def written(source: Source) -> tuple[str, str]:
     return markdown.write(made), page.write(made)
 
 
+@pytest.mark.quick
 def test_the_whole_report_of_a_made_up_incident(source: Source) -> None:
     """After a change that is meant: write the text to the file, and read it."""
     assert written(source)[0] == GOLDEN.read_text(encoding="utf-8")

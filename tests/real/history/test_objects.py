@@ -41,6 +41,7 @@ def fill(place: Place, first: int = 0) -> None:
             log.append("incident", "x", {"incident": f"i{number}", "state": "open"})
 
 
+@pytest.mark.quick
 def test_sealed_there_and_read_from_there(place: Place) -> None:
     fill(place)
     before = History(place.journal).query("FROM incidents ORDER BY ALL")

@@ -93,6 +93,7 @@ def home(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.quick
 def test_what_a_week_says(home: Path) -> None:
     found = json.loads(gridctl(home, "review", "--week", "2026-W10", "--format", "json").stdout)
     assert (found["week"], found["from_unix_s"], found["unended"]) == ("2026-W10", MONDAY_UNIX_S, False)

@@ -43,6 +43,7 @@ def place(tmp_path: Path) -> Place:
     return Place.of(Home.at(tmp_path), Kept())
 
 
+@pytest.mark.quick
 def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: Place) -> None:
     for age_d in (100, 5, 0):
         begin = TODAY - age_d * DAY_S

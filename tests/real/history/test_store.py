@@ -71,6 +71,7 @@ def place(tmp_path: Path) -> Place:
     return made
 
 
+@pytest.mark.quick
 def test_sealed_and_unsealed_answer_alike(place: Place) -> None:
     before, content = everything(place), lines(place)
     assert len(before["events"]) == 120

@@ -54,6 +54,7 @@ def spool(place: Place, records: list[StreamRecord], now_unix_s: float) -> Spool
     return writer
 
 
+@pytest.mark.quick
 def test_samples_are_seen_at_once_and_after_compaction(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     begin = float(int(time.time()) - 100)

@@ -22,6 +22,7 @@ def disturbed(job: Job, *words: str, **environment: str) -> Job:
     return replace(job, args=args, env=tuple(environment.items()))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_groups_that_break_cost_no_step_and_no_bit(trained: TrainingFleet, moment: str) -> None:
     """BatchNorm, dropout, clipping, a schedule. First rank 1's groups break, later rank 0's."""

@@ -35,6 +35,7 @@ def run(folder: Path, backend: str, agents: tuple[bool, bool]) -> list[Any]:
     return [*(json.loads((folder / rank).read_text()) for rank in "01"), (folder / "0.log").read_text()]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("backend", ["gloo", "", "cpu:gloo"])
 def test_groups_are_taken_over_and_answer_as_without_an_agent(tmp_path: Path, backend: str) -> None:
     *plain, log = run(tmp_path / "plain", backend, (False, False))

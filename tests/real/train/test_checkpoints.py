@@ -29,6 +29,7 @@ def fleet() -> Iterator[CheckpointFleet]:
         yield made
 
 
+@pytest.mark.quick
 def test_a_job_is_verified_dies_with_a_nodes_disk_and_goes_on_elsewhere_to_the_bit(
     fleet: CheckpointFleet,
 ) -> None:

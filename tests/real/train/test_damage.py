@@ -25,6 +25,7 @@ SHARDED = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("damage", "job", "named"),
     [

@@ -38,6 +38,7 @@ def supports(record_property, row):
     return note
 
 
+@pytest.mark.quick
 @rows
 def test_rank_0_leaves_mid_epoch_and_another_is_killed(fleet, row, supports):
     supports("swap", "kill")

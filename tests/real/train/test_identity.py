@@ -30,6 +30,7 @@ KINDS = [
 MORE_KINDS = [Job("optimizers", (name,)) for name in ("sgd", "adam", "rmsprop")]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
     [*KINDS, *(pytest.param(job, marks=pytest.mark.matrix) for job in MORE_KINDS)],

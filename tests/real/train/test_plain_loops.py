@@ -22,6 +22,7 @@ def fleet():
     made.close()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("kind", ["stateful", pytest.param("accelerate", marks=matrix)])
 def test_a_stateful_loader_goes_on_in_the_ranks_epoch(fleet, kind):
     with script(fleet, loop(kind)) as it:

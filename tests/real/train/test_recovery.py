@@ -28,6 +28,7 @@ MORE_CASES = [
 CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("job", "fault"), CASES, ids=lambda case: getattr(case, "kind", case))
 def test_a_rank_that_dies_costs_no_step(crashing: CrashFleet, job: Job, fault: str) -> None:
     rank = int(fault.rpartition(":")[2])

@@ -57,6 +57,7 @@ MORE_CASES = [
 CASES += [pytest.param(*case, marks=pytest.mark.matrix) for case in MORE_CASES]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("job", "fault", "ends", "why"), CASES, ids=lambda case: getattr(case, "kind", case))
 def test_honest_or_identical(crashing: CrashFleet, job: Job, fault: str, ends: str, why: str) -> None:
     rank = int(fault.rpartition(":")[2])

@@ -23,6 +23,7 @@ def plan_at_its_step(it: Drill) -> Plan:
     return it.plan(node="n2")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("step", [MID_EPOCH, *in_full(EPOCH_END)])
 def test_an_unregistered_loader_is_not_bit_identical(crashing: CrashFleet, step: int) -> None:
     with drill(crashing, job_of("loader", f"at={step}"), attempts=False) as it:

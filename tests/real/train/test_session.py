@@ -23,6 +23,7 @@ def log(run: Run, rank: int) -> str:
     return Path(run.folder, f"rank-{rank}.log").read_text()
 
 
+@pytest.mark.quick
 def test_without_an_agent_a_script_runs_as_before_with_one_warning(trained: TrainingFleet) -> None:
     run = trained.start_alone(Job("ddp"))
     assert_same(run, run.finish(), trained.control(run.job))

@@ -42,6 +42,7 @@ def stored(it: Drill) -> None:
     wait_for("snapshots are stored", look)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("moment", ["backward", *in_full(*(its for its in MOMENTS if its != "backward"))])
 def test_hsdp_has_a_replica_and_loses_nothing(crashing: CrashFleet, moment: str) -> None:
     with drill(crashing, Job("hsdp", world=4), f"{moment}:1") as it:

@@ -21,6 +21,7 @@ from support.marks import in_full
 MORE = ("ddp", "ema", "buckets", "unused", "static", "attributes", "held", "two_ddp", "fsdp")
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "job",
     [Job("wide"), *in_full(*map(Job, MORE), Job("ddp", ("torchdata",)), Job("scaler", ("float16",)))],

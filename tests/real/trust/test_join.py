@@ -75,6 +75,7 @@ def refused(controller: Controller, token: JoinToken | str, home: Path) -> str:
     return str(caught.value)
 
 
+@pytest.mark.quick
 def test_a_node_joins_and_speaks_with_the_fleet(controller: Controller, tmp_path: Path) -> None:
     home = tmp_path / "n1"
     peer = join(controller.token().encode(), home)

@@ -89,6 +89,7 @@ def no_service(tmp_path: Path) -> dict[str, str]:
     return clean_environment(tmp_path / "home")
 
 
+@pytest.mark.quick
 def test_the_root_key_rests_in_the_keyring_and_nowhere_else(service: dict[str, str], tmp_path: Path) -> None:
     trust = tmp_path / "op" / "trust"
     status, said = act(service, "init", trust)

@@ -29,6 +29,7 @@ def server(tmp_path: Path, authority: Authority) -> Iterator[NodeServer]:
         yield server
 
 
+@pytest.mark.quick
 def test_both_sides_know_each_other_over_tls_1_3(
     server: NodeServer, authority: Authority, tmp_path: Path
 ) -> None:

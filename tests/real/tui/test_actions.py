@@ -32,6 +32,7 @@ def incidents(client: Client) -> list[str]:
     return [incident.id for incident in client.view("open-incidents", Incident)]
 
 
+@pytest.mark.quick
 def test_incidents_are_taken_in_hand_at_once_and_closed_one_by_one(fleet: SwapFleet, client: Client) -> None:
     both = incidents(client)
     assert len(both) == 2

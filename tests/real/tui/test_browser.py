@@ -72,6 +72,7 @@ def alive(pid: int) -> bool:
         return False
 
 
+@pytest.mark.quick
 def test_without_the_token_there_is_nothing(server: Server) -> None:
     async def ask() -> None:
         async with aiohttp.ClientSession() as nobody:

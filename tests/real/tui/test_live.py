@@ -27,6 +27,7 @@ def console(fleet: SwapFleet, *arguments: str) -> OnTerminal:
     return OnTerminal(fleet.root, "tui", *arguments, TERM="xterm-256color", COLORTERM="")
 
 
+@pytest.mark.quick
 def test_gridctl_alone_on_a_terminal_is_the_console(fleet: SwapFleet) -> None:
     terminal = OnTerminal(fleet.root, TERM="xterm-256color", COLORTERM="")
     terminal.sees(r"2 nodes")

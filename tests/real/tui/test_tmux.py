@@ -106,6 +106,7 @@ def tmux(fleet: SwapFleet) -> Iterator[Tmux]:
     made.close()
 
 
+@pytest.mark.quick
 def test_keys_lead_through_it_and_the_shell_is_whole_afterwards(tmux: Tmux) -> None:
     tmux.runs("tui")
     tmux.keys("2")
