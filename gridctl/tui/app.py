@@ -213,7 +213,8 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._lull)
 
     def on_told(self, told: Told) -> None:
-        if told.feed is not self._feed:
+        # During shutdown the views have lost their styles, and can no longer paint.
+        if told.feed is not self._feed or not self.is_running:
             return
         change = Change.by(told.line, self.picture, anew=bool(self.lost))
         self.picture, self.lost, self._told_s = change.now, "", self.clock()
@@ -224,7 +225,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.show_age()
 
     def on_lost(self, lost: Lost) -> None:
-        if lost.feed is not self._feed:
+        if lost.feed is not self._feed or not self.is_running:
             return
         self.lost = lost.why
         for view in self.views.values():
