@@ -110,7 +110,7 @@ class Samples:
 
     def gpus(self) -> "Family":
         """Return the info family that maps device names to physical GPUs."""
-        info = Family("gridagent_gpu_info", "gauge", "Always 1; the labels say which GPU it is.")
+        info = Family("gridagent_gpu_info", "gauge", "Always 1; the labels identify the GPU.")
         for device, about in sorted(self._about.items(), key=lambda item: _in_order(item[0])):
             info.add(1.0, device=device, **about)
         return info
@@ -196,13 +196,13 @@ def _distinct(families: Iterable[Family]) -> Iterator[Family]:
 
 
 def _of_node(status: NodeStatus) -> list[Family]:
-    info = Family("gridagent_info", "gauge", "Always 1; the labels say which agent this is.")
+    info = Family("gridagent_info", "gauge", "Always 1; the labels identify the agent.")
     info.add(1.0, node=status.node, version=status.version, boot=status.boot_id)
     cordoned = Family("gridagent_cordoned", "gauge", "1 while the node is cordoned.")
     cordoned.add(float(status.cordoned))
     frozen = Family("gridagent_frozen_scopes", "gauge", "Scopes in which operations are frozen.")
     frozen.add(float(len(status.frozen)))
-    seq = Family("gridagent_stream_records_total", "counter", "Records that this node has told so far.")
+    seq = Family("gridagent_stream_records_total", "counter", "Records that this node has reported so far.")
     seq.add(float(status.stream_seq))
     spares = Family("gridagent_spares", "gauge", "Spare processes by state.")
     states = [spare.state for spare in status.spares]
@@ -212,11 +212,11 @@ def _of_node(status: NodeStatus) -> list[Family]:
 
 
 def _of_ranks(status: NodeStatus) -> list[Family]:
-    step = Family("gridagent_rank_step", "gauge", "The newest training step that the rank has finished.")
-    epoch = Family("gridagent_rank_epoch", "gauge", "The job's membership in which the rank trains.")
-    loss = Family("gridagent_rank_loss", "gauge", "Loss of the newest step that reported one.")
+    step = Family("gridagent_rank_step", "gauge", "The latest training step that the rank has finished.")
+    epoch = Family("gridagent_rank_epoch", "gauge", "The job generation in which the rank trains.")
+    loss = Family("gridagent_rank_loss", "gauge", "Loss of the latest step that reported one.")
     duration = Family(
-        "gridagent_rank_step_duration_seconds", "gauge", "Median time of the last steps.", "seconds"
+        "gridagent_rank_step_duration_seconds", "gauge", "Median duration of recent steps.", "seconds"
     )
     up = Family("gridagent_rank_connected", "gauge", "1 while the rank's process is connected to the agent.")
     for rank in sorted(status.ranks, key=lambda rank: rank.connected):  # a connected process wins

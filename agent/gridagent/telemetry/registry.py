@@ -62,7 +62,7 @@ def open_files(text: str, home: Home, sysroot: str = "/") -> Polled | None:
     if is_log:
         path = Path(name.removeprefix("log:"))
         if not path.is_absolute() or not path.name:
-            raise ConfigError(f"{where}: {str(path)!r} is no absolute path of a file")
+            raise ConfigError(f"{where}: {str(path)!r} is not an absolute path to a file")
         probe = LogFile(Tree(root, name), str(path)[1:], options.get("as") or path.stem, cursor)
     elif name == "kmsg":
         probe = Kmsg(Tree(root, name), cursor)
@@ -102,4 +102,4 @@ def open_source(text: str, home: Home, node: str, sysroot: str = "/") -> Source:
 
         return open_amdsmi(rest, home, sysroot)
     known = ", ".join((*NAMES, "nvml", "amdsmi", "replay:FILE?node=NAME"))
-    raise ConfigError(f"{home.config_file}: {text!r} is no source; known: {known}")
+    raise ConfigError(f"{home.config_file}: unknown source {text!r}; known: {known}")

@@ -73,5 +73,5 @@ def open_replay(text: str, home: Home, node: str) -> Replay:
         raise ConfigError(f"{where}: speed is {speed!r}, must be a number above 0")
     file = home.root / name
     if file.suffix not in (".jsonl", ".gz") or not file.is_file():
-        raise ConfigError(f"{where}: {file} is no recording (.jsonl or .jsonl.gz) that can be read")
+        raise ConfigError(f"{where}: {file} is not a readable recording (.jsonl or .jsonl.gz)")
     return Replay(file, node, factor, home.replay_go if start == "trigger" else None)

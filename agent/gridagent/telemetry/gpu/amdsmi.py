@@ -10,7 +10,7 @@ class AmdSmi(Gpus):
 
     NAME = "amdsmi"
     LIBRARY = "AMD SMI"
-    LOST = "it does not answer on the PCI bus"
+    LOST = "it does not respond on the PCI bus"
 
     def __init__(self, *, root: str = "/", expected: int = 0, timing: Timing | None = None) -> None:
         lost_s = (timing or Timing()).lost_s
@@ -20,5 +20,5 @@ class AmdSmi(Gpus):
 def open_amdsmi(rest: str, home: Home, sysroot: str) -> AmdSmi:
     """Open the source `amdsmi`, which takes no options. Raises `ConfigError`."""
     if rest:
-        raise ConfigError(f"{home.config_file}: source amdsmi takes nothing after its name, not {rest!r}")
+        raise ConfigError(f"{home.config_file}: source amdsmi takes no options, got {rest!r}")
     return AmdSmi(root=sysroot, expected=home.config().gpus)

@@ -11,12 +11,12 @@ def _start(out: Out) -> tuple[str, list[GpuReader]]:
     try:
         import amdsmi
     except ImportError:
-        raise Unusable("amdsmi is missing: pip install that of the node's ROCm") from None
+        raise Unusable("amdsmi is missing: pip install the version from the node's ROCm") from None
     except (
         KeyError,
         AttributeError,
     ) as error:  # the import looks up the library and every function
-        reason = "libamd_smi.so is missing, or of another release than amdsmi"
+        reason = "libamd_smi.so is missing, or its release does not match amdsmi"
         raise Unusable(f"AMD SMI cannot be used: {reason}: {error}") from None
     try:
         amdsmi.amdsmi_init(amdsmi.AmdSmiInitFlags.INIT_AMD_GPUS)

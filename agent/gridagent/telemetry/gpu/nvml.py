@@ -12,7 +12,7 @@ class Nvml(Gpus):
 
     NAME = "nvml"
     LIBRARY = "NVML"
-    LOST = "NVML says GPU is lost"
+    LOST = "NVML reports that the GPU is lost"
 
     def __init__(self, *, events: bool, expected: int = 0, timing: Timing | None = None) -> None:
         self.events = events
@@ -23,7 +23,7 @@ class Nvml(Gpus):
 def open_nvml(rest: str, home: Home) -> Nvml:
     """Open the source `nvml`, which takes no options. Raises `ConfigError`."""
     if rest:
-        raise ConfigError(f"{home.config_file}: source nvml takes nothing after its name, not {rest!r}")
+        raise ConfigError(f"{home.config_file}: source nvml takes no options, got {rest!r}")
     config = home.config()
     return Nvml(events=not any(map(_is_kernel_log, config.sources)), expected=config.gpus)
 

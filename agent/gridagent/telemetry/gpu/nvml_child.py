@@ -40,7 +40,7 @@ class _Events(threading.Thread):
                     self._register(events)
                     self._wait(events)
             except nvml.NVMLError as error:
-                self._out.send(Said(f"Xid events cannot be had from NVML: {error}"))
+                self._out.send(Said(f"cannot get Xid events from NVML: {error}"))
 
     def _register(self, events: Any) -> None:
         while not self._new.empty() or not self._pci:
@@ -52,7 +52,7 @@ class _Events(threading.Thread):
                     gpu.handle, self._nvml.nvmlEventTypeXidCriticalError, events
                 )
             except self._nvml.NVMLError as error:
-                self._out.send(Said(f"no Xid events of {gpu.identity.pci}: {error}"))
+                self._out.send(Said(f"cannot get Xid events for {gpu.identity.pci}: {error}"))
 
     def _wait(self, events: Any) -> None:
         nvml = self._nvml

@@ -217,7 +217,7 @@ class GpuReader:
             try:
                 setattr(known, name, query())
             except UnicodeDecodeError:
-                self._errors[name] = "no text"
+                self._errors[name] = "not valid text"
             except nvml.NVMLError as error:
                 if error.value == _LOST:
                     raise

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.telemetry import Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
 from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Ready, Said, XidEvent
@@ -134,7 +135,7 @@ class Gpus:
             try:
                 await asyncio.wait_for(self._away.wait(), limit_s)
             except TimeoutError:
-                raise TimeoutError(f"{self.NAME} has a GPU open, also after {limit_s:g} s") from None
+                raise TimeoutError(f"{self.NAME} still has a GPU open after {limit_s:g} s") from None
             yield
         finally:
             self._wanted_away -= 1
@@ -165,7 +166,7 @@ class Gpus:
                 message = await child.receive(self._tick_s)
                 return [] if message is None else list(self._unasked_for(message))
         except ChildGone as gone:
-            return list(self._failed(f"the process that reads {self.LIBRARY} has ended: {gone}", _now_s()))
+            return list(self._failed(f"the {self.LIBRARY} reader process has ended: {gone}", _now_s()))
         if now_s >= self._relist_s and self._is_incomplete():
             self._drop_child()  # only a new child can see a GPU that comes back
             return []
@@ -180,7 +181,7 @@ class Gpus:
             return [gpu.blank() for gpu in self._known.values()]
         limit_s = self._timing.start_s
         until_s = now_s + limit_s
-        reader = f"the process that reads {self.LIBRARY}"
+        reader = f"the {self.LIBRARY} reader process"
         try:
             child = self._child = await self._children.start()
             while not isinstance(message := await child.receive(until_s), Ready):
@@ -200,10 +201,10 @@ class Gpus:
             self._at = [None] * message.gpus
             self._slow_floor_s = max((gpu.slow_at_s for gpu in self._known.values()), default=now_s)
         driver = f", driver {message.driver}" if message.driver else ""
-        readings = list(self._tell(f"{message.gpus} GPUs are read{driver}"))
+        readings = list(self._tell(f"reading {plural(message.gpus, 'GPU')}{driver}"))
         if readings and message.gpus < self._expected:
             readings.append(
-                self._log(f"{message.gpus} GPUs are listed by the driver, {self._expected} expected")
+                self._log(f"the driver lists {plural(message.gpus, 'GPU')}, {self._expected} expected")
             )
         return readings
 
@@ -255,7 +256,7 @@ class Gpus:
                     return [*readings, *self._no_answer(gpu, text, _now_s())]
                 readings += self._unasked_for(message)
         except ChildGone as gone:  # blame this GPU, not the source: the others can still be read
-            text = f"the process that read {gpu} has ended: {gone}"
+            text = f"the process reading {gpu} has ended: {gone}"
             return [*readings, *self._no_answer(gpu, text, _now_s())]
         self._pause.succeed()
         gpu = self._at[index] = self._recognised(gpu, message.identity)
@@ -308,7 +309,7 @@ class Gpus:
             errors = "; ".join(f"{name}: {text}" for name, text in answer.errors.items())
             if errors != gpu.errors:
                 gpu.errors = errors
-                yield self._log(f"{gpu}: {errors[:_ERRORS_CHARS_MAX] or 'no errors any more'}")
+                yield self._log(f"{gpu}: {errors[:_ERRORS_CHARS_MAX] or 'no more errors'}")
         known = None if answer.lost is None else int(answer.lost)
         yield Reading("sample", {**about, "v": {**answer.v, "lost": known}})
 
@@ -322,7 +323,7 @@ class Gpus:
     def _unasked_for(self, message: Message) -> Iterator[Reading]:
         if isinstance(message, XidEvent):
             where = f"PCI:{message.pci.rpartition('.')[0]}{' ' if message.mig else ''}{message.mig}"
-            yield self._log(f"NVRM: Xid ({where}): {message.xid}, told by NVML without the kernel's words")
+            yield self._log(f"NVRM: Xid ({where}): {message.xid}, reported by NVML without the kernel's text")
         elif isinstance(message, Said) and message.text not in self._said and len(self._said) < _SAID_MAX:
             self._said.add(message.text)
             yield self._note(message.text)

@@ -69,7 +69,7 @@ class Polled:
                     for reading in self._hang():
                         yield reading
                     await asyncio.wait([call])  # no new poll until it returns
-                    yield note(self._source, "answers", f"answers again after {clock() - start_s:.0f} s")
+                    yield note(self._source, "answers", f"responds again after {clock() - start_s:.0f} s")
                 for reading in self._result(call, late):
                     yield reading
                 self._told = self.probe.KEEPS_PLACE

@@ -99,7 +99,7 @@ class Tree:
         self._told.add(name)
         text = f"/{name} cannot be read: {error.strerror}; its values are unknown"
         if len(self._told) > TROUBLES_MAX:
-            text = f"more than {TROUBLES_MAX} files cannot be read; further ones are not told of"
+            text = f"more than {TROUBLES_MAX} files cannot be read; further ones are not reported"
         self._new.append(note(self.source, "unreadable", text, path=f"/{name}", errno=error.errno))
 
     def troubles(self) -> list[Reading]:

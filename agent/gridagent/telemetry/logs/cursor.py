@@ -57,7 +57,7 @@ class LogProbe(Probe):
             if str(error) != self._refused:
                 self._refused = str(error)
                 what = f"{self._cursor} cannot be written: {error.strerror}"
-                return [note(self.tree.source, "no-cursor", f"{what}; after a restart lines may come twice")]
+                return [note(self.tree.source, "no-cursor", f"{what}; lines may repeat after a restart")]
         return []
 
     def kept(self, kind: type[P]) -> P | None:

@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.home import boot_id
+from gridagent.plural import plural
 from gridagent.telemetry import Reading
 from gridagent.telemetry.host.sysfs import Tree, note
 from gridagent.telemetry.logs.cursor import LINE_BYTES_MAX, LogProbe
@@ -82,7 +83,7 @@ class Kmsg(LogProbe):
             if errno.ENOENT not in self._said:
                 self._said.add(errno.ENOENT)
                 found.append(
-                    note(self.tree.source, "absent", f"there is no /{DEVICE}: kernel messages are unseen")
+                    note(self.tree.source, "absent", f"/{DEVICE} does not exist: cannot read kernel messages")
                 )
         except OSError as error:
             self.tree.trouble(DEVICE, error)
@@ -103,7 +104,7 @@ class Kmsg(LogProbe):
             except OSError as error:
                 if error.errno not in self._said:
                     self._said.add(error.errno or 0)
-                    text = f"/{DEVICE} failed ({error.strerror}) and is opened again"
+                    text = f"/{DEVICE} failed ({error.strerror}) and will be reopened"
                     found.append(note(self.tree.source, "failed", text))
                 self._close()
                 return False
@@ -134,7 +135,7 @@ class Kmsg(LogProbe):
                 return
             if self._seq is not None and seq > self._seq + 1:
                 lost = seq - self._seq - 1
-                text = f"{lost} kernel messages before number {seq} are lost: the ring had no room for them"
+                text = f"lost {plural(lost, 'kernel message')} before number {seq}: ring buffer overrun"
                 yield note(self.tree.source, "lost", text, lost=lost)
             self._seq = seq
             if self._first and age_s > FIRST_S:

@@ -148,7 +148,7 @@ class LogFile(LogProbe):
         if file is None:
             if not self._absent and not self.tree.has(self._path):
                 self._absent = True
-                found.append(note(self.tree.source, "absent", f"/{self._path} is not there yet"))
+                found.append(note(self.tree.source, "absent", f"/{self._path} does not exist yet"))
             return
         self._file, before = file, self._before
         if before is None:
@@ -160,7 +160,7 @@ class LogFile(LogProbe):
         elif (old := self._neighbour(before)) is not None:
             self._rotate(old, found)
         else:
-            text = f"/{self._path} was replaced while no agent ran; the old one's last lines are lost"
+            text = f"/{self._path} was replaced while the agent was down; the old file's last lines are lost"
             found.append(note(self.tree.source, "lost", text))
             self._olds = self._between(_changed_ns(self._cursor), found)
         if before is not None and before.old is not None and (old := self._neighbour(before.old)) is not None:
@@ -195,7 +195,7 @@ class LogFile(LogProbe):
         self._old_until_s = self.clock() + GRACE_S
         old.drained = False
         found.append(
-            note(self.tree.source, "rotated", f"/{self._path} was rotated; the old file is read to its end")
+            note(self.tree.source, "rotated", f"/{self._path} was rotated; reading the rest of the old file")
         )
         self._olds.append(old)
         self._olds += self._between(os.fstat(old.descriptor).st_mtime_ns, found)
@@ -211,12 +211,15 @@ class LogFile(LogProbe):
             if rotated is None or changed_ns <= since_ns:
                 continue
             if rotated["packed"]:
-                text = f"/{path} was packed before it was read: lines of it may be lost"
+                text = f"/{path} was compressed before it was read; some of its lines may be lost"
                 found.append(note(self.tree.source, "lost", text))
             else:
                 missed.append((changed_ns, path))
         if len(missed) > OLD_MAX:
-            text = f"/{self._path} was rotated {len(missed)} times unseen; lines of the oldest files are lost"
+            text = (
+                f"/{self._path} was rotated {len(missed)} times between reads; lines of the oldest files"
+                " are lost"
+            )
             found.append(note(self.tree.source, "lost", text))
         opened = [file for _, path in sorted(missed)[-OLD_MAX:] if (file := self._open(path)) is not None]
         for file in opened:
@@ -239,7 +242,7 @@ class LogFile(LogProbe):
         return True
 
     def _told_cut_off(self, found: list[Reading]) -> None:
-        text = f"/{self._path} was cut off and is read from its begin; lines before may be lost"
+        text = f"/{self._path} was truncated; reading from the start, earlier lines may be lost"
         found.append(note(self.tree.source, "truncated", text))
 
     def _tell(self, file: _Open, found: list[Reading], *, last: bool = False) -> None:
@@ -278,7 +281,7 @@ class LogFile(LogProbe):
             if stat.S_ISREG(os.fstat(descriptor).st_mode):
                 return _Open(descriptor, 0)
             os.close(descriptor)
-            raise OSError(errno.ESPIPE, "it is no regular file")
+            raise OSError(errno.ESPIPE, "not a regular file")
         except OSError as error:
             self.tree.trouble(path, error)
             return None

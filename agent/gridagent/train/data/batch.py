@@ -81,7 +81,7 @@ def _what(tensor: Tensor) -> Mark:
 
 def _marks(value: Any, depth: int, of_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
     if depth > _DEPTH_MAX:
-        raise Opaque("a nest too deep, or one that holds itself")
+        raise Opaque("a structure that is nested too deeply or contains itself")
     own = of_tensor(value) if isinstance(value, Tensor) else _own(value)
     if own is not None:
         yield own
@@ -158,7 +158,7 @@ class Batch:
     def trouble(self) -> str:
         """Return why the batch cannot be used again; "" if it can."""
         if self.opaque:
-            return f"nobody can say whether the script changed the batch: it holds {self.opaque}"
+            return f"cannot check whether the script changed the batch: it holds {self.opaque}"
         try:
             same = marks(self.value) == self.marks
         except Opaque:

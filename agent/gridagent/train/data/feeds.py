@@ -146,13 +146,14 @@ class Feeds:
             if (name := self._name(feed.loader)) not in self._stateful():
                 continue
             if name not in probes:
-                found.unverified.append(f"the batches of {name}: none of the rank's was known to compare")
+                found.unverified.append(f"the batches of {name}: no batch from the rank to compare with")
             elif self._passes(feed, probes[name]):
                 found.verified.append(f"a batch of {name}")
             else:
                 found.differs.append(
-                    f"{name}, restored from its state_dict on a spare, gives another batch than on the rank:"
-                    " its state_dict must hold all that decides its next batch, such as the epoch"
+                    f"{name}, restored from its state_dict on a spare, gives a different batch than on the"
+                    " rank: its state_dict must hold everything that determines its next batch, such as the"
+                    " epoch"
                 )
         scramble(self._state.generators)
         return found
@@ -199,16 +200,16 @@ class Feeds:
             found.append(("loader-communicates", text, True))
         if self.strange:
             text = (
-                f"session.batches() reads something of the kind {self.strange} that is not registered,"
-                " so a new process would read something else: give Session and batches() the same loader, and"
-                " change its batches within the loop or within the loader"
+                f"session.batches() reads an unregistered {self.strange}, so a new process would read"
+                " different data: pass the same loader to Session and batches(), and transform its batches"
+                " inside the loop or inside the loader"
             )
             found.append(("unregistered-loader", text, True))
         for name, loader in self._state.loaders.items():
             if name not in self._read and hasattr(loader, "__iter__"):
                 text = (
-                    f"{name} is registered but not read through session.batches(): where the script holds an"
-                    " iterator of it, a new process goes on elsewhere"
+                    f"{name} is registered but not read through session.batches(): if the script holds an"
+                    " iterator over it, a new process continues at a different position"
                 )
                 found.append(("loader-beside", text, False))
         return found
@@ -226,7 +227,7 @@ class Feeds:
                 try:
                     conclusive &= self._rehearse(name, feed)
                 except Exception as error:  # from the loader's own code
-                    text = f"{name} cannot be opened anew: {type(error).__name__}: {error}"
+                    text = f"{name} cannot be reopened: {type(error).__name__}: {error}"
                     self.trouble.append(("loader-reopened", text, True))
         return conclusive
 
@@ -244,17 +245,17 @@ class Feeds:
             if not begin.reads_alike(feed):
                 feed.draws_late = True
                 if not begin.reads_alike(feed):
-                    self._note(name, "gives another batch, or draws other random numbers,")
+                    self._note(name, "gives a different batch or draws different random numbers")
         except Opaque as error:
-            self._note(name, f"gives batches that nobody can compare ({error})")
+            self._note(name, f"gives batches that cannot be compared ({error})")
             return True
         return has_batch
 
     def _note(self, name: str, does: str) -> None:
         text = (
-            f"{name}, opened anew on its own state_dict, {does} than if it is read on: later losses would"
-            " differ. Its state_dict must say all that decides its next batch, and the batch must not"
-            " depend on random numbers that are drawn when it is opened"
+            f"{name} {does} when reopened from its own state_dict instead of read without interruption:"
+            " later losses would differ. Its state_dict must hold everything that determines its next batch,"
+            " and the batch must not depend on random numbers drawn when the loader is opened"
         )
         self.trouble.append(("loader-reopened", text, False))
 

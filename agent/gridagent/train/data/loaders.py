@@ -235,9 +235,10 @@ class ReplayedLoader:
             tries.append(lambda: self._replay(state, jump, math.inf))
         if not any(done() and digest in ("", self.state_dict()["digest"]) for done in tries):
             self.differs = (
-                f"skipping to batch {wanted} of the epoch gives another batch than the rank had: the dataset,"
-                " sampler or collate function keeps state of its own, or draws random numbers that cannot be"
-                " replayed. Seed each sample by its index and epoch, or use a loader with a state_dict"
+                f"skipping to batch {wanted} of the epoch gives a different batch than the rank had: the"
+                " dataset, sampler or collate function keeps its own state, or draws random numbers that"
+                " cannot be replayed. Seed each sample by its index and epoch, or use a loader with a"
+                " state_dict"
             )
         self.compared = bool(digest)
         if wanted and not digest:

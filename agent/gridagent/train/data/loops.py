@@ -63,7 +63,7 @@ class Loops:
                 if step() == loop.value and not self._aborted:
                     raise SessionError(
                         f"step {loop.value} of session.steps() has not ended: call session.end_step() once in"
-                        " each turn of the loop"
+                        " each iteration of the loop"
                     )
         finally:
             self._steps = None
@@ -87,8 +87,8 @@ class Loops:
         self._loaded = None
         if (here := self.state_dict()["line"]) != state["line"]:
             raise SessionError(
-                f"the rank is in the loop over session.epochs() at line {state['line']}, and this process in"
-                f" that at line {here} (0: in none): use one loop for all phases of the training"
+                f"the rank is in the session.epochs() loop at line {state['line']}, but this process is in"
+                f" the one at line {here} (0 means no loop): use one loop for all phases of the training"
             )
         self._loaded = state
 

@@ -35,7 +35,7 @@ class AccelerateSession(Session):
         if not self._why_not:
             if loader is None and not accelerator._dataloaders:
                 raise SessionError(
-                    "make the AccelerateSession after accelerator.prepare(model, optimizer, loader)"
+                    "create the AccelerateSession after accelerator.prepare(model, optimizer, loader)"
                 )
             self._loader = accelerator._dataloaders[0] if loader is None else loader
             objects = {**_prepared(accelerator, self._loader), **objects}
@@ -47,11 +47,12 @@ class AccelerateSession(Session):
             wrap(type(self._loader), "__iter__", self._iterate)
         if self.is_owner and self.runtime.link is not None:
             NOTICES.say(
-                f"serving accelerate {version_of('accelerate')}: rank {self.rank} of {self.job} can move"
+                f"handover enabled for accelerate {version_of('accelerate')}: rank {self.rank} of {self.job}"
+                " can move"
             )
 
     def _unserved(self) -> str:
-        return self._why_not or ("" if dist.is_initialized() else "the script does not train distributed")
+        return self._why_not or ("" if dist.is_initialized() else "the training is not distributed")
 
     def attempt(self, *, end_step: bool = False) -> Attempts:
         """Enclose the loop's body, so that a step is repeated if a peer dies in it."""

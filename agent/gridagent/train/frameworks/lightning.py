@@ -99,7 +99,7 @@ class _Adapter:
         strategy = trainer.strategy
         served = isinstance(strategy, strategies.DDPStrategy | strategies.ModelParallelStrategy)
         if not served or isinstance(strategy, strategies.DeepSpeedStrategy):
-            return f"{type(strategy).__name__} is not supported; DDPStrategy and ModelParallelStrategy are"
+            return f"{type(strategy).__name__} is not supported; use DDPStrategy or ModelParallelStrategy"
         if getattr(strategy, "_start_method", "popen") != "popen":
             return "ddp_spawn and ddp_fork start their ranks themselves; use strategy='ddp'"
         if any(

@@ -30,7 +30,7 @@ class Notices:
 
     def not_served(self, why: str) -> None:
         """Warn that the script runs without handover."""
-        self.say(f"WARNING: training goes on without handover: {why}")
+        self.say(f"WARNING: training continues without handover: {why}")
 
 
 def version_of(package: str) -> str:
@@ -43,7 +43,9 @@ def untested(*packages: str, needs: Iterable[tuple[Any, str]] = ()) -> str:
     for package in packages:
         version = version_of(package)
         if not any(f"{version}.".startswith(f"{tested}.") for tested in TESTED[package]):
-            return f"{package} {version} is not tested with this gridagent; {', '.join(TESTED[package])} is"
+            return (
+                f"{package} {version} is not tested with this gridagent; tested: {', '.join(TESTED[package])}"
+            )
     for owner, names in needs:
         if missing := [name for name in names.split() if not hasattr(owner, name)]:
             return f"this build of {packages[0]} has no {missing[0]}, which gridagent uses"

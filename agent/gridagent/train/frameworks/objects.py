@@ -124,7 +124,7 @@ class ObjectState:
 
     def load_state_dict(self, state: dict[str, dict[str, Any]]) -> None:
         if missing := state.keys() - self._objects.keys():
-            raise StateError(f"the rank has {', '.join(sorted(missing))}, and this process has not")
+            raise StateError(f"the rank has {', '.join(sorted(missing))}, but this process does not")
         self._pending = state
         if not self.deferred:
             self.apply()

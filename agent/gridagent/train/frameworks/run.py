@@ -62,13 +62,13 @@ def is_warming() -> bool:
 def unservable() -> str:
     """Return why this process cannot have a session now; "" if it can."""
     if CONTEXT.session is not None:
-        return "the script has a Session of its own"
+        return "the script has its own Session"
     if Run.count:
-        return "only a script's first training is served, since a spare starts at the first line"
+        return "only a script's first training run is supported, since a spare starts at the first line"
     if not dist.is_initialized():
-        return "the script does not train distributed, so there is no process group"
+        return "the training is not distributed, so there is no process group"
     if not isinstance(dist.group.WORLD, ForwardingGroup):
-        return "its process group was made before gridagent was enabled, or with neither gloo nor nccl"
+        return "the process group was created before gridagent was enabled, or uses neither gloo nor nccl"
     return unsupported()
 
 
@@ -140,7 +140,10 @@ class Run:
         if session.is_owner:
             session.step = step
             place = f"rank {session.rank} of {session.job}"
-            NOTICES.say(f"serving {package} {version_of(package)} on {dist.get_backend()}: {place} can move")
+            NOTICES.say(
+                f"handover enabled for {package} {version_of(package)} on {dist.get_backend()}:"
+                f" {place} can move"
+            )
 
     def keeps_state(self, module: nn.Module) -> bool:
         """Return whether this module might keep lists or tensors besides its parameters and buffers."""
@@ -186,7 +189,7 @@ class Run:
             with start_hooks.undone(self.session.state), _alone():
                 self.start_callbacks()
         except Exception:  # this process already holds the rank
-            _log.exception("a callback failed to start on rank %s; training goes on", self.session.rank)
+            _log.exception("a callback failed to start on rank %s; training continues", self.session.rank)
         self._callbacks.apply()
         self._globals.apply()
         if not self.session.runtime.repeats_effects:

@@ -81,7 +81,7 @@ def _unsupported(trainer: Any) -> str:
     if config.model.converters:
         return "model.converters keep state that gridagent cannot see, such as float8 scales"
     if config.validation.enable and config.validation.dataloader.persistent_workers:
-        return "the position of validation.dataloader.persistent_workers cannot move"
+        return "with validation.dataloader.persistent_workers the loader's position cannot be moved"
     return ""
 
 
@@ -334,7 +334,7 @@ class _TitanRun(Run):
         try:
             metrics.logger = build()
         except Exception:  # this process already holds the rank
-            _log.exception("a tracker failed to start on rank %s; training goes on", self.session.rank)
+            _log.exception("a tracker failed to start on rank %s; training continues", self.session.rank)
             metrics.logger = importlib.import_module("torchtitan.components.metrics").BaseLogger()
         rng.put_back()
 

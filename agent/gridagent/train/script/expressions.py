@@ -111,7 +111,7 @@ class Expressions(abc.ABC):
         """Return what an expression depends on. Raises `AnalysisError`."""
         self._budget -= 1
         if self._budget < 0:
-            raise source.AnalysisError("the training loop is too large to be followed")
+            raise source.AnalysisError("the training loop is too large to analyse")
         match node:
             case ast.Name():
                 return self.memory.read(self.scope, node.id)

@@ -30,7 +30,7 @@ _CONSEQUENCES = {
     Reach.UNCLEAR: "It is used at {}, and whether that affects training is not known",
     Reach.TRAINING: "It affects training at {}",
     Reach.COLLECTIVE: "It decides whether a collective runs at {}, so the job would fail after the commit",
-    Reach.END: "It decides when the loop at {} ends, so the new process would end it at another step",
+    Reach.END: "It decides when the loop at {} ends, so the new process would end it at a different step",
 }
 
 
@@ -52,7 +52,7 @@ def judge(variable: Variable, flows: Flows, step: int) -> tuple[Severity, str]:
         # E.g. a list of pending work, which a new process may process by `session.step`.
         severity, consequence = Severity.UNVERIFIED, f"It decides a branch at {reach[worst]}"
     elif place in flows.doubtful and worst:
-        severity, consequence = Severity.UNVERIFIED, "It reads through the session but keeps more state"
+        severity, consequence = Severity.UNVERIFIED, "It reads through the session but keeps additional state"
     elif severity is Severity.DIFFERS and type(value) is dict and not variable.weights:
         severity = Severity.UNVERIFIED  # it may be a cache, which a new process fills alike
     what = f"the position of the loop over `{place}`" if loop else f"`{place}`"
@@ -95,8 +95,8 @@ def not_analysed(why: str) -> str:
 def other_loop(where: str) -> str:
     """Return the text for a script that has left the loop of its first step."""
     return (
-        f"{where}: steps end in another loop than the first step did. Its variables were not checked, nor"
-        " that a new process finds its way there by `session.step`"
+        f"{where}: steps now end in a different loop than the first step. Not checked: its variables, and"
+        " whether a new process reaches it based on `session.step`"
     )
 
 

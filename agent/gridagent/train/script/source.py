@@ -81,7 +81,7 @@ def _definition(code: CodeType, file: str) -> ast.Module | Function:
         ends = {(line, column) for _, line, _, column in code.co_positions()}
         found = [node for node in found if (body_of(node)[0].end_lineno, node.end_col_offset) in ends]
     if len(found) != 1:
-        raise AnalysisError(f"{code.co_name} is not found at {where(code.co_filename, code.co_firstlineno)}")
+        raise AnalysisError(f"cannot find {code.co_name} at {where(code.co_filename, code.co_firstlineno)}")
     return found[0]
 
 

@@ -30,12 +30,12 @@ _MODULES_OWN = frozenset(name for name in dir(nn.Module()) if name.startswith("_
 _COMPILERS = "_dynamo"
 _NOBODYS = {"torch", *sys.stdlib_module_names}
 _CHANGED = (
-    "changed since the Session was made, which does not move with the rank: make it before, or keep it in a"
-    " registered object"
+    "changed after the Session was created, and the change does not move with the rank: make the change"
+    " earlier, or keep the value in a registered object"
 )
 _TOO_LARGE = (
-    "is too large to tell whether training changes it, and does not move with the rank: keep it in a"
-    " registered object if it does"
+    "is too large to check for changes, and does not move with the rank: if training changes it, keep it in"
+    " a registered object"
 )
 
 
@@ -117,7 +117,7 @@ class Attributes:
         if isinstance(self._owner, torch.optim.Optimizer):
             groups = {id(parameter) for group in self._owner.param_groups for parameter in group["params"]}
             others = [key for key in self._owner.state if not isinstance(key, str) and id(key) not in groups]
-            yield "state of what is in no group", len(others)
+            yield "state of parameters in no group", len(others)
 
     def _like(self, value: Any) -> Any:
         return value if type(value) in _PLAIN else digest_value(value, self._known)

@@ -113,7 +113,7 @@ class MarkFile:
 
     def _told(self, error: OSError) -> None:
         _log.warning(
-            "%s cannot be written (%s): if this rank dies, what takes its place cannot be compared with it",
+            "%s cannot be written (%s): if this rank dies, its replacement cannot be compared with it",
             self._path,
             error,
         )

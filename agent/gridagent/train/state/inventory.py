@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gridagent.plural import plural
 from gridagent.train.data.loaders import ReplayedLoader, adapt, is_loader, unwrapped
 from gridagent.train.state.attributes import Attributes, derived, has_extra_state, unwrap
 from gridagent.train.state.gradients import GradientWatch
@@ -73,7 +74,7 @@ def local(tensor: Tensor) -> Tensor:
     inner = getattr(tensor, "_local_tensor", tensor)
     result: Tensor = inner.detach()
     if result.layout != torch.strided:
-        raise StateError(f"a tensor of the kind {result.layout} is part of it, which cannot be moved")
+        raise StateError(f"the state contains a tensor with layout {result.layout}, which cannot be moved")
     return result
 
 
@@ -125,7 +126,7 @@ class RankState:
             self.trees[name] = value
         else:
             raise StateError(
-                f"{name}: a {type(value).__name__} cannot be registered. Give a module, an optimizer, a "
+                f"{name}: a {type(value).__name__} cannot be registered. Pass a module, an optimizer, a "
                 "torch.Generator, a DataLoader, a dict, or an object with state_dict() and load_state_dict()"
             )
 
@@ -190,7 +191,7 @@ class RankState:
         for name, module in self.modules.items():
             for path in (path for path in _loose_tensors(name, unwrap(module)) if path not in moved):
                 loose.add(path)
-                text = f"{path} is a tensor that is neither parameter nor buffer: register_buffer() it"
+                text = f"{path} is a tensor that is neither a parameter nor a buffer: use register_buffer()"
                 found.append(("unregistered-tensor", text, True))
             if not void and (left := self.gradients.carried(unwrap(module))):
                 text = f"{name}/{left} keeps its gradient from step to step: call zero_grad() in each step"
@@ -232,12 +233,13 @@ class RankState:
             unknown = sum(id(p) not in known for group in optimizer.param_groups for p in group["params"])
             if unknown:
                 text = (
-                    f"{unknown} parameters of {name} belong to no registered module: give Session the model"
+                    f"{name} has {plural(unknown, 'parameter')} in no registered module: pass the model to"
+                    " Session"
                 )
                 found.append(("unregistered-model", text, True))
         trained = any(p.requires_grad for m in self.modules.values() for p in m.parameters())
         if trained and not self.optimizers:
-            text = "no optimizer is registered: give Session the optimizer, too"
+            text = "no optimizer is registered: pass the optimizer to Session too"
             found.append(("unregistered-optimizer", text, True))
         return found
 
@@ -268,7 +270,7 @@ class RankState:
                 else:
                     tree.load_state_dict(received_tree(name, received))
         except Exception as error:  # the script's own load_state_dict may raise anything
-            raise StateError(f"the received state does not fit: {type(error).__name__}: {error}") from error
+            raise StateError(f"cannot load the received state: {type(error).__name__}: {error}") from error
 
     def apply_optimizers(self, received: dict[str, Entry]) -> None:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
@@ -291,7 +293,7 @@ class RankState:
             for name, generator in self.generators.items():
                 generator.set_state(_tensor(received[f"rng/{name}"]))
         except (PackError, KeyError, RuntimeError, ValueError, TypeError) as error:
-            raise StateError(f"a random state does not fit: {type(error).__name__}: {error}") from error
+            raise StateError(f"cannot load a random state: {type(error).__name__}: {error}") from error
 
 
 def _ids(value: Any) -> Iterable[int]:

@@ -113,8 +113,8 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
     if not zero and not (own and optimizer.state_dict().get("state")):
         return ""
     return (
-        f"{type(optimizer).__name__} keeps its parameters' state where it is not found (optimizer.state is"
-        " empty), so that it cannot move: register the optimizer inside; for sharded state use FSDP2"
+        f"{type(optimizer).__name__} keeps its per-parameter state in an unknown place (optimizer.state is"
+        " empty), so it cannot be moved: register the inner optimizer; for sharded state use FSDP2"
     )
 
 

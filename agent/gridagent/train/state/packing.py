@@ -57,7 +57,7 @@ def pack(tree: Any, tensors: list[torch.Tensor], path: str = "") -> bytes:
     try:
         return _encode(_to_plain(tree, tensors, path))
     except UnicodeEncodeError as error:
-        raise PackError(f"{path or 'state'}: a string in it is no text: {error}") from None
+        raise PackError(f"{path or 'state'}: contains a string that is not valid Unicode: {error}") from None
 
 
 def unpack(data: bytes, tensors: list[torch.Tensor]) -> Any:
@@ -90,7 +90,7 @@ def put_back(
     """
     reader = _Reader(tensors, strict=True, fill=fill, landed=landed)
     if _read(data, reader, target, path) is not target:
-        raise PackError(f"{path}: it is no {type(target).__name__} where the state comes from")
+        raise PackError(f"{path}: the received value is not a {type(target).__name__}")
 
 
 def _read(data: bytes, reader: "_Reader", own: Any, path: str) -> Any:
@@ -169,7 +169,7 @@ def _array_to_plain(value: Any, path: str) -> list[Any]:
     if value.dtype.hasobject:
         raise PackError(f"{path}: a numpy array of Python objects cannot be moved")
     if value.dtype.names is not None:
-        raise PackError(f"{path}: a numpy array with named fields cannot be moved; use one for each field")
+        raise PackError(f"{path}: a numpy array with named fields cannot be moved; use one array per field")
     if isinstance(value, numpy.generic):
         return ["s", value.dtype.str, value.tobytes()]
     name = () if type(value) is numpy.ndarray else (_name(type(value)),)
@@ -308,13 +308,13 @@ class _Reader:
         try:
             return make(plain)
         except Exception as error:  # the script's own type may raise anything
-            raise PackError(f"{path}: {name} cannot be made again: {type(error).__name__}: {error}") from None
+            raise PackError(f"{path}: {name} cannot be rebuilt: {type(error).__name__}: {error}") from None
 
     def _unknown(self, plain: Any, name: str, path: str) -> Any:
         if self._strict:
             raise PackError(
-                f"{path}: a {name} comes and there is none here to take its value: put one there before the"
-                " Session is made, or keep a plain value"
+                f"{path}: received a {name}, but this process has none to load it into: put one there before"
+                " the Session is created, or use a plain value"
             )
         return plain
 
