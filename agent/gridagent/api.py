@@ -129,7 +129,7 @@ class Service:
             if peer.role not in roles:
                 raise Refused(
                     "forbidden",
-                    f"{request.method} {request.path} is for {' or '.join(roles)}, not for {peer}",
+                    f"{request.method} {request.path} requires role {' or '.join(roles)}; denied for {peer}",
                 )
             return await answerer(request, peer)
 
@@ -178,11 +178,11 @@ class Service:
     async def _freeze(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         freeze = await _body(request, FreezeRequest)
         if not (freeze.scope and freeze.who and freeze.reason):
-            raise Refused("bad-request", "a freeze needs a scope, a who and a reason")
+            raise Refused("bad-request", "a freeze requires scope, who and reason")
         unsaved = self._node.freezes.put(freeze)  # a full disk must not prevent a freeze
         with contextlib.suppress(Refused):
             self._node.log.note(_actor(peer), {"event": "freeze", **msgspec.to_builtins(freeze)})
-        text = f"a restart of this agent would undo it until it can be written: {unsaved}" if unsaved else ""
+        text = f"not saved yet, so an agent restart would undo it: {unsaved}" if unsaved else ""
         return _json(FreezeReply(durable=not unsaved, text=text))
 
     async def _submit(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
@@ -238,10 +238,10 @@ class Service:
         status = self._node.status()
         if peer.name != status.node:
             raise Refused(
-                "forbidden", f"Slurm's hooks tell their own node's agent, and this is not {peer.name}"
+                "forbidden", f"Slurm hooks must call their own node's agent; this is not {peer.name}"
             )
         self._node.spool.append(
-            "note", {"text": "{moment} of Slurm's job {job}".format_map(request.match_info)}
+            "note", {"text": "{moment} of Slurm job {job}".format_map(request.match_info)}
         )
         return _json(status)
 
@@ -285,7 +285,7 @@ async def _refusals(request: web.Request, handler: Handler) -> web.StreamRespons
         return _refusal(code, text, error.status)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            where = error.filename or "the home"
+            where = error.filename or "the agent's home"
             text = f"nothing was done: no space left for {where}; free some, then try again"
             return _refusal("disk-full", text, 507)
         return _refusal("internal", f"the agent cannot use its home: {error}", 500)

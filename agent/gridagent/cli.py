@@ -35,7 +35,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="gridagent", description="The agent of one node.")
+    parser = argparse.ArgumentParser(prog="gridagent", description="The gridctl node agent.")
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
 
     def add(name: str, command: Callable[[argparse.Namespace], int], text: str) -> argparse.ArgumentParser:
@@ -43,7 +43,7 @@ def _parser() -> argparse.ArgumentParser:
         sub.set_defaults(command=command)
         if name != "version":
             home = os.environ.get("GRIDAGENT_HOME", DEFAULT_HOME)
-            sub.add_argument("--home", default=home, help=f"the agent's folder (now {home})")
+            sub.add_argument("--home", default=home, help=f"the agent's folder (default: {home})")
         return sub
 
     serve = add("serve", _serve, "Serve this node until SIGTERM.")
@@ -68,16 +68,16 @@ def _parser() -> argparse.ArgumentParser:
         help="park the last N tasks as spares, and any task whose rank has moved away",
     )
     execute.add_argument("argv", nargs="+", metavar="-- PROGRAM ARGS")
-    add("park", _park, "Wait as a warm spare until a rank is given to this process.")
+    add("park", _park, "Wait as a warm spare until this process is assigned a rank.")
     join = add("join", _join, "Enrol this node with a one-time token.")
     join.add_argument(
-        "token", metavar="TOKEN", help="what `gridctl enroll NODE` printed; - reads it from stdin"
+        "token", metavar="TOKEN", help="the output of `gridctl enroll NODE`; - reads it from stdin"
     )
     hook = add(
-        "hook", _hook, "For Slurm's Prolog, Epilog and HealthCheckProgram; asks the local agent alone."
+        "hook", _hook, "Run as Slurm's Prolog, Epilog or HealthCheckProgram; queries only the local agent."
     )
     hook.add_argument("moment", choices=("prolog", "epilog", "health"))
-    add("status", _status, "What the agent that serves this home says of itself.")
+    add("status", _status, "Print the status of the local agent.")
     add("version", _version, "Print the version.")
     return parser
 
@@ -119,7 +119,8 @@ def _exec(arguments: argparse.Namespace) -> int:
         environment["GRIDAGENT_RESUME"] = "1"
     if not _answers(home):
         print(
-            f"gridagent: nothing serves {home.root} yet: no rank here can move until it does", file=sys.stderr
+            f"gridagent: no agent is running in {home.root}: ranks here cannot move until one starts",
+            file=sys.stderr,
         )
     return _run(command, environment, home if supervised else None)
 
@@ -135,7 +136,7 @@ def _run(command: list[str], environment: dict[str, str], supervise_in: Home | N
 
         return Supervisor(environment, supervise_in.launch).run(command)
     except OSError as error:
-        raise LaunchError(f"{command[0]} cannot be run: {error.strerror}") from None
+        raise LaunchError(f"cannot run {command[0]}: {error.strerror}") from None
 
 
 def _park(arguments: argparse.Namespace) -> int:
@@ -143,16 +144,13 @@ def _park(arguments: argparse.Namespace) -> int:
 
     if find_spec("torch") is None:
         raise AgentError(
-            f"a spare is to become a rank, and {sys.executable} has no torch: park in the environment that"
-            " trains"
+            f"a spare needs torch, which {sys.executable} lacks: run park in the training environment"
         )
     home = Home(arguments.home)
     config = home.config()
     os.environ.update(session_environment(home, config, job=""))
-    activity = (
-        "waits for a rank" if _answers(home) else f"parks once `gridagent serve --home {home.root}` runs"
-    )
-    print(f"gridagent: a spare of node {config.node}; it {activity}", file=sys.stderr, flush=True)
+    activity = "waiting for a rank" if _answers(home) else f"waiting for `gridagent serve --home {home.root}`"
+    print(f"gridagent: spare on node {config.node}, {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park
     from gridagent.train.supervisors import REPORTER

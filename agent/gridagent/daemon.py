@@ -60,7 +60,9 @@ class Daemon:
         self.home, self._config = home, config
         own = identity.own_identity(home.trust)
         if own.role != "node" or own.name != config.node:
-            raise ConfigError(f"{home.config_file} is of node {config.node!r}, but {home.trust} of {own}")
+            raise ConfigError(
+                f"{home.config_file} names node {config.node!r}, but {home.trust} belongs to {own}"
+            )
         self._boot = boot_id(config.sysroot)
         self._serial = chassis_serial(config)
         self.sources = {text: open_source(text, home, config.node, config.sysroot) for text in config.sources}
@@ -191,7 +193,7 @@ class Daemon:
         parts += [self._play(text, source) for text, source in self.sources.items()]
         tasks = [asyncio.ensure_future(part) for part in (stop.wait(), *parts)]
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
-        print(f"gridagent: node {self._config.node} serves {self._url}", file=sys.stderr, flush=True)
+        print(f"gridagent: node {self._config.node} listening on {self._url}", file=sys.stderr, flush=True)
         await self._until_one_ends(stop, tasks)
         await self.dispatcher.stop(PATIENCE_S)
         await self._service.stop()
@@ -209,7 +211,7 @@ class Daemon:
         self.log.close()
         for result in results:
             if isinstance(result, Exception):
-                raise AgentError(f"a part of the agent failed: {result!r}; please report it") from result
+                raise AgentError(f"an agent component failed: {result!r}; please report it") from result
 
     async def _until_one_ends(self, stop: asyncio.Event, tasks: list[asyncio.Task[Any]]) -> None:
         """Wait until `stop` is set or a task fails. A task that ends normally does not stop the agent."""
@@ -245,7 +247,7 @@ class Daemon:
                 if reading.kind == "sample":
                     self.samples.take(reading.v)
         except (OSError, ValueError, KeyError, EOFError) as error:
-            self.spool.append("note", {"text": f"source {name} failed and is silent now: {error!r}"})
+            self.spool.append("note", {"text": f"source {name} failed and is no longer read: {error!r}"})
 
     async def _keep_house(self) -> None:
         renew_at_s = 0.0
@@ -295,7 +297,7 @@ class Daemon:
                 return {}
             case "damage":
                 raise OpFailed("this node's agent was not started with --allow-damage")
-        raise OpFailed(f"{ask.kind!a} is nothing that this agent can be asked for")
+        raise OpFailed(f"unknown agent request {ask.kind!a}")
 
 
 def _says(path: Path, text: str) -> bool:

@@ -69,7 +69,9 @@ class JoinToken:
             ):
                 raise ValueError("wrong field")
         except (ValueError, TypeError, binascii.Error):
-            raise IdentityError("this is no whole token: copy all of what `gridctl enroll` printed") from None
+            raise IdentityError(
+                "invalid or incomplete token: copy the whole output of `gridctl enroll`"
+            ) from None
         return token
 
 
@@ -92,7 +94,7 @@ def join(token_text: str, home: Path) -> Peer:
     with _only_one(home / "join.lock"):
         if trust.exists() and any(trust.iterdir()):
             raise IdentityError(
-                f"{trust} is not empty: this node is enrolled; to enrol it anew, move it away"
+                f"{trust} is not empty: this node is already enrolled; move the folder away to re-enrol"
             )
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(mode=0o700)
@@ -119,12 +121,12 @@ def renew(home: Path, url: str = "") -> Peer:
     try:
         url = url or (trust / "controller.url").read_text().strip()
     except OSError as error:
-        raise IdentityError(f"where to renew is unknown ({error}): enrol this node anew") from None
+        raise IdentityError(f"renewal URL unknown ({error}): re-enrol this node") from None
     key, csr = _new_request(own.name)
     with _connection(url, identity.client_context(trust)) as connection:
         controller = identity.peer_of(connection.sock, trust)
         if controller.role != "operator":
-            raise IdentityError(f"{controller} answered at {url}, where the controller was expected")
+            raise IdentityError(f"expected the controller at {url}, but {controller} answered")
         answer = _ask(connection, "POST", "/v1/renew", {"csr": csr})
     ca = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
     chain, crl, peer = _checked(answer, ca, key, own.name)
@@ -152,7 +154,7 @@ def _join_into(folder: Path, token: JoinToken) -> Peer:
         der = connection.sock.getpeercert(True) if isinstance(connection.sock, ssl.SSLSocket) else None
         controller = identity.read_peer(x509.load_der_x509_certificate(der or b""))
         if controller.role != "operator":
-            raise IdentityError(f"{controller} answered at {token.url}, where the controller was expected")
+            raise IdentityError(f"expected the controller at {token.url}, but {controller} answered")
         answer = _ask(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
     chain, crl, peer = _checked(answer, ca, key, token.node)
     write_file(folder / "node.crt", chain, 0o644)
@@ -171,12 +173,12 @@ def _pinned_ca(token: JoinToken) -> x509.Certificate:
     try:
         ca = x509.load_pem_x509_certificate(str(answer["ca"]).encode())
     except (KeyError, ValueError):
-        raise IdentityError(f"what answers at {token.url} is no controller of gridctl") from None
+        raise IdentityError(f"the server at {token.url} is not a gridctl controller") from None
     found = ca.fingerprint(hashes.SHA256()).hex()
     if not hmac.compare_digest(found, token.ca_sha256):
         raise IdentityError(
-            f"{token.url} shows another fleet's root certificate (SHA-256 {found[:16]}..., the token says"
-            f" {token.ca_sha256[:16]}...): an old token, or somebody in between. The secret was not sent"
+            f"{token.url} presents another fleet's root certificate (SHA-256 {found[:16]}..., expected"
+            f" {token.ca_sha256[:16]}...): an old token or a man in the middle. The secret was not sent"
         )
     return ca
 
@@ -191,7 +193,9 @@ def _checked(
         leaf.verify_directly_issued_by(issuer)
         issuer.verify_directly_issued_by(ca)
     except (KeyError, AttributeError, ValueError, TypeError, InvalidSignature) as error:
-        raise IdentityError(f"the controller's answer is no chain of this fleet ({error!r})") from None
+        raise IdentityError(
+            f"the controller's response is not a certificate chain of this fleet ({error!r})"
+        ) from None
     peer = identity.read_peer(leaf)
     if leaf.public_key() != key.public_key() or (peer.role, peer.name) != ("node", node):
         raise IdentityError(f"the controller certified {peer}, not this node's key as node {node}")
@@ -227,18 +231,18 @@ def _write_config(path: Path, token: JoinToken) -> None:
 def _connection(url: str, context: ssl.SSLContext) -> Iterator[http.client.HTTPSConnection]:
     parts = urllib.parse.urlsplit(url)
     if parts.scheme != "https" or not parts.hostname:
-        raise IdentityError(f"{url!a} is no https URL")
+        raise IdentityError(f"{url!a} is not an https URL")
     connection = http.client.HTTPSConnection(parts.hostname, parts.port, context=context, timeout=_TIMEOUT_S)
     try:
         connection.connect()
         yield connection
     except ssl.SSLCertVerificationError as error:
         raise IdentityError(
-            f"the certificate that {url} shows is refused: {error.verify_message} (if it is not yet valid or"
+            f"the certificate of {url} was rejected: {error.verify_message} (if it is not yet valid or"
             " has expired, compare this machine's clock with the controller's)"
         ) from None
     except (OSError, http.client.HTTPException) as error:
-        raise IdentityError(f"no answer from {url}: {error!r}") from None
+        raise IdentityError(f"no response from {url}: {error!r}") from None
     finally:
         connection.close()
 
@@ -255,10 +259,10 @@ def _ask(
     except ValueError:
         answer = None
     if not isinstance(answer, dict):
-        raise IdentityError(f"{path} was answered with status {response.status} and no JSON")
+        raise IdentityError(f"{path} returned status {response.status} and no JSON")
     if response.status != 200:
         reason = "".join(filter(str.isprintable, str(answer.get("text", response.status))))  # untrusted
-        raise IdentityError(f"the controller refuses: {reason[:500]}")
+        raise IdentityError(f"the controller refused: {reason[:500]}")
     return answer
 
 

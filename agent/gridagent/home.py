@@ -85,12 +85,12 @@ class Home:
             table = tomllib.loads(self.config_file.read_text())
         except FileNotFoundError:
             raise ConfigError(
-                f"{self.config_file} is missing: write it (node, listen), or run `gridagent join`"
+                f"{self.config_file} is missing: create it (node, listen), or run `gridagent join`"
             ) from None
         except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
-            raise ConfigError(f"{self.config_file} cannot be read: {error}") from None
+            raise ConfigError(f"cannot read {self.config_file}: {error}") from None
         for key in table.keys() - set(AgentConfig.__struct_fields__):
-            print(f"gridagent: {self.config_file}: {key!r} is no key of mine, ignored", file=sys.stderr)
+            print(f"gridagent: {self.config_file}: ignoring unknown key {key!r}", file=sys.stderr)
         try:
             config = msgspec.convert(table, AgentConfig)
         except msgspec.ValidationError as error:
@@ -100,15 +100,15 @@ class Home:
             raise ConfigError(f'{self.config_file}: listen = {config.listen!r} is not "host:port"')
         if host in ("0.0.0.0", "[::]", "*"):
             raise ConfigError(
-                f"{self.config_file}: listen = {config.listen!r} names no address; write the node's own,"
-                " because peers and the job's sessions use it too"
+                f"{self.config_file}: listen = {config.listen!r} is a wildcard; use the node's own address,"
+                " because peers and the job's sessions also use it"
             )
         if not config.node:
-            raise ConfigError(f"{self.config_file}: node is empty; write the node's name")
+            raise ConfigError(f"{self.config_file}: node is empty; set it to the node's name")
         if config.reset_gpu and not any(name in word for word in config.reset_gpu for name in GPU_NAMES):
             raise ConfigError(
-                f"{self.config_file}: reset_gpu = {config.reset_gpu} would not know which GPU: write"
-                f" {', '.join(GPU_NAMES)} where it belongs"
+                f"{self.config_file}: reset_gpu = {config.reset_gpu} does not identify the GPU: use one of"
+                f" {', '.join(GPU_NAMES)} in the command"
             )
         return config
 
@@ -119,12 +119,12 @@ class Home:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock_fd = os.open(self.root / "agent.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
-            raise ConfigError(f"the home {self.root} cannot be used: {error}") from None
+            raise ConfigError(f"cannot use the home {self.root}: {error}") from None
         try:
             fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise ConfigError(
-                f"another agent serves {self.root}; stop it first, or give this one its own --home"
+                f"another agent is running in {self.root}; stop it first, or give this one its own --home"
             ) from None
         path = self.socket.absolute()  # sessions get the absolute path: their working directory differs
         if len(os.fsencode(path)) > SOCKET_PATH_BYTES_MAX:

@@ -108,7 +108,7 @@ def reload(context: ssl.SSLContext, trust_dir: Path) -> None:
     try:
         context.load_cert_chain(crt, key)
     except (OSError, ssl.SSLError) as error:
-        raise IdentityError(f"{crt} and {key.name} do not make a usable pair: {error}; enrol anew") from None
+        raise IdentityError(f"{crt} and {key.name} are not a usable pair: {error}; enrol again") from None
 
 
 def _mutual(context: ssl.SSLContext, trust_dir: Path) -> ssl.SSLContext:
@@ -139,21 +139,21 @@ def peer_of(
     """
     der = ssl_object.getpeercert(True) if ssl_object is not None else None
     if not der:
-        raise IdentityError("the peer showed no certificate; only mutual TLS is spoken here")
+        raise IdentityError("the peer presented no certificate; mutual TLS is required")
     try:
         peer = _peer_in(der)
     except ValueError as error:
-        raise IdentityError(f"the peer's certificate cannot be read: {error}") from None
+        raise IdentityError(f"cannot read the peer's certificate: {error}") from None
     own, lists = _state(trust_dir)
     now = time.time() if now_unix_s is None else now_unix_s
     if peer.fleet != own.fleet:
-        raise IdentityError(f"{peer} is of another fleet than this party ({own.fleet})")
+        raise IdentityError(f"{peer} belongs to another fleet (expected {own.fleet})")
     if lists.name(peer):
-        raise IdentityError(f"the certificate of {peer} is revoked; enrol it anew if it is to come back")
+        raise IdentityError(f"the certificate of {peer} is revoked; re-enrol it to restore access")
     if now > peer.not_after_unix_s:
-        raise IdentityError(f"the certificate of {peer} has expired; enrol it anew")
+        raise IdentityError(f"the certificate of {peer} has expired; re-enrol it")
     if node and (peer.role, peer.name) != ("node", node):
-        raise IdentityError(f"expected node {node}, but {peer} answered; is the address in fleet.toml right?")
+        raise IdentityError(f"expected node {node}, but {peer} answered; check the address in fleet.toml")
     return peer
 
 
@@ -176,7 +176,7 @@ def read_peer(certificate: x509.Certificate) -> Peer:
     uris = names.get_values_for_type(x509.UniformResourceIdentifier)
     match = _URI.fullmatch(uris[0]) if len(uris) == 1 else None
     if match is None:
-        raise IdentityError(f"the certificate names no party of a fleet: {ascii(uris)[:200]}")
+        raise IdentityError(f"the certificate has no gridctl identity: {ascii(uris)[:200]}")
     # An issuer's subject contains its own serial, and a chain verifies only if the names match, so a leaf
     # cannot lie about its issuer.
     issuer = certificate.issuer.get_attributes_for_oid(NameOID.SERIAL_NUMBER)
@@ -212,11 +212,13 @@ def install_crl(trust_dir: Path, pem: bytes) -> bool:
     new = read_lists(pem, _certificate(trust_dir / "ca.crt"))
     old = _state(trust_dir)[1]
     if new.age < old.age:
-        raise IdentityError(f"{path}: list {new.age} is older than {old.age}, which is in force; kept that")
+        raise IdentityError(
+            f"{path}: list {new.age} is older than the installed list {old.age}; not replaced"
+        )
     if new == old:
         return False
     if new.age == old.age:
-        raise IdentityError(f"{path}: another list with the number {old.age} is in force; kept that")
+        raise IdentityError(f"{path}: a different list with number {old.age} is installed; not replaced")
     write_file(path, pem, 0o644)
     return True
 
@@ -241,7 +243,7 @@ def read_lists(pem: bytes, ca: x509.Certificate) -> RevocationLists:
     except (ValueError, TypeError, InvalidSignature, x509.ExtensionNotFound, x509.InvalidVersion) as error:
         raise IdentityError(f"not a revocation list of this fleet: {error or 'wrong signature'}") from None
     if not (is_ca and signed) or f"{issuer.serial_number:x}" in lists.revoked_issuers:
-        raise IdentityError("not a revocation list of this fleet: its signer may not sign one")
+        raise IdentityError("not a revocation list of this fleet: its signer is not authorized")
     return lists
 
 
@@ -253,9 +255,9 @@ def expiry_warnings(trust_dir: Path, now_unix_s: float) -> list[str]:
         left_s = certificate.not_valid_after_utc.timestamp() - now_unix_s
         ahead_s = certificate.not_valid_before_utc.timestamp() - now_unix_s
         if ahead_s > 0:
-            lines.append(f"{path} begins to be valid in {ahead_s / 86400:.1f} days: is the clock right here?")
+            lines.append(f"{path} becomes valid in {ahead_s / 86400:.1f} days: check this machine's clock")
         elif left_s < 0:
-            lines.append(f"{path} has expired {-left_s / 86400:.1f} days ago")
+            lines.append(f"{path} expired {-left_s / 86400:.1f} days ago")
         elif left_s < _WARN_AHEAD_S:
             lines.append(f"{path} expires in {left_s / 86400:.1f} days")
     return lines
@@ -331,7 +333,7 @@ def _pair(trust_dir: Path) -> tuple[Path, Path]:
         if crt.exists() and key.exists():
             return crt, key
     raise IdentityError(
-        f"no identity in {trust_dir}: on a node run `gridagent join TOKEN` (an operator makes the token"
+        f"no identity in {trust_dir}: on a node run `gridagent join TOKEN` (an operator creates the token"
         " with `gridctl enroll NODE`), for an operator run `gridctl init`"
     )
 
@@ -341,7 +343,7 @@ def _state(trust_dir: Path) -> tuple[Peer, RevocationLists]:
     try:
         stamps = tuple((s.st_ino, s.st_mtime_ns, s.st_size) for s in map(os.stat, paths))
     except OSError as error:
-        raise IdentityError(f"the trust folder is incomplete: {error}; enrol anew") from None
+        raise IdentityError(f"the trust folder is incomplete: {error}; enrol again") from None
     return _read_state(paths, stamps)
 
 
@@ -352,7 +354,7 @@ def _read_state(paths: tuple[Path, Path, Path], stamps: object) -> tuple[Peer, R
     try:
         return read_peer(_certificate(own)), read_lists(crl.read_bytes(), _certificate(ca))
     except IdentityError as error:
-        raise IdentityError(f"the trust folder {crl.parent} is damaged: {error}; enrol anew") from None
+        raise IdentityError(f"the trust folder {crl.parent} is damaged: {error}; enrol again") from None
 
 
 def _certificate(path: Path) -> x509.Certificate:
@@ -370,7 +372,7 @@ def crl_blocks(pem: bytes) -> tuple[bytes, bytes]:
     """Return a bundle's two lists: the issuer's, then the root's. Raises `ValueError`."""
     blocks = _blocks(pem, b"X509 CRL")
     if len(blocks) != 2:
-        raise ValueError(f"{len(blocks)} lists where two belong")
+        raise ValueError(f"expected 2 lists, found {len(blocks)}")
     return blocks[0], blocks[1]
 
 

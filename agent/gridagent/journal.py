@@ -226,7 +226,7 @@ class Journal:
         record = _sound(line)
         if record is None:
             raise JournalDamaged(
-                f"the last record in {path} is damaged, so nothing can follow it;"
+                f"the last record in {path} is damaged, so nothing can be appended;"
                 f" run `gridctl journal verify`, then move {self.directory} aside to start a new journal"
             )
         self.last_seq, self.head = record.seq, record.hash
@@ -268,7 +268,7 @@ class Journal:
                 self._undo()
         if error.errno in _FULL:
             return JournalFull(f"no space left for the journal {self.directory}: free some, then try again")
-        return JournalError(f"the journal {self.directory} cannot be written: {error.strerror}")
+        return JournalError(f"cannot write the journal {self.directory}: {error.strerror}")
 
 
 class Tail:
@@ -402,15 +402,15 @@ class _Checker:
         record = _parse(line)
         expected = self.records + 1
         if record is None:
-            return "the line is no record: changed or cut"
+            return "the line is not a valid record: modified or truncated"
         if _sound(line) is None:
-            return "the record was changed: its hash is another"
+            return "the record was modified: hash mismatch"
         if record.seq > expected:
-            return f"records {expected} to {record.seq - 1} are missing, or stand elsewhere"
+            return f"records {expected} to {record.seq - 1} are missing or out of order"
         if record.seq < expected:
-            return f"record {record.seq} stands here: put in, repeated or out of order"
+            return f"unexpected record {record.seq}: inserted, repeated or out of order"
         if record.prev != self.head:
-            return "the record does not continue the one before it: one of them was replaced"
+            return "the record does not chain to the previous one: one of them was replaced"
         if record.t_unix_s < self._t_unix_s:
             self._clock_back = self._clock_back or [record.seq]
             self._clock_back_count += 1
@@ -484,7 +484,7 @@ def _lock(directory: Path) -> int:
         os.close(fd)
         raise JournalLocked(
             f"the journal {directory} is being written by process {holder or 'unknown'};"
-            " a journal has one writer: end that process, or use another folder"
+            " only one writer is allowed: stop that process, or use another folder"
         ) from None
     with contextlib.suppress(OSError):  # the lock holds even if the disk is full
         os.ftruncate(fd, 0)

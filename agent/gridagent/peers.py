@@ -121,11 +121,11 @@ async def _call(client: aiohttp.ClientSession, url: str, node: str, request: Mee
             if response.status != 200:
                 refusal = msgspec.json.decode(content, type=Refusal)
                 kind = _NotYet if refusal.code == "starting" else OpFailed
-                raise kind(f"node {node} refused to meet: {refusal.text}")
+                raise kind(f"node {node} refused the channel setup: {refusal.text}")
             return plain(msgspec.json.decode(content, type=MeetReply))
     except _FAILURES as error:
         unreachable = isinstance(error, aiohttp.ClientConnectorError) and not isinstance(
             error, aiohttp.ClientSSLError
         )
-        text = f"node {node} could not be met at {url}: {str(error) or type(error).__name__}"
+        text = f"cannot set up a channel to node {node} at {url}: {str(error) or type(error).__name__}"
         raise (_NotYet if unreachable else OpFailed)(text) from None

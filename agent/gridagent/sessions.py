@@ -157,7 +157,7 @@ class Sessions:
         """Return a session that has not ended. Raises `SessionLost`."""
         found = self._by_id.get(session)
         if found is None or found.ended:
-            raise SessionLost(f"session {session} does not live on this node; look at the node's status")
+            raise SessionLost(f"session {session} is not running on this node; check the node's status")
         return found
 
     def parked_by(self, pid: int) -> Session | None:
@@ -183,7 +183,7 @@ class Sessions:
                     await _send(target.writer, command)
                 reply = await future
         except ConnectionError:
-            raise OpFailed(f"the connection to session {session} broke as it was told to {kind}") from None
+            raise OpFailed(f"the connection to session {session} broke while sending {kind}") from None
         except TimeoutError:
             raise OpFailed(f"session {session} did not answer {kind} within {deadline_s:.1f} s") from None
         finally:
@@ -222,7 +222,7 @@ class Sessions:
                         hello_timeout.reschedule(None)
                         self._take(session, message)
         except TimeoutError:
-            _complain("a process connected and did not say who it is")
+            _complain("a process connected but did not identify itself")
         except WireError as error:
             self._closed(f"a session's connection was closed: {error}")
         except ConnectionError:
@@ -244,15 +244,15 @@ class Sessions:
         """Return this connection's session. Raises `WireError` without a valid `Hello`."""
         if not isinstance(message, Hello):
             if session is None:
-                raise WireError(f"the first message was no Hello but {type(message).__name__}")
+                raise WireError(f"expected Hello as the first message, got {type(message).__name__}")
             return session
         if message.wire != WIRE_VERSION:
-            raise WireError(f"process {pid} speaks wire version {message.wire}, this agent {WIRE_VERSION}")
+            raise WireError(f"process {pid} uses wire version {message.wire}, this agent uses {WIRE_VERSION}")
         known = self._by_id.get(message.session)
         if message.role not in ("rank", "spare") or (session and session is not known):
             raise WireError(f"process {pid} changed its session or has the unknown role {message.role!r}")
         if not NAME.fullmatch(message.session):
-            raise WireError(f"process {pid} names its session {message.session!r}")
+            raise WireError(f"process {pid} has an invalid session id {message.session!r}")
         if message.role == "rank":
             _check_job(message.job, pid)
         if known and known.pid != pid:
@@ -327,7 +327,7 @@ class Sessions:
                 session.job, session.rank
             )
         except (LaunchError, OSError) as error:
-            _complain(f"the launch of rank {session.rank} is not registered: {error}")
+            _complain(f"cannot register the launch spec of rank {session.rank}: {error}")
             return
         if spec:
             session.gpus = session.gpus or spec.gpus
@@ -356,7 +356,7 @@ class Sessions:
             if reason == "released" and (session.job, session.rank) not in live_ranks:
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
-            _complain(f"the launch of {session.job} rank {session.rank} stays registered: {error}")
+            _complain(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}")
         for command, (owner, kind, future) in self._waiting.items():
             if owner != session.id or future.done():
                 continue
@@ -395,7 +395,7 @@ def _builtin(value: Any) -> Any:
     try:
         return msgspec.to_builtins(value, builtin_types=(bytes,), str_keys=True)
     except (TypeError, ValueError, RecursionError) as error:
-        raise WireError(f"something that is no plain value: {error}") from None
+        raise WireError(f"an unsupported value: {error}") from None
 
 
 def _who(session: Session) -> dict[str, Any]:

@@ -58,7 +58,7 @@ class Level(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     def __post_init__(self) -> None:
         if not 0 < self.after_s < inf:
-            raise ValueError("escalate: after_s must be more than 0, and a number")
+            raise ValueError("escalate: after_s must be a finite number greater than 0")
 
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -77,15 +77,15 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     def __post_init__(self) -> None:
         if unknown := {*self.match, *self.group_by} - set(LABELS):
             raise ValueError(
-                f"route {self.name}: no label {', '.join(sorted(unknown))}; there are {', '.join(LABELS)}"
+                f"route {self.name}: unknown label {', '.join(sorted(unknown))}; valid: {', '.join(LABELS)}"
             )
         if self.severity_min not in SEVERITIES:
-            raise ValueError(f"route {self.name}: severity_min is one of {', '.join(SEVERITIES)}")
+            raise ValueError(f"route {self.name}: severity_min must be one of {', '.join(SEVERITIES)}")
         if empty := sorted(name for name, patterns in self.match.items() if not patterns.split()):
-            raise ValueError(f"route {self.name}: match of {', '.join(empty)} is empty: that fits nothing")
+            raise ValueError(f"route {self.name}: empty match for {', '.join(empty)} never matches")
         if not (self.group_by and 0 <= self.wait_s < inf and 0 <= self.again_s < inf):
             raise ValueError(
-                f"route {self.name}: group_by must name a label, wait_s and again_s be numbers, 0 or more"
+                f"route {self.name}: group_by must name a label; wait_s and again_s must be finite and >= 0"
             )
 
     def fits(self, labels: Labels) -> bool:
@@ -116,11 +116,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         names = [receiver.name for receiver in self.receiver]
         for what, found in (("receiver", names), ("route", [route.name for route in self.route])):
             if twice := sorted({name for name in found if found.count(name) > 1}):
-                raise ValueError(f"{what} {', '.join(twice)} stands in it twice")
+                raise ValueError(f"{what} {', '.join(twice)} is defined more than once")
         for route in self.route:
             receivers = [*route.receivers, *(name for level in route.escalate for name in level.receivers)]
             if unknown := sorted(set(receivers) - set(names)):
-                raise ValueError(f"route {route.name}: there is no receiver {', '.join(unknown)}")
+                raise ValueError(f"route {route.name}: unknown receiver {', '.join(unknown)}")
 
     def route_of(self, labels: Labels) -> Route | None:
         """Return an incident's route, or None if nobody is notified."""

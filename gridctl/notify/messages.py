@@ -55,8 +55,8 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
     what = {
         "acked": f"acknowledged by {acked_by}: ",
         "closed": "closed: ",
-        "grown": "more: ",
-        "opened": f"nobody has acknowledged, level {notice.escalation}: " if notice.escalation else "",
+        "grown": "more incidents: ",
+        "opened": f"unacknowledged, escalation level {notice.escalation}: " if notice.escalation else "",
     }[notice.event]
     lines = [line for subject in subjects[:LINES_MAX] for line in _of_one(subject)]
     if len(subjects) > LINES_MAX:
@@ -65,8 +65,8 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
         waiting = [subject.id for subject in subjects if not (subject.acked_by or subject.closed)] or [
             notice.thread
         ]
-        lines.append(f"look: gridctl incident show {waiting[0]}")
-        lines += [f"take it: gridctl incident ack {name}" for name in waiting[:LINES_MAX]]
+        lines.append(f"details: gridctl incident show {waiting[0]}")
+        lines += [f"acknowledge: gridctl incident ack {name}" for name in waiting[:LINES_MAX]]
     return Message(
         notice=notice,
         severity=severity,

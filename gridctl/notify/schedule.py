@@ -150,7 +150,7 @@ def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, pas
         yield from _going_on(now_unix_s, route, thread, open_members, joined, past)
     for joined in sorted(new.values(), key=lambda group: group[0].opened_unix_s):
         route = config.route_of(joined[0].labels)
-        assert route is not None, "only what has a route is in a new group"
+        assert route is not None, "every incident in a new group has a route"
         if now_unix_s >= joined[0].opened_unix_s + route.wait_s:
             names = [subject.id for subject in joined]
             since_unix_s = min(past.untold.get(name, inf) for name in names)

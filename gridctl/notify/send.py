@@ -56,7 +56,7 @@ def resolve(text: str) -> str:
             with Path(rest).open("rb") as file:
                 return file.read(_SECRET_BYTES_MAX).decode().strip()
         except (OSError, UnicodeDecodeError) as error:
-            raise NotTold(f"{rest} cannot be read: {error}") from None
+            raise NotTold(f"cannot read {rest}: {error}") from None
     return text
 
 
@@ -81,7 +81,7 @@ async def send(receiver: Receiver, message: Message) -> None:
     except NotTold:
         raise
     except TimeoutError:
-        raise NotTold(f"{place} does not come to an end within {WHOLE_S:.0f} s") from None
+        raise NotTold(f"{place} timed out after {WHOLE_S:.0f} s") from None
     except Exception as error:  # the libraries raise undocumented errors for a bad URL, secret or response
         # The URL may contain a secret, so report only its scheme, host and port.
         raise NotTold(f"{place}: {type(error).__name__}: {error}".replace(url, place)) from None
@@ -131,7 +131,7 @@ async def _held(http: "httpx.AsyncClient", url: str, which: str, bearer: str) ->
 def _headers(bearer: str) -> dict[str, str]:
     headers = {"Content-Type": "application/json", "User-Agent": "gridctl", "Accept-Encoding": "identity"}
     if not (bearer.isascii() and bearer.isprintable()):
-        raise NotTold("its secret has characters that no header can carry")
+        raise NotTold("its secret contains characters that are invalid in an HTTP header")
     return headers | {"Authorization": f"Bearer {bearer}"} if bearer else headers
 
 
@@ -162,7 +162,7 @@ async def _ask(
         text = messages.one_line((await _begin_of(response, _SAID_BYTES_MAX)).decode(errors="replace"))
         wait = response.headers.get("Retry-After", "")
         again_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
-        raise NotTold(f"{_place(url)} answers {response.status_code}: {text}", min(again_s, _AGAIN_MAX_S))
+        raise NotTold(f"{_place(url)} returned {response.status_code}: {text}", min(again_s, _AGAIN_MAX_S))
 
 
 class _Smtp(smtplib.SMTP):
@@ -208,7 +208,7 @@ def _mail(receiver: Receiver, message: Message, url: str, password: str, context
             tls = True
         if receiver.user:
             if not tls:
-                raise NotTold(f"{_place(url)} offers no TLS, and a password is not sent without it")
+                raise NotTold(f"{_place(url)} does not offer TLS; refusing to send the password")
             server.login(receiver.user, password)
         server.send_message(letter(receiver, message))
 
@@ -231,7 +231,7 @@ def _context(receiver: Receiver) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=receiver.ca or None)
     except OSError as error:
-        raise NotTold(f"its ca {receiver.ca} cannot be used: {error.strerror or error}") from None
+        raise NotTold(f"cannot use its ca {receiver.ca}: {error.strerror or error}") from None
 
 
 def _place(url: str) -> str:
@@ -240,4 +240,4 @@ def _place(url: str) -> str:
         where = urlsplit(url)
         return f"{where.scheme}://{where.hostname or '?'}" + (f":{where.port}" if where.port else "")
     except ValueError:  # its message would quote the URL
-        raise NotTold("its url is none") from None
+        raise NotTold("its url is invalid") from None

@@ -46,7 +46,7 @@ def note(trust_dir: Path, act: Act) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        text = f"{act.what} of {act.target} was done, but {trust_dir / FILE} cannot tell of it: {error}"
+        text = f"{act.what} of {act.target} succeeded, but cannot be logged in {trust_dir / FILE}: {error}"
         raise TrustError(text) from None
 
 

@@ -63,7 +63,7 @@ class Authority:
             self._issuer()
         except (OSError, ValueError) as error:
             if (trust_dir / "operator.crt").exists():
-                text = "holds a certificate and no authority: do this in the home where `gridctl init` ran"
+                text = "has a certificate but no CA: run this in the home where `gridctl init` was run"
                 raise TrustError(f"{trust_dir} {text}") from None
             raise TrustError(f"no fleet authority in {trust_dir} ({error}): run `gridctl init`") from None
         self.fleet = str(self.ca.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)[0].value)
@@ -89,7 +89,7 @@ class Authority:
     def _make(cls, trust_dir: Path, fleet: str, keep: Keep) -> Self:
         _check_name("fleet", fleet)
         if trust_dir.exists() and any(trust_dir.iterdir()):
-            raise TrustError(f"{trust_dir} is not empty: a fleet exists already; move the folder away first")
+            raise TrustError(f"{trust_dir} is not empty: a fleet already exists; move the folder away first")
         folder = trust_dir.with_name(f"{trust_dir.name}.making")
         shutil.rmtree(folder, ignore_errors=True)
         trust_dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -135,7 +135,7 @@ class Authority:
         """Return a new chain for the holder of a valid certificate, with its role, name and addresses."""
         with self._locked():
             if peer.serial in self._lists().revoked:
-                raise TrustError(f"the certificate of {peer} is revoked: enrol it anew")
+                raise TrustError(f"the certificate of {peer} is revoked: re-enrol it")
             return self._issue(public_key, peer.role, peer.name, peer.addresses, certificates.LEAF_DAYS)
 
     def write_identity(
@@ -175,7 +175,7 @@ class Authority:
             url = url or (self.trust_dir / "join.url").read_text()
         except FileNotFoundError:
             raise TrustError(
-                "no controller accepts nodes now: start one with `gridctl watch --listen HOST:PORT`"
+                "no controller is accepting nodes: start one with `gridctl watch --listen HOST:PORT`"
             ) from None
         return JoinToken(
             url=url,
@@ -258,7 +258,7 @@ class Authority:
             TrustError: Nothing was issued to `target`, or `reason` is unknown.
         """
         if reason not in REASONS:
-            raise NotUsable(f"unknown reason {reason!a}: say one of {', '.join(REASONS)}")
+            raise NotUsable(f"unknown reason {reason!a}: use one of {', '.join(REASONS)}")
         with self._locked():
             lists, now = self._lists(), time.time()
             serials = self._serials_of(target, now)
@@ -358,17 +358,17 @@ def _bundle(
 def _check_name(what: str, name: str) -> None:
     if not identity.NAME.fullmatch(name):
         raise NotUsable(
-            f"{name!a} is no usable {what} name: 1 to 63 letters, digits, dots, dashes or underscores"
+            f"invalid {what} name {name!a}: use 1 to 63 letters, digits, dots, dashes or underscores"
         )
 
 
 def _check_request(role: str, name: str, addresses: Sequence[str], days: float) -> None:
     if role not in identity.ROLES:
-        raise NotUsable(f"unknown role {role!a}: one of {', '.join(identity.ROLES)}")
+        raise NotUsable(f"unknown role {role!a}: use one of {', '.join(identity.ROLES)}")
     _check_name(role, name)
     low, high = OPERATOR_DAYS_RANGE
     if role != "node" and not low <= days <= high:
-        raise NotUsable(f"an {role} certificate lives {low:.0f} to {high:.0f} days, not {days:g}")
+        raise NotUsable(f"{role} certificates must be valid for {low:.0f} to {high:.0f} days, not {days:g}")
     if role == "node" and not addresses:
         raise NotUsable(f"node {name} needs the address (DNS name or IP) where its agent listens")
 
@@ -381,7 +381,7 @@ def _split(address: str) -> tuple[str, int]:
         pass
     match = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9.-]+)(?::([0-9]{1,5}))?", address)
     if match is None or not 0 <= int(match[2] or 0) < 65536:
-        raise NotUsable(f"{address!a} is no HOST or HOST:PORT")
+        raise NotUsable(f"invalid address {address!a}; expected HOST or HOST:PORT")
     return match[1].strip("[]"), int(match[2] or AGENT_PORT)
 
 

@@ -68,12 +68,12 @@ class AuditKey:
             text = base64.b64encode(raw).decode()
             keyrings.call(backend, lambda: backend.set_password(_SERVICE, fleet, text))
             if keyrings.call(backend, lambda: backend.get_password(_SERVICE, fleet)) != text:
-                raise TrustError(f"the keyring {keyrings.name(backend)} did not give back the audit key")
+                raise TrustError(f"the keyring {keyrings.name(backend)} did not return the stored audit key")
             return cls(fleet, private)
         try:
             return cls(fleet, Ed25519PrivateKey.from_private_bytes(base64.b64decode(text, validate=True)))
         except ValueError as error:
-            raise TrustError(f"what the keyring has as audit key of {fleet} is none: {error}") from None
+            raise TrustError(f"the audit key of {fleet} in the keyring is invalid: {error}") from None
 
     def sign(self, seq: int, digest: str, t_unix_s: float) -> Checkpoint:
         """Sign the position of a chain whose record `seq` has the hash `digest`."""
@@ -103,7 +103,7 @@ def append(path: Path, checkpoint: Checkpoint) -> None:
     try:
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode):
-            raise OSError(errno.EINVAL, "it is no file", os.fspath(path))
+            raise OSError(errno.EINVAL, "not a regular file", os.fspath(path))
         torn = status.st_size and os.pread(fd, 1, status.st_size - 1) != b"\n"
         view = memoryview(b"\n" * bool(torn) + msgspec.json.encode(checkpoint) + b"\n")
         while view:

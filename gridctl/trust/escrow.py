@@ -26,7 +26,7 @@ class Escrow:
 
     def __init__(self, trust: Path, tenant: str) -> None:
         if not NAME.fullmatch(tenant):
-            raise Refused("bad-request", f"{tenant[:80]!a} is no name of a tenant")
+            raise Refused("bad-request", f"invalid tenant name {tenant[:80]!a}")
         self.path, self._tenant = trust / "escrow" / f"{tenant}.json", tenant
         try:
             self.generations = msgspec.json.decode(self.path.read_bytes(), type=dict[str, str])
@@ -34,13 +34,11 @@ class Escrow:
                 private and keys.public_of(_key(private)) != public
                 for public, private in self.generations.items()
             ):
-                raise ValueError("a key is not that of its name")
+                raise ValueError("a private key does not match its public key")
         except FileNotFoundError:
             self.generations = {}
         except (OSError, ValueError, msgspec.MsgspecError) as error:
-            raise Refused(
-                "no-key", f"{self.path} cannot be read ({error}): restore it from a backup"
-            ) from None
+            raise Refused("no-key", f"cannot read {self.path} ({error}): restore it from a backup") from None
 
     def public(self) -> str:
         """Return the newest public key, generating the first one if needed."""
@@ -63,15 +61,17 @@ class Escrow:
     def _data_key(self, shard: Shard) -> bytes:
         order, name = shard.order, shard.checkpoint
         if order.tenant != self._tenant:
-            raise Refused("no-key", f"foreign key: {name} is tenant {order.tenant}'s, not {self._tenant}'s")
-        if order.escrow not in self.generations:
-            text = f"{name} is under escrow key {order.escrow[:16]}, which {self.path} has not"
             raise Refused(
-                "no-key", f"foreign key: {text}; ask from the home that has started its checkpoints"
+                "no-key", f"foreign key: {name} belongs to tenant {order.tenant}, not {self._tenant}"
+            )
+        if order.escrow not in self.generations:
+            text = f"{name} uses escrow key {order.escrow[:16]}, which is not in {self.path}"
+            raise Refused(
+                "no-key", f"foreign key: {text}; run this from the home that started its checkpoints"
             )
         if not self.generations[order.escrow]:
             raise Refused(
-                "no-key", f"stale key: {name} is under escrow key {order.escrow[:16]}, which was retired"
+                "no-key", f"stale key: {name} uses escrow key {order.escrow[:16]}, which was retired"
             )
         try:
             return keys.unwrap(
@@ -85,7 +85,7 @@ class Escrow:
             make_folder(self.path.parent)
             write_file(self.path, msgspec.json.encode(generations), 0o600)
         except OSError as error:
-            raise Refused("no-key", f"{self.path} cannot be written: {error.strerror}") from None
+            raise Refused("no-key", f"cannot write {self.path}: {error.strerror}") from None
         self.generations = generations
 
 

@@ -19,13 +19,13 @@ def skew_warning(local_unix_s: float, remote_unix_s: float) -> str | None:
     text = f"clock is {abs(skew_s):.1f} s {'ahead of' if skew_s > 0 else 'behind'} this machine's"
     if abs(skew_s) > BACKDATE_S:
         return f"{text}: certificates may be refused; set the time (NTP) before anything else"
-    return f"{text}: times in timelines are off by that; check NTP"
+    return f"{text}: timelines are off by that much; check NTP"
 
 
 def version_warnings(local: str, remote: Mapping[str, str]) -> list[str]:
     """Return a warning for each node in `remote` (name -> version) whose version differs from `local`."""
     return [
-        f"node {node} runs gridagent {version}, this gridctl is {local}: bring them to one version"
+        f"node {node} runs gridagent {version}, this gridctl is {local}: install the same version on both"
         for node, version in sorted(remote.items())
         if version != local
     ]

@@ -64,7 +64,7 @@ async def serve_join(
 
     with suppress(ValueError):
         if ipaddress.ip_address(host).is_unspecified:
-            raise TrustError(f"{host} names no address: give the one under which nodes reach this machine")
+            raise TrustError(f"{host} is a wildcard: use the address at which nodes reach this machine")
     listener = _Listener(authority, host)
     app = web.Application(client_max_size=_BODY_BYTES_MAX)
     endpoint = _Endpoint(authority, audit)
@@ -186,7 +186,7 @@ class _Endpoint:
         peer = identity.peer_of(peer_tls, self._authority.trust_dir)
         name, key = _read_csr(body.csr)
         if (peer.role, peer.name) != ("node", name):
-            raise _Refused(403, "forbidden", f"{peer} asks for a certificate of node {name!a}")
+            raise _Refused(403, "forbidden", f"{peer} may not request a certificate for node {name!a}")
         return self._authority.renew(peer, key)
 
 
@@ -198,7 +198,7 @@ def _read_csr(pem: str) -> tuple[str, certificates.PublicKey]:
         name = str(csr.subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
         valid = csr.is_signature_valid
     except (ValueError, IndexError, InvalidSignature) as error:
-        raise _Refused(400, "bad-request", f"no readable signing request ({error})") from None
+        raise _Refused(400, "bad-request", f"invalid signing request ({error})") from None
     if not valid or not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise _Refused(400, "bad-request", "the signing request must be signed by a P-256 key of its own")
+        raise _Refused(400, "bad-request", "the signing request must be self-signed with a P-256 key")
     return name, key

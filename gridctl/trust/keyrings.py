@@ -32,8 +32,8 @@ def backend() -> "KeyringBackend":
             return candidate
     names = ", ".join(map(name, candidates))
     if names in ("keyring.backends.fail.Keyring", ""):
-        raise KeyringUnavailable("no keyring service runs here")
-    raise KeyringUnavailable(f"the keyring {names} is not one that may hold a key")
+        raise KeyringUnavailable("no keyring service is running")
+    raise KeyringUnavailable(f"the keyring {names} is not approved for storing keys")
 
 
 def name(backend: "KeyringBackend") -> str:

@@ -45,7 +45,7 @@ def store(folder: Path, ca: x509.Certificate, key: certificates.Key, ask: Ask | 
                 " (Secret Service), run this on a terminal, or pass --passphrase-file FILE"
             ) from None
         path = folder / ENCRYPTED_FILE
-        say(f"{reason}: the root key goes to an encrypted file instead, and only its passphrase opens it")
+        say(f"{reason}: storing the root key in a passphrase-encrypted file instead")
         _store_in_file(path, ca, key, ask)
         return
     say(f"the root key is in the keyring ({where})")
@@ -73,9 +73,7 @@ def _store_in_keyring(ca: x509.Certificate, key: certificates.Key) -> str:
     backend, text = keyrings.backend(), certificates.key_pem(key).decode()
     keyrings.call(backend, lambda: backend.set_password(_SERVICE, _account(ca), text))
     if keyrings.call(backend, lambda: backend.get_password(_SERVICE, _account(ca))) != text:
-        raise TrustError(
-            f"the keyring {keyrings.name(backend)} did not give back the key that was put into it"
-        )
+        raise TrustError(f"the keyring {keyrings.name(backend)} did not return the stored key")
     return keyrings.name(backend)
 
 
@@ -85,7 +83,7 @@ def _load_from_keyring(ca: x509.Certificate) -> bytes:
     if text is None:
         raise TrustError(
             f"the keyring {keyrings.name(backend)} has no root key for {_account(ca)[:23]}...: was the fleet"
-            " made by another user or on another machine?"
+            " created by another user or on another machine?"
         )
     return str(text).encode()
 
@@ -98,7 +96,7 @@ def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, ask:
     passphrase = ask(f"New passphrase for the fleet's root key, at least {PASSPHRASE_CHARS_MIN} characters: ")
     if len(passphrase) < PASSPHRASE_CHARS_MIN:
         raise TrustError(f"the passphrase is too short: at least {PASSPHRASE_CHARS_MIN} characters")
-    if ask("The same passphrase again: ") != passphrase:
+    if ask("Repeat the passphrase: ") != passphrase:
         raise TrustError("the two passphrases differ; run this again")
     salt, nonce = os.urandom(16), os.urandom(12)
     ciphertext = AESGCM(_stretch(passphrase, salt)).encrypt(
@@ -112,7 +110,7 @@ def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, ask:
 def _load_from_file(path: Path, ca: x509.Certificate, ask: Ask | None) -> bytes:
     if ask is None:
         raise TrustError(
-            f"{path} needs its passphrase, and there is no terminal to ask: pass --passphrase-file FILE"
+            f"{path} needs its passphrase, but no terminal is available: pass --passphrase-file FILE"
         )
     try:
         document = json.loads(path.read_bytes())

@@ -37,16 +37,16 @@ def claim(folder: Path, secret: str, node: str, now_unix_s: float) -> str:
     try:
         record = json.loads(path.read_bytes())
     except FileNotFoundError:
-        why = "was used before" if used.exists() else "is unknown here, or was withdrawn"
-        raise TokenRefused(f"the token {why}: make a new one with `gridctl enroll`") from None
+        why = "was already used" if used.exists() else "is unknown here, or was withdrawn"
+        raise TokenRefused(f"the token {why}: create a new one with `gridctl enroll`") from None
     if now_unix_s > record["expires_unix_s"]:
-        raise TokenRefused("the token has expired: make a new one with `gridctl enroll`")
+        raise TokenRefused("the token has expired: create a new one with `gridctl enroll`")
     if record["node"] != node:
         raise TokenRefused(f"the token is for node {record['node']}, not for {node!a}")
     try:
         os.rename(path, used)
     except FileNotFoundError:
-        raise TokenRefused("the token was used before: make a new one with `gridctl enroll`") from None
+        raise TokenRefused("the token was already used: create a new one with `gridctl enroll`") from None
     return str(record["host"])
 
 

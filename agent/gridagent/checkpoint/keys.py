@@ -41,7 +41,7 @@ def unseal(key: bytes, sealed: Bytes, name: str) -> bytes:
     try:
         return AESGCM(key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], name.encode())
     except (InvalidTag, ValueError):
-        raise CheckpointError("its seal is broken") from None
+        raise CheckpointError("decryption failed: damaged data or wrong key") from None
 
 
 def public_of(key: X25519PrivateKey) -> str:
@@ -61,7 +61,7 @@ def unwrap(key: X25519PrivateKey, wrapped: str, purpose: str) -> bytes:
     try:
         return unseal(_agreed(key, theirs), bytes.fromhex(encrypted), purpose)
     except (CheckpointError, ValueError):
-        raise CheckpointError("foreign key: it was wrapped for something else") from None
+        raise CheckpointError("foreign key: wrapped for another recipient or purpose") from None
 
 
 def purpose_of(what: Shard | Terms) -> str:
@@ -75,7 +75,7 @@ def check_unexpired(terms: Terms) -> None:
     """Raise `CheckpointError` if the release has expired."""
     if (late_s := time.time() - terms.expires_unix_s) > 0:
         raise CheckpointError(
-            f"expired key: its time ended {late_s:.0f} s ago by {terms.node}'s clock; ask anew"
+            f"expired key: expired {late_s:.0f} s ago by {terms.node}'s clock; request a new one"
         )
 
 
@@ -98,10 +98,10 @@ class Offers:
         """Return each rank's data key. Raises `CheckpointError` for a foreign, stale or expired release."""
         terms = release.terms
         if terms.node != self._node:
-            raise CheckpointError(f"foreign key: it was released to {terms.node}, and this is {self._node}")
+            raise CheckpointError(f"foreign key: released to {terms.node}, but this is {self._node}")
         key = self._open.pop(terms.offer, None)
         if key is None:
-            raise CheckpointError("stale key: it was used before, or the agent has restarted since; ask anew")
+            raise CheckpointError("stale key: already used, or the agent has restarted; request a new one")
         check_unexpired(terms)
         keys = unwrap(key, release.wrapped_keys, purpose_of(terms))
         return [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]

@@ -53,7 +53,7 @@ def read(content: bytes, path: str, trust: Path) -> Signed:
         key.verify(file.signature, _CONTEXT + body, ec.ECDSA(SHA256()))
         manifest, signer = msgspec.json.decode(body, type=Manifest), identity.read_peer(leaf)
     except Exception:  # damaged bytes can raise almost anything
-        raise CheckpointError("it is damaged, or not signed by this fleet") from None
+        raise CheckpointError("manifest is damaged or not signed by this fleet") from None
     if (signer.role, signer.name, path) != ("node", manifest.shard.node, manifest.shard.path):
-        raise CheckpointError(f"it is {manifest.shard.path}, signed by {signer}")
+        raise CheckpointError(f"wrong path or signer: it is {manifest.shard.path}, signed by {signer}")
     return Signed(manifest, hashlib.sha256(body).hexdigest(), signer)

@@ -10,7 +10,7 @@ from gridagent.checkpoint.tiers import Places, coder, path_of
 from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 
 T = TypeVar("T")
-_MISSING = "it is missing"
+_MISSING = "file not found"
 
 
 class Reader:
@@ -43,7 +43,7 @@ class Reader:
                 if len(fragments) == schedule.data:
                     return bytes(coder(schedule).decode(fragments))
             if fragments:
-                tried.append(f"{len(fragments)} of the {schedule.data} fragments that it takes are sound")
+                tried.append(f"only {len(fragments)} of {schedule.data} required fragments intact")
         raise CheckpointError(
             f"rank {rank}'s chunk {chunk.name[:16]} ({chunk.part}) is lost: {'; '.join(tried)}"
         )
@@ -71,7 +71,7 @@ class Reader:
                 self.terms.checkpoint,
                 rank,
             ):
-                raise CheckpointError("it is another one than was chosen")
+                raise CheckpointError("not the selected manifest")
             return found
 
         for tier in CHECKPOINT_TIERS:

@@ -26,7 +26,7 @@ class Line:
             self.socket.connect(path)
         except OSError as error:
             self.close()
-            raise CheckpointError(f"this node's vault does not run: {error}") from None
+            raise CheckpointError(f"this node's checkpoint server is not running: {error}") from None
 
     @property
     def broken(self) -> bool:
@@ -41,7 +41,7 @@ class Line:
             error, value, _ = receive(self.socket)
         except (OSError, EOFError) as failure:
             self.close()
-            raise CheckpointError(f"this node's vault gave no answer: {failure}") from None
+            raise CheckpointError(f"this node's checkpoint server did not respond: {failure}") from None
         if error:
             raise CheckpointError(error)
         return msgspec.msgpack.decode(value, type=answer)
@@ -77,5 +77,5 @@ def receive(connection: socket.socket) -> tuple[str, msgspec.Raw, list[int]]:
     if rest or not body:
         for file in files:
             os.close(file)
-        raise EOFError("it has ended")
+        raise EOFError("connection closed")
     return (*msgspec.msgpack.decode(body, type=tuple[str, msgspec.Raw]), files)

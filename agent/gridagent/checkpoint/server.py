@@ -70,7 +70,7 @@ class _Caller:
         except (CheckpointError, OSError, msgspec.ValidationError) as error:
             return str(error) or repr(error), None
         except Exception as error:
-            return f"the vault failed at {verb}: {error!r}; please report it", None
+            return f"the checkpoint server failed in {verb}: {error!r}; please report it", None
 
     def _map(self, file: int) -> None:
         with open(file, "rb"):
@@ -99,7 +99,7 @@ class _Caller:
         reader = self._reader(offer)
         if tenant != reader.terms.tenant:
             raise CheckpointError(
-                f"foreign key: it is tenant {reader.terms.tenant}'s, and this job is {tenant}'s"
+                f"foreign key: it belongs to tenant {reader.terms.tenant}, but this job belongs to {tenant}"
             )
         return reader.manifests
 
@@ -113,7 +113,7 @@ class _Caller:
 
     def _reader(self, offer: str) -> Reader:
         if (reader := self._vault.readers.get(offer)) is None:
-            raise CheckpointError("stale key: what it was released for is over; ask anew")
+            raise CheckpointError("stale key: the operation it was released for has ended; request a new one")
         return reader
 
     # ---------------------------------------------------------------------------------- the agent

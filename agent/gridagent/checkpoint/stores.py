@@ -69,7 +69,7 @@ class Folder:
         self.prepare(path.rpartition("/")[0])
         total, _, free = shutil.disk_usage(self.root)
         if free - len(content) < min(total * _RESERVE_SHARE, _RESERVE_BYTES_MAX):
-            raise OSError(errno.ENOSPC, "no space left but a reserve", str(self.root))
+            raise OSError(errno.ENOSPC, "no space left except the reserve", str(self.root))
         if commits:
             sync_folder(target.parent)
         draft = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
@@ -91,7 +91,7 @@ class Folder:
                 path.mkdir(mode=0o700)
                 sync_folder(path.parent)
             if path == self.root and path.lstat().st_uid != os.getuid():
-                raise PermissionError(f"{path} is somebody else's: remove it")
+                raise PermissionError(f"{path} is owned by another user: remove it")
 
     def get(self, path: str) -> bytes:
         with open(
@@ -174,7 +174,7 @@ class Neighbour:
                 return content
             text = msgspec.json.decode(content, type=Refusal).text
         except (OSError, http.client.HTTPException, identity.IdentityError, msgspec.MsgspecError) as error:
-            raise ConnectionError(f"no answer: {error}") from None
+            raise ConnectionError(f"no response: {error}") from None
         finally:
             connection.close()
         raise (FileNotFoundError if response.status == 404 else OSError)(text)
@@ -186,7 +186,7 @@ class Bucket:
     def __init__(self, url: str, timeout_s: float) -> None:
         self._url = url
         if not url:
-            raise OSError("this node has no object store: checkpoint_object of agent.toml names one")
+            raise OSError("this node has no object store: set checkpoint_object in agent.toml")
         try:
             from obstore.store import from_url
         except ImportError:
@@ -233,6 +233,6 @@ def _speaking() -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:
-        raise FileNotFoundError("it is not there") from None
+        raise FileNotFoundError("file not found") from None
     except Exception as error:  # obstore has many error types, each with a very long message
         raise ConnectionError(str(error).partition("\n")[0][:400]) from None

@@ -85,7 +85,10 @@ class Writer:
         self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
         late = [tier for tier in tiers if not self._pass_on(tier, content, signed)]
         return [
-            *(f"step {shard.step} is not in {tier}: the one before is still on its way" for tier in late),
+            *(
+                f"step {shard.step} was not copied to {tier}: the previous copy is still running"
+                for tier in late
+            ),
             *filter(None, list(self._troubles.values())),
         ]
 
@@ -139,7 +142,7 @@ class Writer:
             reason = str(error)
         finally:
             COPYING.remove(whole.shard.path)
-        self._troubles[tier] = reason and f"step {whole.shard.step} is not whole in {tier}: {reason}"
+        self._troubles[tier] = reason and f"step {whole.shard.step} is incomplete in {tier}: {reason}"
 
 
 class _Spread:

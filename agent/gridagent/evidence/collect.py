@@ -53,7 +53,7 @@ def collect(order: Order) -> Outcome:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
-                return Outcome(error="another collection is at work on this node; wait for its end")
+                return Outcome(error="another collection is running on this node; wait for it to finish")
             _tidy(folder)
             with tempfile.TemporaryDirectory(prefix="work-", dir=folder, ignore_cleanup_errors=True) as work:
                 outcome = _pack(order, part, work)
@@ -62,9 +62,7 @@ def collect(order: Order) -> Outcome:
     except OSError as error:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
-        return Outcome(
-            error=f"{error.filename or folder} cannot be written: {error.strerror}; nothing is kept"
-        )
+        return Outcome(error=f"cannot write {error.filename or folder}: {error.strerror}; nothing was kept")
 
 
 def _pack(order: Order, part: Path, work: str) -> Outcome:
@@ -95,7 +93,7 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
 def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
     """Gather an item in a thread that is abandoned on timeout: a read may hang in the kernel forever."""
     if seconds <= 0 or bytes_max <= 0:
-        return b"", f"left out: the whole had no {'time' if seconds <= 0 else 'room'} left"
+        return b"", f"skipped: the collection reached its {'time' if seconds <= 0 else 'size'} limit"
     result: list[Found] = []
 
     def work() -> None:
@@ -106,12 +104,12 @@ def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
             where = f"{error.filename}: " if error.filename else ""
             result.append((b"", f"{where}{error.strerror or error}"))
         except Exception as error:  # malformed data must not break the collection
-            result.append((b"", f"not understood: {error!r}"))
+            result.append((b"", f"cannot parse: {error!r}"))
 
     thread = threading.Thread(target=work, daemon=True)
     thread.start()
     thread.join(seconds + tools.KILLED_S + 1.0)
-    return result[0] if result else (b"", f"did not end within {seconds:.0f} s")
+    return result[0] if result else (b"", f"timed out after {seconds:.0f} s")
 
 
 def _items(order: Order, work: str) -> Iterator[Item]:
@@ -171,7 +169,10 @@ def _bug_report(work: str, bytes_max: int, seconds: float) -> Found:
                 with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
                     text, torn = _all_of(file, bytes_max)
                 return redacted_text(text.decode(errors="replace")).encode(), problem or torn
-        return b"", problem or f"nvidia-bug-report.sh left no report: {output[:400].decode(errors='replace')}"
+        return (
+            b"",
+            problem or f"nvidia-bug-report.sh wrote no report: {output[:400].decode(errors='replace')}",
+        )
 
 
 def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
@@ -182,8 +183,8 @@ def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
         while chunk := file.read1(min(1 << 16, bytes_max - text.tell())):
             text.write(chunk)
     except (EOFError, gzip.BadGzipFile):
-        return text.getvalue(), "torn"
-    return text.getvalue(), "" if text.tell() < bytes_max else f"cut after {bytes_max} bytes"
+        return text.getvalue(), "truncated or damaged"
+    return text.getvalue(), "" if text.tell() < bytes_max else f"truncated after {bytes_max} bytes"
 
 
 def _described(name: str, data: bytes, note: str) -> EvidenceItem:

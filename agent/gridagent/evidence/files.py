@@ -44,8 +44,8 @@ def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Found:
     for name in KERNEL_FILES:
         with contextlib.suppress(OSError):
             data, note = tail(sysroot / name, bytes_max, seconds)
-            return data, f"of /{name}, because {reason}" + (f"; {note}" if note else "")
-    raise FileNotFoundError(errno.ENOENT, f"{reason}; nor is there a /{', /'.join(KERNEL_FILES)} to read")
+            return data, f"read from /{name}, because {reason}" + (f"; {note}" if note else "")
+    raise FileNotFoundError(errno.ENOENT, f"{reason}; no readable /{', /'.join(KERNEL_FILES)} either")
 
 
 def tail(path: Path, bytes_max: int, seconds: float) -> Found:
@@ -57,7 +57,7 @@ def tail(path: Path, bytes_max: int, seconds: float) -> Found:
         data = file.read(bytes_max)
     if size <= bytes_max:
         return _text(data), ""
-    return _text(data[data.find(b"\n") + 1 :]), f"cut: the last {bytes_max} of {size} bytes"
+    return _text(data[data.find(b"\n") + 1 :]), f"truncated to the last {bytes_max} of {size} bytes"
 
 
 def flight_recorder(rank: RankProcess) -> Iterator[tuple[str, Path]]:
@@ -71,8 +71,8 @@ def dump(path: Path, bytes_max: int, seconds: float) -> Found:
     """Return a dump unchanged: it is a pickle, and is never loaded here."""
     with os.fdopen(_open(path), "rb") as file:
         data = file.read(bytes_max + 1)
-    note = f"{path} as torch wrote it: pickled, not redacted"
-    return data[:bytes_max], f"{note}; cut after {bytes_max} bytes" if len(data) > bytes_max else note
+    note = f"{path} as written by torch: pickled, not redacted"
+    return data[:bytes_max], f"{note}; truncated after {bytes_max} bytes" if len(data) > bytes_max else note
 
 
 class Spool:
@@ -105,7 +105,7 @@ class Spool:
                     while size > bytes_max:
                         size -= len(kept.popleft())
                         dropped += 1
-        return b"".join(kept), f"cut: without the {dropped} oldest records of the hour" if dropped else ""
+        return b"".join(kept), f"truncated: dropped the hour's {dropped} oldest records" if dropped else ""
 
     def newest_samples(self, bytes_max: int, seconds: float) -> Found:
         """Return the latest values of GPUs, ports and sensors. Call `last_hour` first."""
@@ -164,7 +164,7 @@ def _ring(path: Path, bytes_max: int) -> Found:
                 dropped += 1
     finally:
         os.close(descriptor)
-    return b"".join(kept), f"cut: without the {dropped} oldest messages" if dropped else ""
+    return b"".join(kept), f"truncated: dropped the {dropped} oldest messages" if dropped else ""
 
 
 def _open(path: Path) -> int:
@@ -172,7 +172,7 @@ def _open(path: Path) -> int:
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
-        raise OSError(errno.EINVAL, "no plain file", str(path))
+        raise OSError(errno.EINVAL, "not a regular file", str(path))
     return descriptor
 
 

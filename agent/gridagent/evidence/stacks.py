@@ -20,7 +20,7 @@ def of_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[b
     argv = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")
     parts = [f"process {pid}: {' '.join(redacted_argv(argv))}\n", _read(process / "status")]
     python, missing = _python(pid, folder, bytes_max // 2, min(PY_SPY_S, seconds))
-    parts += ["\n== Python\n", python or f"none: {missing}\n", "\n== threads, as the kernel has them\n"]
+    parts += ["\n== Python\n", python or f"none: {missing}\n", "\n== threads (kernel view)\n"]
     threads = sorted(os.listdir(process / "task"), key=int)
     for thread in threads[:THREADS_MAX]:
         parts.append(f"-- thread {thread}\n")
@@ -28,7 +28,7 @@ def of_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[b
             text = _read(process / "task" / thread / name)
             parts.append(f"{name}: {text.rstrip()}\n" if text else "")
     if len(threads) > THREADS_MAX:
-        missing = f"{missing}; cut after {THREADS_MAX} of {len(threads)} threads".lstrip("; ")
+        missing = f"{missing}; truncated after {THREADS_MAX} of {len(threads)} threads".lstrip("; ")
     return "".join(parts).encode()[:bytes_max], missing
 
 

@@ -46,15 +46,15 @@ def run(command: Sequence[str], folder: str, bytes_max: int, seconds: float) -> 
         try:
             while child.poll() is None and not problem:
                 if time.monotonic() >= end_s:
-                    problem = f"{command[0]} did not end within {seconds:.0f} s and was killed"
+                    problem = f"{command[0]} timed out after {seconds:.0f} s and was killed"
                 elif os.fstat(output.fileno()).st_size + _size(folder) - before > bytes_max:
-                    problem = f"{command[0]} told more than {bytes_max} bytes and was killed"
+                    problem = f"{command[0]} wrote more than {bytes_max} bytes and was killed"
                 else:
                     time.sleep(POLL_S)
         finally:
             _kill(child)
         if not problem and child.returncode:
-            problem = f"{command[0]} ended with status {child.returncode}"
+            problem = f"{command[0]} exited with status {child.returncode}"
         output.seek(0)
         return output.read(bytes_max), problem
 

@@ -21,5 +21,5 @@ def ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, 
         connection.request(method, path)
         answer: dict[str, Any] = json.loads(connection.getresponse().read())
     except (OSError, ValueError, http.client.HTTPException, identity.IdentityError) as error:
-        raise AgentError(f"the agent of {home.root} gives no answer ({error}); is it running?") from None
+        raise AgentError(f"no response from the agent in {home.root} ({error}); is it running?") from None
     return answer

@@ -25,6 +25,7 @@ from gridagent.errors import AgentError
 from gridagent.home import Home
 from gridagent.launcher.agent_client import ask
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
+from gridagent.plural import plural
 
 LOOK_S, BEAT_S = 1.0, 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
@@ -76,7 +77,9 @@ class Slot:
     def __init__(self, home: Home, job: str, spares: int, rank_words: list[str]) -> None:
         rank, tasks, _ = place_in_job()
         if not 0 <= spares < tasks:
-            raise LaunchError(f"--spares {spares} of {tasks} tasks: start one for each rank and each spare")
+            raise LaunchError(
+                f"invalid --spares {spares} for {plural(tasks, 'task')}: start one task per rank and spare"
+            )
         self._home, self._pulse = home, Pulse(Path(f".gridagent-{check_job(job)}").absolute())
         self._pulse.path.touch()
         self._rank_words = rank_words if rank < tasks - spares else []
@@ -101,7 +104,10 @@ class Slot:
             if self._pulse.over():
                 if self._pulse.status is not None:
                     return self._pulse.status
-                print(f"gridagent: no rank changes {self._pulse.path} any more: it is over", file=sys.stderr)
+                print(
+                    f"gridagent: no more heartbeats in {self._pulse.path}: training has ended",
+                    file=sys.stderr,
+                )
                 return self._failed
             node = self._status()
             if node and not node.get("cordoned") and failures < FAILURES_MAX:

@@ -97,8 +97,8 @@ def place_in_job() -> tuple[int, int, int]:
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
     except (KeyError, ValueError) as error:
         raise LaunchError(
-            f"RANK, WORLD_SIZE and LOCAL_RANK must be whole numbers ({error}): start one"
-            " `gridagent exec` for each rank, e.g. by srun or torchrun --no-python"
+            f"RANK, WORLD_SIZE and LOCAL_RANK must be integers ({error}): start one"
+            " `gridagent exec` for each rank, e.g. with srun or torchrun --no-python"
         ) from None
     return rank, world_size, local_rank
 
@@ -109,7 +109,7 @@ def command_to_run(argv: list[str]) -> list[str]:
         if command := with_auto(argv):
             return command
         print(
-            "gridagent: --auto serves only `python SCRIPT` and `python -m MODULE` (also with -u, -B, -q):"
+            "gridagent: --auto supports only `python SCRIPT` and `python -m MODULE` (also with -u, -B, -q):"
             f" this {argv[0]} command runs unchanged",
             file=sys.stderr,
         )
@@ -125,14 +125,14 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
     """
     check_job(job)
     if (tenant := os.environ.get("GRIDAGENT_TENANT")) and not NAME.fullmatch(tenant):
-        raise LaunchError(f"{tenant!a} is no name of a tenant: letters and digits, between them also . _ -")
+        raise LaunchError(f"invalid tenant name {tenant!a}: use letters and digits, with . _ - only inside")
     rank, world_size, local_rank = place_in_job()
     for option in argv:
         name = option.lstrip("-").partition("=")[0]
         if option.startswith("-") and is_secret(name):
             print(
-                f"gridagent: the option --{name} looks like a secret. Arguments are kept as they are, in"
-                " files that only this user reads, here and on a spare's node: better give secrets by a file",
+                f"gridagent: the option --{name} looks like a secret. Arguments are stored unredacted,"
+                " here and on a spare's node, in files only this user can read: pass secrets in a file",
                 file=sys.stderr,
             )
     spec = LaunchSpec(
@@ -151,7 +151,7 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
         home.launch.mkdir(mode=0o700, parents=True, exist_ok=True)
         Launches(home.launch).put(spec)
     except OSError as error:
-        raise LaunchError(f"rank {rank} of {job} cannot be registered below {home.root}: {error}") from None
+        raise LaunchError(f"cannot register rank {rank} of {job} in {home.root}: {error}") from None
     return {**os.environ, **session_environment(home, config, job)}
 
 
@@ -171,5 +171,5 @@ def _read(path: Path) -> LaunchSpec | None:
 
 def _session_file(session: str) -> str:
     if not _SAFE_NAME.fullmatch(session) or session.startswith("."):
-        raise LaunchError(f"session {session!r} may hold letters, digits, dot, dash and underscore only")
+        raise LaunchError(f"invalid session id {session!r}: use only letters, digits, dot, dash, underscore")
     return session

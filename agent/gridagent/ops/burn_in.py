@@ -32,9 +32,9 @@ def burn(device: str, seconds: float) -> str:
         for product in products:
             torch.mm(left_float, right_float, out=product)
         if not is_product(left, right, products[0]):
-            return f"{device} has computed a wrong product"
+            return f"{device} computed a wrong matrix product"
         if not all(torch.equal(product, products[0]) for product in products):
-            return f"{device} has given two results for one product"
+            return f"{device} returned different results for the same matrix product"
         if time.monotonic() >= end_s:
             return ""
 
@@ -43,7 +43,7 @@ def main(seconds: float, gpus: int) -> str:
     """Load all devices at once, which also tests power and cooling."""
     if (seen := torch.cuda.device_count()) < gpus:
         return (
-            f"torch {torch.__version__} sees {seen} of {gpus} GPUs; `load` in agent.toml names another load"
+            f"torch {torch.__version__} sees {seen} of {gpus} GPUs; set `load` in agent.toml to use another"
         )
     devices = [f"cuda:{index}" for index in range(seen)] or ["cpu"]
     with ThreadPoolExecutor(len(devices)) as pool:

@@ -140,7 +140,7 @@ class Checkpoints:
     async def items(self, tier: str, path: str) -> list[Item]:
         """Return a manifest's items. Raises `OpFailed` or `Refused`."""
         if not FILE.fullmatch(path):
-            raise Refused("not-found", f"{path!a} is no manifest")
+            raise Refused("not-found", f"{path!a} is not a manifest")
         async with self._line() as line:
             return await self._call(line, "items", (tier, path), list[Item], _LIST_S)
 
@@ -151,15 +151,13 @@ class Checkpoints:
         with contextlib.suppress(FileNotFoundError):
             if FILE.fullmatch(path):
                 return await asyncio.to_thread(self._own[tier].get, path)
-        raise Refused("not-found", "it is missing")
+        raise Refused("not-found", "file not found")
 
     def admit(self, sender: str, path: str) -> None:
         """Raise `Refused` unless the file is the sender's own, in a series that an operator announced."""
         match = FILE.fullmatch(path)
         if not match or match["node"] != sender or sender not in self._senders(match["series"]):
-            raise Refused(
-                "forbidden", f"no such file is expected of {sender}: `gridctl checkpoint start` anew"
-            )
+            raise Refused("forbidden", f"unexpected file from {sender}: run `gridctl checkpoint start` again")
 
     async def take(self, tier: str, path: str, content: bytes) -> None:
         """Store a file that `admit` has accepted. Raises `OSError` or `OpFailed`."""
@@ -215,7 +213,7 @@ class Checkpoints:
             if not verdict:
                 stderr.seek(max(0, stderr.seek(0, os.SEEK_END) - _TAIL_BYTES))
                 raise OpFailed(
-                    f"the sandbox has ended: {redacted_text(stderr.read().decode(errors='replace')).strip()}"
+                    f"the sandbox exited: {redacted_text(stderr.read().decode(errors='replace')).strip()}"
                 )
         found: Vitals | str = msgspec.json.decode(verdict, type=Vitals | str)
         if isinstance(found, str):

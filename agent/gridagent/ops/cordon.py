@@ -42,7 +42,7 @@ class Cordons:
                 self.state = msgspec.json.decode(path.read_bytes(), type=CordonState)
             except (OSError, msgspec.MsgspecError) as error:
                 raise ConfigError(
-                    f"{path} is damaged ({error}); remove it, then cordon again if need be"
+                    f"{path} is damaged ({error}); remove it, then cordon again if needed"
                 ) from None
 
     def set(self, state: CordonState) -> dict[str, Any]:
@@ -85,7 +85,7 @@ class Uncordon:
         if state.owner not in ("", args.owner):
             raise Refused(
                 "not-owner",
-                f"{state.owner} cordoned this node ({state.reason}); only {state.owner} lifts that",
+                f"{state.owner} cordoned this node ({state.reason}); only {state.owner} can uncordon it",
             )
 
     async def run(self, request: OpRequest) -> Any:

@@ -69,7 +69,7 @@ class Hold:
             and (request.kind.startswith("handover.") or request.kind == "node.reset")
             and request.kind not in ENDS_RUN
         ):
-            raise Refused("run-over", f"run {request.run} has let go of this node; make a new plan")
+            raise Refused("run-over", f"run {request.run} has released this node; make a new plan")
         others = [e for e in running if e.request.run != request.run and e.request.kind not in BESIDE]
         # A hung rank never answers these, and they must not keep the next run from reaching it.
         copies = ("handover.startup", "handover.shadow")
@@ -78,7 +78,7 @@ class Hold:
         if others or held not in ("", request.run):
             run = others[0].request.run if others else held
             raise Refused(
-                "busy", f"run {run} has this node; wait for its end, abort it, or end it with run.end"
+                "busy", f"run {run} holds this node; wait for it to finish, abort it, or end it with run.end"
             )
 
 
@@ -132,7 +132,7 @@ class Dispatcher:
             first = (known.request.kind, known.request.run, known.sha256)
             if first != (request.kind, request.run, args_digest(request)):
                 raise Refused(
-                    "bad-request", f"the id {request.id} was used for another operation; make a new one"
+                    "bad-request", f"the id {request.id} was used for another operation; use a new id"
                 )
             return await self.wait(request.id, DEADLINE_S_MAX)
         self._check(request, jobs)
@@ -146,7 +146,7 @@ class Dispatcher:
         """Return an operation's status once it has ended or `wait_s` has passed. Raises `Refused`."""
         entry = self._log.entries.get(op)
         if entry is None:
-            raise Refused("not-found", f"no operation {op!a} was ever accepted here")
+            raise Refused("not-found", f"operation {op!a} not found on this node")
         task = self._tasks.get(op)
         if task:
             await asyncio.wait([task], timeout=wait_s)
@@ -161,15 +161,18 @@ class Dispatcher:
     def _check(self, request: OpRequest, jobs: set[str]) -> None:
         effect = self._effects.get(request.kind)
         if self._stopping:
-            raise Refused("stopping", "this agent is ending; try again when it is back")
+            raise Refused("stopping", "this agent is shutting down; try again when it is back")
         if effect is None:
-            raise Refused("unknown-op", f"{request.kind!a} is no operation of this agent's version")
+            raise Refused("unknown-op", f"this agent version does not support operation {request.kind!a}")
         if not (request.id and request.run):
             raise Refused("bad-request", "an operation needs an id and a run")
         if not 0 < request.deadline_s <= DEADLINE_S_MAX or math.isnan(request.deadline_s):
-            raise Refused("bad-request", f"deadline_s must lie between 0 and {DEADLINE_S_MAX:.0f}")
+            raise Refused("bad-request", f"deadline_s must be between 0 and {DEADLINE_S_MAX:.0f}")
         if request.args.get("damage") and not self._allow_damage:
-            raise Refused("forbidden", "damage is for drills: this agent was not started with --allow-damage")
+            raise Refused(
+                "forbidden",
+                "fault injection is for drills only: this agent was not started with --allow-damage",
+            )
         if request.kind not in BESIDE:
             self._lease.check(request.holder, request.fence)
         if request.kind not in READ_ONLY:
@@ -186,7 +189,7 @@ class Dispatcher:
             async with asyncio.timeout(request.deadline_s + GRACE_S):
                 value = await self._effects[request.kind].run(request)
         except TimeoutError:
-            error = f"{request.kind} did not end within {request.deadline_s:.1f} s"
+            error = f"{request.kind} timed out after {request.deadline_s:.1f} s"
         except (OpFailed, OSError) as failure:
             error = str(failure) or type(failure).__name__
         except Exception as failure:

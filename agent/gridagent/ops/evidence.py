@@ -54,30 +54,32 @@ class CollectEvidence:
         arguments(request, _Collect)
         if not _NAME.fullmatch(request.id):
             raise Refused(
-                "bad-request", f"the id {request.id[:100]!a} would name the archive: letters, digits, . _ -"
+                "bad-request", f"invalid archive id {request.id[:100]!a}: use letters, digits, . _ -"
             )
         if self._running:
-            raise Refused("busy", f"{self._running} collects on this node now; wait for its end")
+            raise Refused(
+                "busy", f"collection {self._running} is running on this node; wait for it to finish"
+            )
         self._room()
 
     def _room(self) -> int:
         """Return how many bytes a collection may use. Raises `Refused`."""
         folder = self._home.evidence if self._home.evidence.exists() else self._home.root
         if not os.access(folder, os.W_OK):
-            raise Refused("read-only", f"nothing was collected: {folder} cannot be written; make it writable")
+            raise Refused("read-only", f"nothing was collected: {folder} is not writable; make it writable")
         free = shutil.disk_usage(folder).free - RESERVE_BYTES
         if free <= 0:
             raise Refused(
                 "disk-full",
                 f"nothing was collected: {folder} has {(free + RESERVE_BYTES) >> 20} MiB free, of which"
-                f" {RESERVE_BYTES >> 20} MiB are kept for the journal; free some, then try again",
+                f" {RESERVE_BYTES >> 20} MiB are reserved for the journal; free some, then try again",
             )
         return min(BYTES_MAX, free // 2)  # half for the archive, half for tools' temporary output
 
     async def run(self, request: OpRequest) -> Any:
         """Return `Evidence`. Raises `OpFailed`."""
         if self._running:
-            raise OpFailed(f"{self._running} collects on this node now; wait for its end")
+            raise OpFailed(f"collection {self._running} is running on this node; wait for it to finish")
         self._running = request.id
         try:
             order = self._order(request)
@@ -98,14 +100,14 @@ class CollectEvidence:
     def part(self, name: str, offset: int) -> bytes:
         """Return a chunk of an archive from `offset`; empty at its end. Raises `Refused` or `OSError`."""
         if not _NAME.fullmatch(name) or offset < 0:
-            raise Refused("bad-request", f"{name[:100]!a} from {offset} is no part of an archive")
+            raise Refused("bad-request", f"invalid archive name {name[:100]!a} or offset {offset}")
         try:
             with (self._home.evidence / f"{name}.tar.gz").open("rb") as file:
                 file.seek(offset)
                 return file.read(PART_BYTES_MAX)
         except FileNotFoundError:
             raise Refused(
-                "not-found", f"there is no archive {name} on this node: never made, or gone for newer ones"
+                "not-found", f"no archive {name} on this node: never created, or replaced by newer ones"
             ) from None
 
     def _order(self, request: OpRequest) -> Order:
@@ -155,10 +157,10 @@ async def _in_child(order: Order, deadline_s: float) -> Outcome:
             output, _ = await child.communicate(msgspec.json.encode(order))
         return msgspec.json.decode(output, type=Outcome)
     except TimeoutError:
-        raise OpFailed(f"the collection did not end within {deadline_s:.0f} s; nothing is kept") from None
+        raise OpFailed(f"the collection timed out after {deadline_s:.0f} s; nothing was kept") from None
     except msgspec.MsgspecError:
         raise OpFailed(
-            f"the collection ended with status {child.returncode} and no word; see the log"
+            f"the collection exited with status {child.returncode} and no result; see the log"
         ) from None
     finally:
         if child.returncode is None:

@@ -27,10 +27,10 @@ class KillRank:
         """Raise `Refused` unless the rank is connected and training at the given step."""
         session = session_of(request, self._sessions)
         if not session.connected:  # its pid may have been reused
-            raise Refused("not-found", f"session {session.id} has no process any more")
+            raise Refused("not-found", f"session {session.id} no longer has a process")
         if (session.state, session.step) != ("training", arguments(request, _Kill).step):
             raise Refused(
-                "bad-request", f"it does not hang: it is {session.state} at step {session.step} by now"
+                "bad-request", f"the rank is not hung: it is now {session.state} at step {session.step}"
             )
 
     async def run(self, request: OpRequest) -> Any:

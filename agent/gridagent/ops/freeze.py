@@ -24,7 +24,7 @@ class Freezes:
                 self._scopes = msgspec.json.decode(path.read_bytes(), type=dict[str, FreezeRequest])
             except (OSError, msgspec.MsgspecError) as error:
                 raise ConfigError(
-                    f"{path} is damaged ({error}); remove it, then freeze again if need be"
+                    f"{path} is damaged ({error}); remove it, then freeze again if needed"
                 ) from None
 
     @property
@@ -61,5 +61,5 @@ class Freezes:
             if freeze and kind not in STILL_ALLOWED:
                 raise Refused(
                     "frozen",
-                    f"{scope} was frozen by {freeze.who} ({freeze.reason}); thaw it to let {kind} through",
+                    f"{scope} was frozen by {freeze.who} ({freeze.reason}); thaw it to allow {kind}",
                 )

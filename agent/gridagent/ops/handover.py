@@ -127,7 +127,8 @@ class SpecialiseSpare(Relay):
         spare = session_of(request, self._sessions)
         if spare.role != "spare" or spare.state != "parked":
             raise Refused(
-                "bad-request", f"session {spare.id} is no parked spare but {spare.role}, {spare.state}"
+                "bad-request",
+                f"session {spare.id} is not a parked spare (role {spare.role}, state {spare.state})",
             )
         if self._cordons.state.quarantined:
             raise Refused(
@@ -136,7 +137,7 @@ class SpecialiseSpare(Relay):
         secrets = sorted(name for name in arguments(request, Specialise).launch.env if is_secret(name))
         if secrets:
             raise Refused(
-                "bad-request", f"the launch carries {', '.join(secrets)}: secrets never travel with it"
+                "bad-request", f"the launch spec contains {', '.join(secrets)}: secrets must not be sent"
             )
 
     async def run(self, request: OpRequest) -> Any:
@@ -164,10 +165,8 @@ class RetireSpare(Relay):
         spare, handover = session_of(request, self._sessions), arguments(request, _Retire).handover
         owner = self._handovers.owner(spare.id)
         if owner not in ("", handover) or (not owner and spare.role == "spare" and spare.state == "parked"):
-            state = f"specialised for hand-over {owner}" if owner else "parked"
-            raise Refused(
-                "not-taken", f"session {spare.id} is {state}: it is not hand-over {handover}'s to end"
-            )
+            state = f"specialised for handover {owner}" if owner else "parked"
+            raise Refused("not-taken", f"session {spare.id} is {state}: handover {handover} cannot retire it")
 
 
 class Handovers:
@@ -204,14 +203,14 @@ class Handovers:
         if (request.role, request.rank) not in callers:
             raise OpFailed(f"session {session} is not {request.role} {request.rank} of {request.handover}")
         if target is None or target.url.rstrip("/") != url.rstrip("/"):
-            raise OpFailed(f"{url} with session {request.to_session} is no member of {request.handover}")
+            raise OpFailed(f"{url} with session {request.to_session} is not a member of {request.handover}")
         return target
 
     def check_incoming(self, request: MeetRequest, peer: Peer) -> None:
         """Raise `Refused` unless `peer` is the caller's node and the target session is on this node."""
         members = self._of(request.handover)
         if not members:
-            raise Refused("starting", f"this node was told nothing of hand-over {request.handover} yet")
+            raise Refused("starting", f"this node has not been notified of handover {request.handover} yet")
         callers = [m for m in members if (m.role, m.rank, m.node) == (request.role, request.rank, peer.name)]
         if peer.role != "node" or not callers:
             raise Refused(
@@ -221,7 +220,7 @@ class Handovers:
         target = _find(members, request.to_session)
         if target is None or target.node != self._node:
             raise Refused(
-                "forbidden", f"session {request.to_session} is no member of {request.handover} here"
+                "forbidden", f"session {request.to_session} is not a member of {request.handover} here"
             )
 
     def _of(self, handover: str) -> list[Member]:
@@ -236,7 +235,7 @@ async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
     try:
         return msgspec.convert(value, MeetReply)
     except msgspec.ValidationError as error:
-        raise OpFailed(f"session {request.to_session} answered no MeetReply: {error}") from None
+        raise OpFailed(f"session {request.to_session} sent an invalid MeetReply: {error}") from None
 
 
 def session_of(request: OpRequest, sessions: Sessions) -> Any:
@@ -249,7 +248,9 @@ def _living(session: str, sessions: Sessions) -> Any:
         return sessions.get(session)
     except SessionLost as error:
         if not sessions.complete:
-            raise Refused("starting", f"{error}; this agent is new: try again in a moment") from None
+            raise Refused(
+                "starting", f"{error}; this agent has just started: try again in a moment"
+            ) from None
         raise Refused("not-found", str(error)) from None
 
 

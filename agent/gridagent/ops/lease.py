@@ -43,7 +43,9 @@ class Lease:
             try:
                 stored = msgspec.json.decode(path.read_bytes(), type=_Stored)
             except (OSError, msgspec.MsgspecError) as error:
-                raise ConfigError(f"{path} is damaged ({error}); remove it once no controller runs") from None
+                raise ConfigError(
+                    f"{path} is damaged ({error}); remove it once no controller is running"
+                ) from None
         self.fence = stored.fence
         self.holder = stored.holder
         left_s = min(max(stored.until_unix_s - wall(), 0.0), stored.ttl_s)
@@ -85,11 +87,11 @@ class Lease:
         if self.live and holder != self.holder:  # the holder's newer fence arrives with its next renewal
             raise Refused(
                 "fenced",
-                f"{self.holder} holds the lease with fence {self.fence} for {self.left_s:.0f} s more",
+                f"{self.holder} holds the lease with fence {self.fence} for another {self.left_s:.0f} s",
             )
         if not self.live or (holder, fence) != (self.holder, self.fence):
             raise Refused(
-                "no-lease", f"{holder} holds no lease here with fence {fence}; ask for one, then try again"
+                "no-lease", f"{holder} holds no lease here with fence {fence}; acquire one, then try again"
             )
 
     def _reply(self, *, granted: bool) -> LeaseReply:

@@ -55,7 +55,7 @@ class Upkeep:
         """Run the operation. Raises `OpFailed` if a command had to be killed."""
         if request.kind == "node.clear":
             self._mark.touch()
-            self._spool.append("note", {"action": "maintenance_begin", "text": f"asked for by {request.who}"})
+            self._spool.append("note", {"action": "maintenance_begin", "text": f"requested by {request.who}"})
             return {}
         if request.kind == "node.renew":
             return plain(await self._alone.carry_out(self._config.renew, request.deadline_s))
@@ -76,7 +76,7 @@ class Upkeep:
     def _end(self) -> None:
         with contextlib.suppress(OSError):
             self._mark.unlink()
-            self._spool.append("note", {"action": "maintenance_end", "text": "the work on it is over"})
+            self._spool.append("note", {"action": "maintenance_end", "text": "maintenance has ended"})
 
     def _command(self, request: OpRequest) -> list[str]:
         config = self._config

@@ -37,8 +37,8 @@ class OpLog:
         if not found.ok:
             self._journal.close()
             raise ConfigError(
-                f"record {found.first_bad} of {folder}: {found.what}. What this node did cannot be relied on:"
-                " find out who did that, then put a sound copy there or move the folder away"
+                f"record {found.first_bad} of {folder}: {found.what}. This node's history cannot be trusted:"
+                " find out who changed it, then restore an intact copy or move the folder away"
             )
         for record in read(folder):
             if record.kind == "step":
@@ -48,7 +48,7 @@ class OpLog:
                 entry.status = msgspec.structs.replace(
                     entry.status,
                     state="interrupted",
-                    error="the agent ended in the middle of it; look at the effect",
+                    error="the agent exited during the operation; check whether it took effect",
                 )
 
     def accept(self, request: OpRequest, actor: str) -> Entry:

@@ -30,7 +30,7 @@ class PowerCaps:
             pass
         except (OSError, msgspec.MsgspecError) as error:
             raise ConfigError(
-                f"{path} is damaged ({error}); remove it, and see `nvidia-smi -q -d POWER`"
+                f"{path} is damaged ({error}); remove it and check `nvidia-smi -q -d POWER`"
             ) from None
 
     def check(self, request: OpRequest) -> None:
@@ -46,7 +46,7 @@ class PowerCaps:
         now_w = await _limit_w(cap)
         before_w = existing.before_w if existing and existing.limit_w == now_w else now_w
         if cap.limit_w >= before_w:
-            raise OpFailed(f"{cap.device} has a limit of {before_w:g} W: a cap lies below that")
+            raise OpFailed(f"{cap.device} has a limit of {before_w:g} W: a cap must be lower")
         if not cap.limit_w:
             now_w = now_w if now_w == before_w else await _limit_w(cap, before_w)
             self._keep(cap.uuid, None)

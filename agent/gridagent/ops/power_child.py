@@ -11,15 +11,15 @@ def main(index: int, uuid: str, limit_mw: int) -> str:
         nvml.nvmlInit()
         gpu = nvml.nvmlDeviceGetHandleByIndex(index)
         if nvml.nvmlDeviceGetUUID(gpu) != uuid:
-            return f"it is not {uuid} any more: plan again"
+            return f"the GPU is no longer {uuid}: plan again"
         if limit_mw:
             least_mw, most_mw = nvml.nvmlDeviceGetPowerManagementLimitConstraints(gpu)
             if not least_mw <= limit_mw <= most_mw:
-                return f"it takes limits from {least_mw / 1000:g} to {most_mw / 1000:g} W"
+                return f"the limit must be between {least_mw / 1000:g} and {most_mw / 1000:g} W"
             nvml.nvmlDeviceSetPowerManagementLimit(gpu, limit_mw)
         print(nvml.nvmlDeviceGetPowerManagementLimit(gpu) / 1000)
     except nvml.NVMLError_NoPermission:
-        return "only root sets a power limit, and the agent is not root"
+        return "setting a power limit requires root, and the agent is not running as root"
     except nvml.NVMLError as error:
         return f"NVML: {error}"
     return ""

@@ -46,7 +46,7 @@ NOT_BEGUN = 127
 #: The longest that an earlier agent's command keeps the sources from reading the GPUs.
 OUTLIVED_S = 1800.0
 
-_STILL = "the command of an earlier reset or reboot still runs, which an agent before this one began"
+_STILL = "a reset or reboot command started by a previous agent is still running"
 #: Rank states in which the process or its job still uses this node.
 _LIVES = ("training", "standing", "frozen")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
@@ -87,7 +87,7 @@ class ResetNode:
             args = entry.request.args
             interrupted = (entry.request.kind, entry.status.state) == (KIND, "interrupted")
             if interrupted and not args.get("device") and args["boot"] != self._boot:
-                report = ResetReport(text="the node has booted since", t_unix_s=time.time())
+                report = ResetReport(text="the node has since rebooted", t_unix_s=time.time())
                 log.end(entry, "agent", value=plain(report))
 
     async def outlived(self) -> None:
@@ -95,38 +95,41 @@ class ResetNode:
         if not _is_held(self._lock):
             return
         end_s = time.monotonic() + OUTLIVED_S
-        self._spool.append("note", {"text": f"{_STILL}: no GPU is read meanwhile"})
+        self._spool.append("note", {"text": f"{_STILL}: GPU telemetry is paused"})
         async with contextlib.AsyncExitStack() as stack:
             for source in self._gpus:
                 await stack.enter_async_context(source.let_go(OUTLIVED_S))
             while _is_held(self._lock) and time.monotonic() < end_s:
                 await asyncio.sleep(POLL_S)
-        ended = "goes on" if _is_held(self._lock) else "has ended"
-        self._spool.append("note", {"text": f"the command of an earlier reset {ended}: GPUs are read again"})
+        ended = "is still running" if _is_held(self._lock) else "has ended"
+        self._spool.append("note", {"text": f"the earlier reset command {ended}: GPU telemetry resumed"})
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused`: no-command, not-idle, starting, busy, or bad-request for another boot or GPU."""
         args = arguments(request, _Reset)
         command = self._command(args)
         if args.boot != self._boot:
-            raise Refused("bad-request", f"this is boot {self._boot}, asked was boot {args.boot[:64]!a}")
+            raise Refused(
+                "bad-request",
+                f"the current boot is {self._boot}, but the request is for boot {args.boot[:64]!a}",
+            )
         self.check_idle(command)
 
     def check_idle(self, command: Sequence[str]) -> None:
         """Raise `Refused` unless this command, which needs the node to itself, can run now."""
         if not self._cordons.state.owner:
-            raise Refused("not-idle", "this node is not cordoned: new work may come to it at any moment")
+            raise Refused("not-idle", "this node is not cordoned: new work may start on it at any time")
         if not self._sessions.complete:
-            raise Refused("starting", "processes that an agent before this one had may be on their way here")
+            raise Refused("starting", "processes of the previous agent may still reconnect")
         self._refuse_processes()
         if name := self._evidence.running:
             raise Refused(
-                "busy", f"{name} collects evidence here, which this would destroy: wait for its end"
+                "busy", f"this would destroy evidence that {name} is collecting: wait for it to finish"
             )
         if _is_held(self._lock):
-            raise Refused("busy", f"{_STILL}: look for it among the processes")
+            raise Refused("busy", f"{_STILL}: check the node's process list")
         if not shutil.which(command[0]):
-            raise Refused("no-command", f"{command[0]} of agent.toml is no program that can be run here")
+            raise Refused("no-command", f"{command[0]} (from agent.toml) is not found or not executable")
 
     def _refuse_processes(self) -> None:
         for rank in self._sessions.ranks():
@@ -134,7 +137,7 @@ class ResetNode:
                 text = f"rank {rank.rank} of {rank.job} (process {rank.pid}) is {rank.state} here"
                 raise Refused("not-idle", f"{text}: move it away first (`gridctl swap plan`)")
         for spare in self._sessions.spares():
-            raise Refused("not-idle", f"a spare is {spare.state} here: end its process {spare.pid} first")
+            raise Refused("not-idle", f"a spare is {spare.state} here: stop its process {spare.pid} first")
 
     def _command(self, args: _Reset) -> list[str]:
         """Return the command line to run. Raises `Refused`."""
@@ -147,20 +150,20 @@ class ResetNode:
             raise Refused("no-command", unwritten("reset_gpu", example))
         match = _GPU.fullmatch(args.device)
         if match is None:
-            raise Refused("bad-request", f"{args.device[:64]!a} is no GPU: gpu:N")
+            raise Refused("bad-request", f"invalid GPU {args.device[:64]!a}; expected gpu:N")
         names = self._samples.about(args.device) | {"index": match[1]}
         for name, expected in (("uuid", args.uuid), ("pci", args.pci)):
             if expected and names[name] != expected:
-                text = f"{args.device} is {names[name] or 'a GPU of which nothing was told'} here now"
-                raise Refused("bad-request", f"{text}, meant was {expected[:64]!a}: plan again")
+                text = f"{args.device} is now {names[name] or 'an unidentified GPU'}"
+                raise Refused("bad-request", f"{text}, expected {expected[:64]!a}: plan again")
         return [self._filled(word, names, args.device) for word in self._config.reset_gpu]
 
     def _filled(self, word: str, names: dict[str, str], device: str) -> str:
         for name in ("uuid", "pci", "index"):
             if (placeholder := f"{{{name}}}") in word:
                 if not _NAME.fullmatch(names[name]):
-                    text = f"no source has told the {name} of {device}, which reset_gpu in agent.toml names"
-                    raise Refused("no-command", f"{text}: {{index}} is its number")
+                    text = f"reset_gpu in agent.toml needs the {name} of {device}, but no source reported it"
+                    raise Refused("no-command", f"{text}: use {{index}} for the GPU's number")
                 word = word.replace(placeholder, names[name])
         return word
 
@@ -171,7 +174,7 @@ class ResetNode:
             command = self._command(args)
         except Refused as error:
             return plain(_not_begun(error))
-        note = None if args.device else {"action": "reboot", "text": f"asked for by {request.who}"}
+        note = None if args.device else {"action": "reboot", "text": f"requested by {request.who}"}
         return plain(await self.carry_out(command, request.deadline_s, note))
 
     async def carry_out(
@@ -206,9 +209,7 @@ def _not_begun(error: Exception) -> ResetReport:
 
 def unwritten(key: str, example: str) -> str:
     """Return the message for a command that agent.toml lacks."""
-    return (
-        f"this node has no command for that: write {key} = {example} into its agent.toml, restart its agent"
-    )
+    return f"no command configured on this node: add {key} = {example} to agent.toml and restart the agent"
 
 
 @contextlib.contextmanager
@@ -249,7 +250,7 @@ async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tu
                 pass_fds=[held],
             )
         except OSError as error:
-            return NOT_BEGUN, f"not begun: {command[0]} cannot be run: {error.strerror}"
+            return NOT_BEGUN, f"not begun: cannot run {command[0]}: {error.strerror}"
         end_s, first = time.monotonic() + limit_s, b""
         while child.poll() is None and time.monotonic() < end_s:
             await asyncio.sleep(POLL_S)
@@ -261,8 +262,6 @@ async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tu
     if child.returncode is None:
         with contextlib.suppress(OSError):
             os.killpg(child.pid, signal.SIGKILL)
-        text = (
-            f"{command[0]} did not end within {limit_s:.0f} s and was killed: what it has done is not known"
-        )
-        raise OpFailed(f"{text}. It said: {printed or 'nothing'}")
+        text = f"{command[0]} timed out after {limit_s:.0f} s and was killed: its effect is unknown"
+        raise OpFailed(f"{text}. Output: {printed or 'none'}")
     return child.returncode, printed

@@ -51,11 +51,11 @@ class SnapshotStore:
         """Return a series' folder, creating it. Raises `OpFailed` if the tier is absent or another user's."""
         root = self.roots.get(tier)
         if root is None:
-            raise OpFailed(f"this node has no {tier!a} store: snapshot_remote of agent.toml names one")
+            raise OpFailed(f"this node has no {tier!a} store: set snapshot_remote in agent.toml")
         if tier != "remote":  # never created: if it is not mounted, the files would land on the local disk
             root.mkdir(mode=0o700, exist_ok=True)
             if (info := root.lstat()).st_uid != os.getuid() or not stat.S_ISDIR(info.st_mode):
-                raise OpFailed(f"{root} is somebody else's: remove it")
+                raise OpFailed(f"{root} is not a folder owned by this user: remove it")
         (root / series).mkdir(mode=0o700, exist_ok=True)
         self.series.add(series)
         return (root / series).absolute()

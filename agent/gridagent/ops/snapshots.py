@@ -106,14 +106,14 @@ class Snapshots:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
         if sender not in self.shelf.senders(snapshot.series):
             raise Refused(
-                "forbidden", f"{self._node} expects no snapshots of {sender}: replicate the job anew"
+                "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
             )
         snapshot = msgspec.structs.replace(snapshot, tier="memory")
         with writing(self.shelf.path(snapshot, wanted=wanted)) as file:
             async for piece in pieces:
                 file.write(piece)
             if file.tell() != snapshot.bytes:
-                raise Refused("bad-request", f"{file.tell()} of {snapshot.bytes} bytes came")
+                raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
         self.shelf.thin(snapshot, MEMORY_KEPT)
 
     def sweep(self, sessions: Sessions) -> None:
@@ -140,7 +140,7 @@ class Snapshots:
     async def _keep(self, session: Session, taken: Snapshot) -> None:
         replication = session.protection.replication
         if replication is None or (taken.series, taken.rank) != (replication.series, session.rank):
-            raise OpFailed("this rank was not told to take such snapshots")
+            raise OpFailed("this rank is not configured to take these snapshots")
         path, cadence = self.shelf.path(taken), replication.cadence
         path.with_name(f"{taken.rank}.draft").replace(path)
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
@@ -164,7 +164,7 @@ class Snapshots:
             f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"
         )
         if key in self._storing:
-            self._missed(key, f"{what}: the one before is still being written")
+            self._missed(key, f"{what}: the previous one is still being written")
             return
         file = path.open("rb")
 
@@ -193,7 +193,7 @@ class Snapshots:
         try:
             return self.shelf.path(snapshot).open("rb")
         except FileNotFoundError:
-            raise OpFailed(f"the snapshot of step {snapshot.step} is not kept any more: plan anew") from None
+            raise OpFailed(f"the snapshot of step {snapshot.step} is no longer stored: plan again") from None
 
     async def _send(self, file: BinaryIO, snapshot: Snapshot, node: str, url: str, timeout_s: float) -> None:
         timeout = aiohttp.ClientTimeout(total=timeout_s, connect=_CONNECT_S)
@@ -207,7 +207,9 @@ class Snapshots:
                 if answer.status != 200:
                     raise OpFailed(f"{node}: {msgspec.json.decode(await answer.read(), type=Refusal).text}")
         except (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError) as error:
-            raise OpFailed(f"{node} did not take it: {str(error) or type(error).__name__}") from None
+            raise OpFailed(
+                f"cannot send the snapshot to {node}: {str(error) or type(error).__name__}"
+            ) from None
 
 
 def _copy(file: BinaryIO, path: Path) -> None:

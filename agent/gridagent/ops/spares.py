@@ -14,6 +14,7 @@ from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
 from gridagent.ops.handover import session_of
+from gridagent.plural import plural
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest
 
@@ -43,10 +44,11 @@ class SparePark:
         """Raise `Refused` if the count is out of bounds or does not divide the number of GPUs."""
         args = arguments(request, _Park)
         if not 1 <= args.count <= COUNT_MAX:
-            raise Refused("bad-request", f"spare.park: count must lie between 1 and {COUNT_MAX}")
+            raise Refused("bad-request", f"spare.park: count must be between 1 and {COUNT_MAX}")
         if len(args.gpus) % args.count:
             raise Refused(
-                "bad-request", f"spare.park: {len(args.gpus)} gpus cannot be shared by {args.count} spares"
+                "bad-request",
+                f"spare.park: cannot divide {plural(len(args.gpus), 'GPU')} among {args.count} spares",
             )
 
     async def run(self, request: OpRequest) -> Any:
@@ -88,7 +90,7 @@ class SparePark:
         while (session := self._sessions.parked_by(child.pid)) is None:
             if child.poll() is not None:
                 tail = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").strip()
-                raise OpFailed(f"a spare ended with status {child.returncode} before it was parked: {tail}")
+                raise OpFailed(f"a spare exited with status {child.returncode} before it was parked: {tail}")
             await asyncio.sleep(POLL_S)
         session.gpus = gpus
         return session.id
@@ -104,7 +106,7 @@ class SpareEnd:
         """Raise `Refused` unless the spare is idle."""
         spare = session_of(request, self._sessions)
         if spare.following or not spare.connected or spare.state not in ("parked", "spent"):
-            raise Refused("not-idle", f"session {spare.id} is no idle spare: it is {spare.state}")
+            raise Refused("not-idle", f"session {spare.id} is not an idle spare: it is {spare.state}")
 
     async def run(self, request: OpRequest) -> Any:
         """Kill the spare and wait until it is gone."""
