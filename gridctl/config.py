@@ -47,7 +47,7 @@ def load_fleet(home: Home) -> Fleet:
     fleet = _load(home.fleet_file, Fleet, "run `gridctl init` first")
     names = Counter(node.name for node in fleet.node)
     if duplicates := sorted(name for name in names if names[name] > 1):
-        raise ConfigError(f"{home.fleet_file}: node {', '.join(duplicates)} stands in it twice")
+        raise ConfigError(f"{home.fleet_file}: duplicate node {', '.join(duplicates)}")
     return fleet
 
 
@@ -60,7 +60,7 @@ def load_policy(home: Home) -> Policy:
     overrides = table.pop("xid", {})
     policy = _convert(path, table, Policy)
     if not isinstance(overrides, dict):
-        raise ConfigError(f"{path}{_at(text, 'xid')}: xid is for tables like [xid.79], not {overrides!r}")
+        raise ConfigError(f"{path}{_at(text, 'xid')}: xid must hold tables like [xid.79], not {overrides!r}")
     policy = msgspec.structs.replace(
         policy, xid=dict(_override(path, text, name, entry) for name, entry in overrides.items())
     )
@@ -79,9 +79,7 @@ def detect_policy(policy: Policy) -> DetectPolicy:
 
 def _override(path: Path, text: str, name: str, entry: Any) -> tuple[int, XidOverride]:
     if not (name.isascii() and name.isdecimal() and str(int(name[:9])) == name):
-        raise ConfigError(
-            f"{path}{_at(text, f'xid.{name}')}: [xid.{name}]: {name!r} is not the number of an Xid"
-        )
+        raise ConfigError(f"{path}{_at(text, f'xid.{name}')}: [xid.{name}]: invalid Xid number {name!r}")
     try:
         return int(name), msgspec.convert(entry, XidOverride)
     except msgspec.ValidationError as error:

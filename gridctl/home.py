@@ -38,7 +38,7 @@ class Home:
         try:
             user = Path(environ.get("HOME") or Path.home())
         except RuntimeError:
-            raise ConfigError("this user has no home folder: set GRIDCTL_HOME to a folder of yours") from None
+            raise ConfigError("no home directory: set GRIDCTL_HOME to a directory that you own") from None
         config = Path(environ.get("XDG_CONFIG_HOME") or user / ".config") / "gridctl"
         state = Path(environ.get("XDG_STATE_HOME") or user / ".local" / "state") / "gridctl"
         return cls(config, state)
@@ -49,7 +49,7 @@ class Home:
             self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
             raise ConfigError(
-                f"{self.state} cannot be made ({error.strerror}): set GRIDCTL_HOME to a folder of yours"
+                f"cannot create {self.state} ({error.strerror}): set GRIDCTL_HOME to a directory that you own"
             ) from None
 
     @property

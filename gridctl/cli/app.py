@@ -24,7 +24,7 @@ _TASKS = {
         "grant": ("trust:grant", "Give a colleague a certificate."),
         "revoke": ("trust:revoke", "Revoke a node's or a person's certificates."),
         "watch": ("watch:watch", "Run the controller in this terminal."),
-        "doctor": ("doctor:doctor", "Check the set-up and say what to fix."),
+        "doctor": ("doctor:doctor", "Check the set-up and suggest fixes."),
     },
     "Monitor": {
         "tui": ("tui:tui", "Open the console."),
@@ -60,7 +60,7 @@ _TASKS = {
         "uncordon": ("cordons:uncordon", "Return a repaired node to service."),
         "slurm": ("slurm:app", "Query and change Slurm's nodes, jobs and reservations."),
     },
-    "Look back": {
+    "Review history": {
         "ask": ("ask:ask", "Run a saved query on the history."),
         "sql": ("ask:sql", "Run SQL on the history."),
         "review": ("review:review", "Write a weekly review."),
@@ -77,7 +77,7 @@ _TASKS = {
         "detect": ("detect:app", "Score the watchdog on labelled recordings."),
     },
     "Learn": {
-        "demo": ("demo:demo", "Lose a node of a real training job on this machine."),
+        "demo": ("demo:demo", "Fail a node of a real training job on this machine."),
         "help": ("about:app", "Explain exit codes."),
         "version": ("about:version", "Print the version."),
     },
@@ -129,8 +129,8 @@ root = typer.Typer(
     rich_markup_mode=None,  # plain-text help avoids importing rich, and looks the same everywhere
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
-    help="Keep long GPU training runs alive.\n\nA degraded node leaves a live job, and no step is lost.",
-    epilog="Exit codes: gridctl help exit-codes. Everything else: docs/cli.md.",
+    help="Keep long GPU training runs alive.\n\nMove a live job off a degraded node without losing a step.",
+    epilog="Exit codes: gridctl help exit-codes. Full reference: docs/cli.md.",
 )
 
 

@@ -96,5 +96,5 @@ def _get(path: Path, target: str, deadline_s: float) -> bytes:
             answer += piece
     head, _, body = bytes(answer).partition(b"\r\n\r\n")
     if b" 200 " not in head.partition(b"\r\n")[0] + b" ":
-        raise ValueError("no answer of the contract")
+        raise ValueError("unexpected response from the controller")
     return body

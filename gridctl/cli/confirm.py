@@ -33,10 +33,10 @@ def who() -> str:
 def refuse_unaskable(*, yes: bool, reason: str) -> None:
     """Raise now if `consent` would fail without prompting; call this before lengthy preparation."""
     if yes and not reason.strip():
-        raise typer.BadParameter("--yes needs --reason: the journal keeps why")
+        raise typer.BadParameter("--yes needs --reason, which is recorded in the journal")
     if not yes and not sys.stdin.isatty():
         raise Refused(
-            "not-confirmed", "nobody to ask: stdin is no terminal; pass --yes --reason TEXT instead"
+            "not-confirmed", "cannot prompt: stdin is not a terminal; pass --yes --reason TEXT instead"
         )
 
 
@@ -50,13 +50,13 @@ def consent(name: str, *, yes: bool, reason: str) -> Consent:
     refuse_unaskable(yes=yes, reason=reason)
     if yes:
         return Consent(who=who(), reason=reason.strip(), yes=True)
-    say(f"To confirm, type {name} (anything else changes nothing).")
+    say(f"To confirm, type {name} (anything else cancels).")
     typed = asked("name: ")
     if typed != name:
-        raise Refused("not-confirmed", f"{typed!r} is not {name!r}; nothing was changed")
+        raise Refused("not-confirmed", f"{typed!r} does not match {name!r}; nothing was changed")
     reason = reason.strip() or asked("reason: ")
     if not reason:
-        raise Refused("not-confirmed", "a reason is needed, the journal keeps it; nothing was changed")
+        raise Refused("not-confirmed", "a reason is required for the journal; nothing was changed")
     return Consent(who=who(), reason=reason, typed=typed)
 
 
@@ -65,5 +65,5 @@ def asked(prompt: str) -> str:
     print(prompt, end="", file=sys.stderr, flush=True)
     line = sys.stdin.readline()
     if not line:
-        raise Refused("not-confirmed", "the input ended before an answer; nothing was changed")
+        raise Refused("not-confirmed", "end of input at the prompt; nothing was changed")
     return line.strip()

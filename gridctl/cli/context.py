@@ -24,7 +24,7 @@ _UNITS_S = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 def seconds(text: str) -> float:
     """Parse a duration such as 90s, 5m, 1.5h or 2d into seconds. Raises `typer.BadParameter`."""
     if not (found := re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])(?:(?<=m)in)?", text)):
-        raise typer.BadParameter(f"{text!a} is no length of time, as 90s, 5m, 1.5h or 2d are")
+        raise typer.BadParameter(f"invalid duration {text!a}; examples: 90s, 5m, 1.5h, 2d")
     return float(found[1]) * _UNITS_S[found[2]]
 
 
@@ -70,16 +70,16 @@ class Console:
     def may_act(self, what: str) -> None:
         """Raise `Refused` in read-only mode."""
         if why := self.why_read_only():
-            raise Refused("read-only", f"will not {what}: {why}")
+            raise Refused("read-only", f"cannot {what}: {why}")
 
     def why_read_only(self) -> str:
         """Return why changes are forbidden, or "" if they are not. Raises `ConfigError` for a bad file."""
         from gridctl.config import load_fleet
 
         if self._read_only:
-            return f"read-only by --read-only or {READ_ONLY}"
+            return f"read-only mode is set by --read-only or {READ_ONLY}"
         if self.home.fleet_file.exists() and load_fleet(self.home).fleet.read_only:
-            return f"{self.home.fleet_file} says read_only = true"
+            return f"{self.home.fleet_file} sets read_only = true"
         return ""
 
 

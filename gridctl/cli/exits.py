@@ -21,16 +21,16 @@ class Exit(enum.IntEnum):
 
 
 MEANINGS: dict[Exit, str] = {
-    Exit.OK: "done, or what was asked for was printed",
-    Exit.ERROR: "failed for a reason that has no code of its own; stderr says which",
-    Exit.USAGE: "the command line or a configuration file is wrong; nothing was done",
-    Exit.REFUSED: "a rule, the gate, a role, a freeze or read-only mode says no; nothing was changed",
-    Exit.NOT_FOUND: "there is no node, device, job, plan, run, incident, kind or party of that name",
-    Exit.UNKNOWN: "the controller or a node does not answer, so the state is unknown; look before acting",
-    Exit.RUN_ABORTED: "the run or maintenance ended short, or waits for a person; its `show` says which",
-    Exit.NOT_VERIFIED: "what was checked is not as it must be: journal, checkpoint, latency, doctor, demo",
-    Exit.INTERRUPTED: "interrupted; a run that was followed goes on, `gridctl run attach` follows it again",
-    Exit.BROKEN_PIPE: "the reader of stdout went away",
+    Exit.OK: "success",
+    Exit.ERROR: "failed for any other reason; see stderr",
+    Exit.USAGE: "invalid command line or configuration file; nothing was done",
+    Exit.REFUSED: "refused by a rule, confirmation, role, freeze or read-only mode; nothing was changed",
+    Exit.NOT_FOUND: "no such node, device, job, plan, run, incident, kind or certificate holder",
+    Exit.UNKNOWN: "the controller or a node does not respond, so the state is unknown; check before acting",
+    Exit.RUN_ABORTED: "the run or maintenance ended early or needs an operator; see its `show` command",
+    Exit.NOT_VERIFIED: "a check failed: journal, checkpoint, latency, doctor or demo",
+    Exit.INTERRUPTED: "interrupted; a run being followed continues, and `gridctl run attach` reattaches",
+    Exit.BROKEN_PIPE: "broken pipe: the reader of stdout closed it",
 }
 
 _UNKNOWN = {"node-unreachable", "rank-silent", "outcome-unknown", "slurm-away"}

@@ -69,7 +69,9 @@ def carry_out(
         console.may_act("apply a plan")
     plan = console.controller.one("plan", plan_id, Plan)
     if (plan.runbook == "reset") != (runbook == "reset"):
-        raise Refused("bad-request", f"{plan.purpose} by plan {plan.id}: `{plan.apply_command}`")
+        raise Refused(
+            "bad-request", f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
+        )
     if dry_run:
         present(calls_page(console.controller.dry_run(plan.id)), form)
         return
@@ -89,7 +91,7 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     """
     if detach:
         present(run_page(run), form)
-        say(f"The run goes on. To follow it: gridctl run attach {run.id}")
+        say(f"The run continues. To follow it: gridctl run attach {run.id}")
         return
     reported: dict[str, str] = {}
     try:
@@ -103,14 +105,14 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
             time.sleep(POLL_S)
             run = console.controller.one("run", run.id, Run)
     except KeyboardInterrupt:
-        say(f"The run goes on. To follow it again: gridctl run attach {run.id}")
+        say(f"The run continues. To follow it again: gridctl run attach {run.id}")
         raise typer.Exit(Exit.INTERRUPTED) from None
     except Unanswered:
-        say(f"How run {run.id} goes is unknown now. To look again: gridctl run show {run.id}")
+        say(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
         raise
     present(run_page(run), form)
     if run.state == "done":
         return
     if run.state not in ENDS:
-        say(f"It is {run.state}: gridctl run resume {run.id}, or gridctl run rollback {run.id}")
+        say(f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}")
     raise typer.Exit(Exit.RUN_ABORTED)

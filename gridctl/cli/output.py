@@ -71,15 +71,16 @@ class Column:
     value: Callable[[Any], Any]
     show: Callable[[Any], str] | None = None
     wraps: bool = False  #: wrap instead of truncating; last column only
+    label: str = ""  #: the table's heading, if it differs from `title`, which CSV and filters use
 
     @property
     def heading(self) -> str:
-        """The title for display, without its unit suffix if `show` prints the unit.
+        """The label, or the title without its unit suffix if `show` prints the unit.
 
         Escaped, because column names can come from user SQL.
         """
         name = self.title.removesuffix("_unix_s").removesuffix("_s") if self.show else self.title
-        return clean(name.replace("_", " "))
+        return clean(self.label or name.replace("_", " "))
 
     def text(self, item: Any) -> str:
         """Return the item's cell text, escaped for a terminal."""

@@ -9,6 +9,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli.output import (
     GAP,
     STATE,
@@ -108,7 +109,7 @@ def listing(
     every = list(items)
     left = kept(every, columns, where)
     if every and not left:
-        empty = f"none of {len(every)} matches {where}"
+        empty = f"no match for {where} in {plural(len(every), 'row')}"
     return Page(data=[full(whole(item)) for item in left], columns=columns, items=left, empty=empty)
 
 

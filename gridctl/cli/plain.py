@@ -9,11 +9,11 @@ from gridctl.cli.exits import Exit
 from gridctl.cli.output import emit, say
 
 _HELP = """\
-what is so now: fleet, nodes, nodes FILTER, node NAME, jobs, job NAME, incidents, incident ID, spares, runs,
+current state: fleet, nodes, nodes FILTER, node NAME, jobs, job NAME, incidents, incident ID, spares, runs,
 run ID, policy
-FILTER is as for --where: nodes risk>60 & rack~=r1
-anything else is a command of gridctl: swap plan NODE, incident ack ID --yes --reason TEXT, freeze, --help
-quit, or the end of the input, ends it; every command asks before it changes anything
+FILTER uses the syntax of --where: nodes risk>60 & rack~=r1
+other input runs as a gridctl command: swap plan NODE, incident ack ID --yes --reason TEXT, freeze, --help
+quit or end of input exits; every command asks for confirmation before it changes anything
 """
 #: Console command -> the gridctl command that prints the same view.
 _WORDS: dict[str, Callable[[list[str]], list[str]]] = {
@@ -30,7 +30,7 @@ _WORDS: dict[str, Callable[[list[str]], list[str]]] = {
 def plain(run: Callable[[list[str]], object]) -> Exit:
     """Read commands until the input ends. `run` executes one and raises `SystemExit`."""
     os.environ["NO_COLOR"] = "1"
-    say("gridctl, line by line. help lists the words; every answer is as of its asking.")
+    say("gridctl line mode. Type help to list commands. Output does not refresh automatically.")
     try:
         while line := _asked():
             words = _split(line)
@@ -74,4 +74,4 @@ def _carry_out(run: Callable[[list[str]], object], words: list[str]) -> None:
         run(command(words))
     except SystemExit as ended:
         if ended.code:
-            say(f"ended with {ended.code}")
+            say(f"exit code {ended.code}")

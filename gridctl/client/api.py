@@ -221,7 +221,7 @@ class Client:
         try:
             return msgspec.json.decode(payload, type=answer)
         except msgspec.MsgspecError as error:
-            raise GridctlError(f"the controller speaks another version: {error}; restart it") from None
+            raise GridctlError(f"the controller runs a different version: {error}; restart it") from None
 
     @contextmanager
     def _answered(
@@ -246,13 +246,13 @@ class Client:
     def _unanswered(self, error: Exception) -> Unanswered:
         path = self._home.socket
         if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: the backlog is full
-            why = "it broke off in its answer" if isinstance(error, IncompleteRead) else error
+            why = "its response was cut off" if isinstance(error, IncompleteRead) else error
             return Unanswered(f"no controller answers on {path}: {why}")
         pid = _pid(self._home) or "PID"
         return Hangs(
-            f"the controller (process {pid}) gave no answer on {path} in time: it was stopped, or hangs."
-            f" `kill -CONT {pid}` wakes a stopped one; after `kill -9` the next command starts another, and a"
-            " run in hand waits for `gridctl run resume`"
+            f"the controller (process {pid}) timed out on {path}: it is suspended or hung."
+            f" `kill -CONT {pid}` resumes a suspended one; after `kill -9`, the next command starts a new one"
+            " and any run in progress waits for `gridctl run resume`"
         )
 
 
@@ -267,7 +267,7 @@ def _pid(home: Home) -> str:
 def _path(name: str) -> str:
     """Quote a name for use in a URL path. Raises `Refused` for a name that cannot exist."""
     if not name.strip(".") or len(name) > NAME_CHARS_MAX:
-        raise Refused("unknown-name", f"nothing here is named {name[:40]!a}")
+        raise Refused("unknown-name", f"unknown name {name[:40]!a}")
     return quote(name, safe="")
 
 
@@ -275,7 +275,7 @@ def _refusal(status: int, body: bytes) -> GridctlError:
     try:
         answer = msgspec.json.decode(body, type=_Answer)
     except msgspec.MsgspecError:
-        return GridctlError(f"the controller answered {status} without a reason")
+        return GridctlError(f"the controller returned HTTP {status} without a reason")
     if status >= 500:
         return ConfigError(answer.text) if answer.code == "config" else GridctlError(answer.text)
     return Refused(answer.code, answer.text, tuple(answer.blockers))

@@ -34,7 +34,7 @@ def ensure_running(home: Home) -> Client:
     try:
         child = _spawn(home)
     except OSError as error:
-        raise Unanswered(f"no controller can be started in {home.state}: {error.strerror}") from None
+        raise Unanswered(f"cannot start a controller in {home.state}: {error.strerror}") from None
     until_s = time.monotonic() + START_S
     while time.monotonic() < until_s:
         if running := _running(home):
@@ -44,7 +44,7 @@ def ensure_running(home: Home) -> Client:
             if not _locked(home):  # otherwise another controller won the race and is starting
                 break
         time.sleep(POLL_S)
-    failure = Unanswered(f"the controller did not come up; the end of {home.log}:")
+    failure = Unanswered(f"the controller did not come up; last lines of {home.log}:")
     failure.add_note(_tail(home, before))
     raise failure
 
@@ -63,7 +63,7 @@ def connect_running(home: Home) -> Client:
     """Return a client of the running controller. Raises `Unanswered` or `Hangs`."""
     if not listens(home):
         raise Unanswered(
-            f"no controller serves {home.socket}: `gridctl watch` is one, most commands start one"
+            f"no controller listens on {home.socket}; `gridctl watch` starts one, as do most other commands"
         )
     client = Client(home)
     try:
@@ -102,7 +102,9 @@ def take_lock(home: Home, patience_s: float = 0.0) -> int:
                 time.sleep(POLL_S)
                 continue
             os.close(fd)
-            raise GridctlError(f"another controller works in {home.state}: a home has one") from None
+            raise GridctlError(
+                f"another controller is running in {home.state}; only one is allowed"
+            ) from None
     with contextlib.suppress(OSError):  # the lock works without the pid, e.g. on a full disk
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
@@ -122,4 +124,5 @@ def _tail(home: Home, after: int) -> str:
         text = home.log.read_bytes()[after:][-TAIL_BYTES:].decode(errors="replace")
     except OSError as error:
         return str(error)
-    return "".join(c if c.isprintable() or c == "\n" else "?" for c in text).strip() or "nothing: full disk?"
+    printable = "".join(c if c.isprintable() or c == "\n" else "?" for c in text).strip()
+    return printable or "no output; is the disk full?"

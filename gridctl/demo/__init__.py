@@ -67,38 +67,36 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     from gridctl.client.spawn import ensure_running
 
     if not fleet.has_room():
-        raise DemoError(
-            f"{fleet.root} is too long a path for the sockets below it: set TMPDIR to a shorter one"
-        )
-    progress.at(2, "certificates, four agents")
+        raise DemoError(f"path {fleet.root} is too long for Unix sockets; set TMPDIR to a shorter one")
+    progress.at(2, "creating certificates, starting four agents")
     fleet.found(recording())
     fleet.start_agents(drill=bool(options.sabotage))
     os.environ.update({name: fleet.environ[name] for name in ("GRIDCTL_HOME", "GRIDCTL_DEMO")})
-    progress.at(8, "a warm spare and a job of three nodes")
+    progress.at(8, "starting a warm spare and a job on three nodes")
     fleet.start_spares(options.ranks_per_node)
     fleet.start_job(
         "demo", fsdp=options.fsdp, damaged=FAULTY, damage=options.sabotage, framework=options.framework
     )
     client = ensure_running(fleet.home)
-    progress.at(12, "the controller is up; the job compiles its first steps")
+    progress.at(12, "the controller is up; the job is compiling its first steps")
     fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps")
     progress.at(25, "training; the memory of n2 begins to fail")
     fleet.trigger_fault()
     plan = _proposed(client, options, fleet)
-    progress.at(38, "a finding became an incident, and a plan is proposed")
+    progress.at(38, "a finding opened an incident; a plan is proposed")
     with progress.paused():
         name = carry_out(client, plan)
     ended = _follow(client, name, progress)
     plan = client.one("plan", ended.plan, Plan)  # the user may have applied a plan of their own
     cut = _cut_report(ended)
     ended_s = time.time()
-    progress.at(62, f"the hand-over ended: {ended.state}")
+    progress.at(62, f"the handover ended: {ended.state}")
     _expect(ended, options, cut)
     stop = fleet.step("demo") + STEPS_AFTER
     fleet.stop_job("demo", stop)
     incident = client.one("incident", plan.incident, Incident)
     client.stop()
-    progress.at(72, "the same job again, undisturbed")
+    progress.at(72, "running the same job again, undisturbed")
     fleet.start_job("control", fsdp=options.fsdp, framework=options.framework)
     fleet.stop_job("control", stop)
     progress.at(98, "comparing every step")
@@ -147,11 +145,11 @@ def _expect(run: Run, options: Options, cut: dict[str, Any]) -> None:
     """Raise `DemoError` unless a clean swap committed, or a sabotaged one was detected and aborted."""
     outcome = cut.get("outcome", "")
     if options.sabotage and outcome == "commit":
-        raise DemoError(f"the sabotage {options.sabotage} was not found: the hand-over committed")
+        raise DemoError(f"sabotage {options.sabotage} was not detected: the handover committed")
     if not options.sabotage and outcome != "commit":
-        raise DemoError(f"run {run.id} ended {run.state}: {run.text} {cut.get('reason', '')}".rstrip())
+        raise DemoError(f"run {run.id} ended as {run.state}: {run.text} {cut.get('reason', '')}".rstrip())
     if options.sabotage and not cut.get("found"):
-        raise DemoError(f"run {run.id} ended {run.state} without a finding: {run.text}")
+        raise DemoError(f"run {run.id} ended as {run.state} without a finding: {run.text}")
 
 
 def _report(
@@ -179,7 +177,7 @@ def recording() -> Path:
     for folder in (Path(__file__).parents[2] / "recordings", Path(__file__).parent):
         if (file := folder / "ecc-storm.jsonl.gz").is_file():
             return file
-    raise DemoError("recordings/ecc-storm.jsonl.gz is missing; make it with recordings/make_ecc_storm.py")
+    raise DemoError("recordings/ecc-storm.jsonl.gz is missing; create it with recordings/make_ecc_storm.py")
 
 
 @contextlib.contextmanager

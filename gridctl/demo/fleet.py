@@ -169,8 +169,8 @@ class DemoFleet:
         """Start a job again on another port. Raises `DemoError` after `PORT_ATTEMPTS` ports."""
         if len(job.ports) >= PORT_ATTEMPTS:
             raise DemoError(
-                f"job {job.name} found each of the ports {', '.join(map(str, job.ports))} taken:"
-                " `ss -tanp` shows by what; run the demo again when fewer are in use",
+                f"cannot start job {job.name}: ports {', '.join(map(str, job.ports))} were all in use;"
+                " `ss -tanp` lists their users; run the demo again when fewer ports are busy",
                 self.tail(f"{job.name} rank 0"),
             )
         for rank in range(self.world_size):
@@ -208,11 +208,15 @@ class DemoFleet:
                 failed_job = self._job_by_child.get(name)
                 if failed_job is None or not self._port_was_taken(failed_job):
                     code = self._children[name].returncode
-                    raise DemoError(f"{name} ended with {code} while waiting for {what}", self.tail(name))
+                    raise DemoError(
+                        f"{name} exited with code {code} while waiting for {what}", self.tail(name)
+                    )
                 self._restart(failed_job)
                 until_s = time.monotonic() + timeout_s
             if time.monotonic() > until_s:
-                raise DemoError(f"{what} took longer than {timeout_s:.0f} s", self.tail(job or "agent n1"))
+                raise DemoError(
+                    f"timed out after {timeout_s:.0f} s waiting for {what}", self.tail(job or "agent n1")
+                )
             time.sleep(POLL_S)
 
     def tail(self, name: str) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli.commands.postmortem import history_of
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, clean, emit, flat, say
@@ -75,7 +76,7 @@ def ask(
         present(listing(known.values(), QUESTIONS, ""), output)
         return
     if question not in known:
-        raise UsageError(f"there is no question {question!a}: `gridctl ask` lists them")
+        raise UsageError(f"unknown query {question!a}; `gridctl ask` lists them")
     found, scope = known[question], asked_about(since, until, where, by.value if by else "")
     history = history_of(Console.of(context).home)
     sql = compose(history, found, scope, load_policy(console.home))
@@ -106,13 +107,13 @@ def sql(
         return
     if query == "-":
         if sys.stdin.isatty():
-            raise UsageError("there is no SELECT, neither as an argument nor on stdin")
+            raise UsageError("no query given; pass a SELECT as an argument or on stdin")
         query = sys.stdin.read()
     columns, rows = _query(history, query, limit + 1 if limit else None)
     more = bool(limit) and len(rows) > limit
     present(_table(columns, rows[:limit] if more else rows), output)
     if more:
-        say(f"these are the first {limit} rows and there are more: --limit 0 prints all")
+        say(f"output truncated to the first {plural(limit, 'row')}; --limit 0 prints all")
 
 
 def _query(history: "History", sql: str, rows_max: int | None) -> tuple[list[str], list[tuple[Any, ...]]]:
@@ -162,11 +163,11 @@ def _answer(question: "Question", asked: "Asked", names: list[str], rows: list[t
     data = {"question": question.name, **full(question), **full(asked), "rows": page.data}
     del data["name"], data["sql"], data["view"], data["at"]
     began = local(asked.since_unix_s) if asked.since_unix_s else "the beginning"
-    facts = [("question", question.title), ("about", f"{began} to {local(asked.until_unix_s)}")]
-    facts += [("where", asked.where), ("not known", question.unknown)]
+    facts = [("question", question.title), ("period", f"{began} to {local(asked.until_unix_s)}")]
+    facts += [("where", asked.where), ("limitations", question.unknown)]
     shown = [_column(name, _show(name)) for name in names]
     return Page(
-        data=data, columns=page.columns, items=page.items, facts=facts, shown=shown, empty="nothing to count"
+        data=data, columns=page.columns, items=page.items, facts=facts, shown=shown, empty="no matching data"
     )
 
 
@@ -215,5 +216,5 @@ def _schema(history: "History", view: str) -> Page:
     found = schema(history)
     chosen = [column for column in found if view in ("-", column.view)]
     if not chosen:
-        raise UsageError(f"there is no view {view!a}: {', '.join(sorted({c.view for c in found}))}")
+        raise UsageError(f"unknown view {view!a}; available: {', '.join(sorted({c.view for c in found}))}")
     return listing(chosen, SCHEMA, "")

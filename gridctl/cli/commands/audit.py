@@ -33,7 +33,7 @@ AUDITED = (
     Column("segment", lambda a: a.segment),
     Column("offset", lambda a: a.offset),
     Column("head", lambda a: a.head),
-    Column("checkpoints", lambda a: a.checkpoints),
+    Column("checkpoints", lambda a: a.checkpoints, label="signatures"),
     Column("covered_seq", lambda a: a.covered_seq),
     Column("signed_unix_s", lambda a: a.signed_unix_s, local),
     Column("keys", lambda a: a.keys, " ".join),
@@ -86,10 +86,10 @@ def verify(
         files = [beside]
     for file in files:
         if not file.is_file():
-            raise ConfigError(f"there is no file of checkpoints {file}")
+            raise ConfigError(f"signature file not found: {file}")
     found = audit(folder, files, key, History(folder) if path else history_of(home))
     if found.ok and not segments(folder):
-        raise ConfigError(f"there is no journal in {folder}: no segment, and nothing says that there was one")
+        raise ConfigError(f"there is no journal in {folder}: no segments, and no evidence that any existed")
     present(_audited(found), output)
     if not found.ok:
         raise typer.Exit(Exit.NOT_VERIFIED)
@@ -116,12 +116,12 @@ def checkpoint(context: typer.Context) -> None:
         raise ConfigError(f"there is no journal in {home.journal}: has a controller run in this home?")
     found = chain(home.journal)
     if not found.ok:
-        say(f"record {found.first_bad}: {found.what}: a chain that is broken is not signed")
+        say(f"record {found.first_bad}: {found.what}; cannot sign a broken hash chain")
         raise typer.Exit(Exit.NOT_VERIFIED)
     signer = _key(home, make=True)
-    assert signer is not None, "it is made where there is none"
+    assert signer is not None, "make=True creates a missing key"
     append(home.checkpoints, signer.sign(found.records, found.head, time.time()))
-    say(f"record {found.records} is signed with {signer.id}: {home.checkpoints}")
+    say(f"signed record {found.records} with key {signer.id}: {home.checkpoints}")
 
 
 @app.command()
@@ -132,7 +132,7 @@ def key(context: typer.Context) -> None:
     """
     found = _key(Console.of(context).home, make=False)
     if found is None:
-        raise ConfigError("there is no audit key yet: `gridctl audit checkpoint` makes one")
+        raise ConfigError("there is no audit key yet: `gridctl audit checkpoint` creates one")
     emit(f"{found.public}\n")
 
 
@@ -175,7 +175,7 @@ def show(
         until_unix_s=moment(until, now_unix_s) if until else None,
     )
     present(
-        listing(acts(history_of(Console.of(context).home), criteria), ACTS, "nothing of that kind"), output
+        listing(acts(history_of(Console.of(context).home), criteria), ACTS, "no matching actions"), output
     )
 
 
@@ -214,7 +214,7 @@ def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> No
     from gridctl.history.audit.siem import Export
 
     if damage := _damage(journal, after):
-        say(f"the journal is damaged, and what follows may be wrong or lack something: {damage}")
+        say(f"the journal is damaged, so the output may be wrong or incomplete: {damage}")
     tail, export = Tail(journal, after, damaged=True), Export()
     while True:
         for found in tail.new():

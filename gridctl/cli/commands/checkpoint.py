@@ -31,7 +31,7 @@ LookOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be do
 
 
 def _remarks(its: Checkpoint) -> str:
-    needs = f"lost with any of {several(its.needs)}" if its.needs else ""
+    needs = f"unrecoverable if any of {several(its.needs)} is lost" if its.needs else ""
     return "; ".join(filter(None, (its.why, "abandoned" * its.abandoned, its.kept, needs)))
 
 
@@ -83,8 +83,9 @@ def ls(
     Reads the manifests; chunks are only listed, not read.
     """
     found = Console.of(context).controller.checkpoint("ls", Wish(name=job), Catalog)
-    present(listing(found.checkpoints, CHECKPOINTS, "none: gridctl checkpoint start JOB", where), output)
-    for text in (*found.flaws, *(f"there may be more: {why}" for why in found.blind)):
+    empty = "no checkpoints: `gridctl checkpoint start JOB` schedules them"
+    present(listing(found.checkpoints, CHECKPOINTS, empty, where), output)
+    for text in (*found.flaws, *(f"the list may be incomplete: {why}" for why in found.blind)):
         say(text)
 
 
@@ -220,7 +221,7 @@ def gc(
     if found and not dry_run:
         agreed = _agreed(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
         found = console.controller.checkpoint("gc", replace(request, gate=agreed), list[Removal])
-    present(listing(found, REMOVALS, "nothing is to be removed"), output)
+    present(listing(found, REMOVALS, "nothing to remove"), output)
 
 
 @app.command()
@@ -233,8 +234,8 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
     console.may_act("rotate a key")
     request = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
     for job in console.controller.checkpoint("rotate", request, list[str]):
-        say(f"{job} takes the new key with `gridctl checkpoint start {job}`")
-    say(f"back up {console.home.trust / 'escrow' / tenant}.json anew")
+        say(f"to switch {job} to the new key, run `gridctl checkpoint start {job}`")
+    say(f"back up {console.home.trust / 'escrow' / tenant}.json again")
 
 
 @app.command()
@@ -247,7 +248,7 @@ def retire(
     """
     console, request = Console.of(context), Wish(name=tenant)
     closed = console.controller.checkpoint("retire", request, list[str])
-    page = listing(closed, [Column("never opens again", str)], "no checkpoint is under an older key")
+    page = listing(closed, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
     if not dry_run:
         agreed = _agreed(console, page, tenant, reason, yes=yes)
         console.controller.checkpoint("retire", replace(request, gate=agreed), list[str])
@@ -255,7 +256,7 @@ def retire(
 
 
 def _agreed(console: Console, page: Page, name: str, reason: str, *, yes: bool) -> Gate:
-    console.may_act(f"change anything of {name}")
+    console.may_act(f"make changes to {name}")
     refuse_unaskable(yes=yes, reason=reason)
     if not yes:
         tell(page)

@@ -31,7 +31,7 @@ ADVICE = (
 
 
 def _each(where: str) -> Any:
-    return typer.Option(min=0, max=10**9, metavar="N", help=f"Each N-th also goes {where}; 0: none.")
+    return typer.Option(min=0, max=10**9, metavar="N", help=f"Also write every Nth {where}; 0 disables.")
 
 
 def start(
@@ -40,9 +40,9 @@ def start(
     every: Annotated[
         str, typer.Option(metavar="STEPS|TIME", help="Set the interval: 500 (steps), 90s, 5m, 1h.")
     ] = "",
-    memory_each: Annotated[int | None, _each("into a buddy's memory (at first 1)")] = None,
-    erasure_each: Annotated[int | None, _each("as fragments onto the disks of the job's nodes")] = None,
-    object_each: Annotated[int | None, _each("into the object store")] = None,
+    memory_each: Annotated[int | None, _each("to a buddy's memory (initially 1)")] = None,
+    erasure_each: Annotated[int | None, _each("as fragments to the disks of the job's nodes")] = None,
+    object_each: Annotated[int | None, _each("to the object store")] = None,
     code: Annotated[
         str, typer.Option(metavar="K+M", help="Write K+M fragments, of which M may be lost (initially 2+1).")
     ] = "",
@@ -71,12 +71,12 @@ def start(
     if found := re.fullmatch(r"([1-9][0-9]?)\+([1-9][0-9]?)", code):
         given |= {"data": int(found[1]), "parity": int(found[2])}
     elif code:
-        raise typer.BadParameter(f"--code {code!a} is not K+M, as 4+2 is")
+        raise typer.BadParameter(f"invalid --code {code!a}; expected K+M, for example 4+2")
     schedule = replace(_schedule(_job(Console.of(context), job)), **given)
     if not (schedule.every_steps or schedule.every_s):
-        raise typer.BadParameter("--every is needed, above 0; `gridctl checkpoint stop` ends them")
+        raise typer.BadParameter("--every is required and must be above 0; or use `gridctl checkpoint stop`")
     if code and not schedule.erasure_each:
-        raise typer.BadParameter("--code makes no fragments without --erasure-each")
+        raise typer.BadParameter("--code requires --erasure-each")
     request = Request(runbook="checkpoint", job=job, schedule=schedule)
     plan_and_apply(context, request, reason, output, yes=yes, dry_run=dry_run)
 
@@ -116,7 +116,7 @@ def advise(
     Compares Young's formula, Daly's formula and a simulation of faults.
     """
     if not job and (apply or mtti is None or stall is None):
-        raise typer.BadParameter("name a job" if apply else "name a job, or give --mtti and --stall")
+        raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
     console = Console.of(context)
     live = _job(console, job) if job else None
     known = _measured(console, live) if live else {}
@@ -126,7 +126,7 @@ def advise(
         if value is not None
     }
     if "stall_s" not in known | given:
-        raise Refused("not-now", f"no process of {job} has timed a checkpoint yet: give --stall")
+        raise Refused("not-now", f"{job} has no measured checkpoint stall yet; pass --stall")
     try:
         conditions = cadence.Conditions(**known | given | ({"spread": 1.0} if mtti else {}))
     except ValueError as error:
@@ -134,16 +134,16 @@ def advise(
     schedule = _schedule(live) if live else Schedule()
     now_s = schedule.every_s or schedule.every_steps * (live.ranks[0].step_s_median if live else 0)
     found = cadence.advise(conditions, now_s, random.Random(0).random)
-    basis = "given" if mtti else "every fault of its nodes, also one that a spare would take"
+    basis = "from --mtti" if mtti else "counts all faults of its nodes, even those a spare would cover"
     facts = [
         (
-            "interrupts",
-            f"one in {duration(conditions.mtti_s)} ({basis}),"
+            "interruptions",
+            f"one every {duration(conditions.mtti_s)} ({basis}),"
             f" then {duration(conditions.restart_s)} to restart",
         ),
         (
-            "a checkpoint",
-            f"stalls {conditions.stall_s:.3g} s, and is on the disk {conditions.write_s:.3g} s later",
+            "per checkpoint",
+            f"{conditions.stall_s:.3g} s stall, on disk {conditions.write_s:.3g} s later",
         ),
     ]
     page = Page({"conditions": full(conditions), "advice": full(found)}, ADVICE, found, facts)

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
@@ -54,8 +55,8 @@ def collect(
     wanted = Wanted(target=target, folder=str(out.absolute()), who=who())
     found = console.controller.collect(wanted)
     present(_page(found), output)
-    lacking = f"; {len(found.lacking)} of {len(found.items)} could not be had" if found.lacking else ""
-    say(f"{found.node}: evidence lies in {found.file} ({size(found.bytes)}){lacking}")
+    lacking = f"; {len(found.lacking)} of {plural(len(found.items), 'item')} missing" if found.lacking else ""
+    say(f"{found.node}: evidence saved to {found.file} ({size(found.bytes)}){lacking}")
 
 
 def _page(found: Collected) -> Page:

@@ -39,7 +39,7 @@ def uncordon(
     agreed = consent(node, yes=yes, reason=reason)
     opened = console.controller.uncordon(node, gate(agreed))
     present(nodes_page(hosted([opened], console.controller.view("jobs", Job))), output)
-    say(f"{node}: open for new work")
+    say(f"{node}: uncordoned")
 
 
 def _calls(nodes: Sequence[Node], name: str) -> list[DryCall]:

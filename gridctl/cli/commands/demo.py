@@ -124,11 +124,11 @@ def _check_options(*, fsdp: bool, framework: Framework | None, ranks_per_node: i
     devices = [f"gpu:{number}" for number in range(ranks_per_node)]
     if evacuate and (evacuate not in devices or ranks_per_node == 1):
         raise typer.BadParameter(
-            f"--evacuate {evacuate}: with --ranks-per-node {ranks_per_node} there is no such device beside"
-            " others"
+            f"invalid --evacuate {evacuate} with --ranks-per-node {ranks_per_node}: the device must exist"
+            " and must not be the node's only one"
         )
     if fsdp and framework:
-        raise typer.BadParameter("--fsdp is for the plain loop: leave out --framework")
+        raise typer.BadParameter("--fsdp works only with the plain training loop; omit --framework")
     _require_packages("demo", "torch", "numpy")
     if framework:
         _require_packages(framework.value, *_PACKAGES[framework])
@@ -139,7 +139,7 @@ def _require_packages(extra: str, *modules: str) -> None:
     if missing := [module for module in modules if find_spec(module) is None]:
         # By path, not by name: an index may offer somebody else's package under ours.
         raise GridctlError(
-            f"the demo trains a real model, and {sys.executable} has no {' and no '.join(missing)}:"
+            f"the demo trains a real model, but {sys.executable} is missing {' and '.join(missing)};"
             f" in a clone of gridctl, run `pip install -c constraints.txt '.[{extra}]'`"
         )
 
@@ -149,7 +149,7 @@ def _at_the_console(client: "Client") -> str:
     subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
     runs = client.view("runs", Run)
     if not runs:
-        raise GridctlError("no node was moved before the console was closed: there is nothing to compare")
+        raise GridctlError("the console was closed before a swap was started; nothing to compare")
     return runs[-1].id
 
 
@@ -163,14 +163,14 @@ def _page(report: dict[str, Any]) -> Page:
     pause, steps = report["pause"], report["steps"]
     parts = ", ".join(f"{name} {ms:.0f} ms" for name, ms in pause["parts_ms"].items())
     facts = [
-        ("hand-over", report["outcome"]),
+        ("handover", report["outcome"]),
         *(("found", line) for line in report["found"]),
         ("losses and state", "bit-identical" if _identical(report) else "NOT identical"),
         ("steps", f"{steps['lost']} lost, {steps['repeated']} repeated"),
-        ("longest pause", f"{pause['worst_excess_ms']:.0f} ms more than the median step takes"),
-        ("the cut", f"{pause['cut_ms']:.0f} ms ({parts}; the rest: rounds of messages, two durable records)"),
-        ("preparation's worst step", f"{pause['prepare_excess_ms']:.0f} ms more than the median"),
-        ("moved", size(report["bytes"])),
+        ("longest pause", f"{pause['worst_excess_ms']:.0f} ms above the median step time"),
+        ("cutover", f"{pause['cut_ms']:.0f} ms ({parts}; the rest: message rounds and two durable writes)"),
+        ("slowest preparation step", f"{pause['prepare_excess_ms']:.0f} ms above the median"),
+        ("transferred", size(report["bytes"])),
         ("incident", report["incident"].get("id", "")),
     ]
     below = [Page(data=None, columns=DIGESTS, items=list(report["digests"].items()), title="Final state")]
@@ -180,5 +180,5 @@ def _page(report: dict[str, Any]) -> Page:
         items=report["ranks"],
         facts=facts,
         below=below,
-        title="Losses, every step",
+        title="Losses at every step",
     )

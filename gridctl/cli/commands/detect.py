@@ -24,7 +24,7 @@ COLUMNS = (
     Column("false / node-month", lambda s: _number(s["false_per_node_month"])),
     Column("premature", lambda s: len(s["premature_nodes"])),
     Column("node-months", lambda s: _number(s["node_months"])),
-    Column("blind", lambda s: _share(s["blind_share"])),
+    Column("blind", lambda s: _share(s["blind_share"]), label="unmonitored"),
 )
 
 

@@ -9,6 +9,7 @@ import msgspec
 import typer
 
 import gridctl
+from gridagent.plural import plural
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
@@ -38,7 +39,7 @@ CHECKS = (
 
 
 def doctor(context: typer.Context, output: Output = Format.table) -> None:
-    """Check the set-up and say what to fix.
+    """Check the set-up and suggest fixes.
 
     Checks the home, certificates, the journal and its signature, notification routes, the controller and
     the nodes. Exits with 7 if something must be fixed.
@@ -73,7 +74,7 @@ def _home(console: Console) -> Iterator[Check]:
     with contextlib.suppress(FileNotFoundError):
         if home.state.stat().st_mode & 0o077:
             yield Check(
-                what="home", state="warn", text=f"others can look into {home.state}: run chmod 700 on it"
+                what="home", state="warn", text=f"other users can access {home.state}: run chmod 700 on it"
             )
 
 
@@ -81,7 +82,7 @@ def _trust(console: Console) -> Iterator[Check]:
     from gridctl.trust import Authority, TrustError, expiry_warnings, permission_warnings
 
     folder = console.home.trust
-    fleet = "of somebody else: this home can neither enrol nor revoke"
+    fleet = "managed elsewhere (this home cannot enrol or revoke)"
     if (folder / "issuer.crt").exists() or not (folder / "operator.crt").exists():
         try:
             fleet = Authority(folder).fleet
@@ -102,14 +103,15 @@ def _journal(console: Console) -> Iterator[Check]:
 
     folder, signatures = console.home.journal, console.home.checkpoints
     if not folder.is_dir():
-        yield Check(what="journal", state="warn", text=f"none yet in {folder}; a controller makes it")
+        yield Check(what="journal", state="warn", text=f"none yet in {folder}; the controller creates it")
         return
     found = audit(folder, [signatures] if signatures.exists() else [])
     if not found.ok:
         yield Check(what="journal", state="fail", text=f"record {found.first_bad}: {found.what}")
         return
     notes = "".join(f"; {note}" for note in found.notes)
-    yield Check(what="journal", state="ok", text=f"{found.records} records, head {found.head[:16]}{notes}")
+    text = f"{plural(found.records, 'record')}, head {found.head[:16]}{notes}"
+    yield Check(what="journal", state="ok", text=text)
     yield _signed(found)
 
 
@@ -128,8 +130,8 @@ def _signed(found: "Audited") -> Check:
     return Check(
         what="signed",
         state="warn",
-        text=f"{text}; {later} records since are not: run `gridctl audit checkpoint`, and see"
-        " controller.log for why no controller signs",
+        text=f"{text}; {plural(later, 'newer record')} unsigned: run `gridctl audit checkpoint`, and check"
+        " controller.log for why the controller is not signing",
     )
 
 
@@ -139,9 +141,9 @@ def _people(console: Console) -> Iterator[Check]:
     file = console.home.notify_file
     config = load(file)
     if config.route:
-        text = f"{len(config.receiver)} receivers, {len(config.route)} routes in {file}"
+        text = f"{plural(len(config.receiver), 'receiver')}, {plural(len(config.route), 'route')} in {file}"
     else:
-        text = f"nobody is told of incidents: no route in {file} (docs/notify.md)"
+        text = f"no incident notifications are sent: no route in {file} (see docs/notify.md)"
     yield Check(what="people", state="ok", text=text)
 
 
@@ -159,7 +161,8 @@ def _live(console: Console) -> Iterator[Check]:
         same = health["version"] == gridctl.__version__
         yield Check(what="controller", state="ok" if same else "warn", text=text)
         for late in controller.notify().late:
-            text = f"{late.receiver} was not told of {late.thread} in {late.attempts} attempts: {late.why}"
+            attempts = plural(late.attempts, "attempt")
+            text = f"{late.receiver} not notified of {late.thread} after {attempts}: {late.why}"
             yield Check(what="people", state="warn", text=text)
         for node in controller.view("nodes", Node):
             yield from _node(node)
@@ -170,7 +173,7 @@ def _node(node: Node) -> Iterator[Check]:
 
     what = f"node {node.name}"
     if not node.reachable or node.status is None:
-        yield Check(what=what, state="unknown", text=f"does not answer: {node.error or 'not asked yet'}")
+        yield Check(what=what, state="unknown", text=f"unreachable: {node.error or 'not polled yet'}")
         return
     now = time.time()
     status = node.status
@@ -179,7 +182,7 @@ def _node(node: Node) -> Iterator[Check]:
         warnings.append(skew)
     left_s = status.cert_not_after_unix_s - now
     if status.cert_not_after_unix_s and left_s < EXPIRY_WARN_S:
-        warnings.append(f"its certificate ends in {left_s / 86400:.1f} days and it did not renew it")
+        warnings.append(f"certificate expires in {left_s / 86400:.1f} days and has not been renewed")
     if status.cordoned:
         warnings.append(f"cordoned by {status.cordon_owner}: {status.cordon_reason}")
     for warning in warnings:

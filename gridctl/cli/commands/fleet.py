@@ -8,6 +8,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
@@ -51,14 +52,14 @@ def nodes_page(found: Sequence[Hosted], where: str = "") -> Page:
 
 def _why(its: Hosted) -> str:
     node = its.node
-    reasons = [f"rank {rank.rank} of {rank.job} died; the job stands" for rank in its.dead]
+    reasons = [f"rank {rank.rank} of {rank.job} died; the job is stalled" for rank in its.dead]
     reasons += [
-        f"rank {now.rank} of {now.job} is on {now.node} since epoch {now.epoch}; process {old.pid} here, of"
-        f" epoch {old.epoch}, is what is left of it"
+        f"rank {now.rank} of {now.job} has run on {now.node} since generation {now.epoch}; process {old.pid}"
+        f" here is left over from generation {old.epoch}"
         for old, now in its.old
     ]
     if not node.reachable:
-        reasons.insert(0, node.error or "not asked yet")
+        reasons.insert(0, node.error or "not polled yet")
     elif node.status and node.status.cordon_reason:
         reasons.append(node.status.cordon_reason)
     reasons += [
@@ -98,7 +99,7 @@ RANKS = (
     Column("rank", lambda r: r.rank),
     Column("node", lambda r: r.node),
     Column("state", lambda r: "resuming" if r.protection.resuming and r.state == "training" else r.state),
-    Column("epoch", lambda r: r.epoch),
+    Column("epoch", lambda r: r.epoch, label="generation"),
     Column("step", lambda r: r.step),
     Column("step_s_median", lambda r: r.step_s_median, lambda s: f"{s * 1000:.0f} ms" if s else "-"),
     Column("loss", lambda r: r.loss, lambda loss: "-" if loss is None else f"{loss:.4f}"),
@@ -111,7 +112,7 @@ JOBS = (
     Column("state", lambda j: j.state),
     Column("ranks", lambda j: len(j.ranks)),
     Column("world_size", lambda j: j.world_size),
-    Column("epoch", lambda j: j.epoch),
+    Column("epoch", lambda j: j.epoch, label="generation"),
     Column("step", lambda j: j.step),
     Column("nodes", lambda j: sorted({rank.node for rank in j.ranks})),
 )
@@ -197,12 +198,12 @@ def jobs(
 
     def page(found: list[Job]) -> Page:
         if not name:
-            empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank of one"
+            empty = "no jobs: `gridagent exec --job NAME -- ...` starts a rank"
             return listing(found, JOBS, empty, where)
         job = next((job for job in found if job.name == name), None)
         if job is None:
-            raise Refused("unknown-job", f"no job {name!r} trains; `gridctl jobs` lists them")
-        facts = [("job", job.name), ("state", job.state), ("epoch", job.epoch), ("step", job.step)]
+            raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
+        facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]
         facts += _protection(job)
         job = msgspec.structs.replace(job, ranks=kept(job.ranks, RANKS, where))
         return Page(data=full(job), columns=RANKS, items=job.ranks, facts=facts)
@@ -211,26 +212,28 @@ def jobs(
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:
-    facts = [("goes on without", f"rank {rank}") for rank in job.absent]
+    facts = [("running without", f"rank {rank}") for rank in job.absent]
     if uneven := {rank.rank: count for rank in job.ranks if (count := rank.protection.portion)}:
         least = min(uneven, key=uneven.__getitem__)
         facts.append(
             (
                 "uneven shares",
-                f"rank {least} has {uneven[least]} micro-batches, others up to {max(uneven.values())}",
+                f"rank {least} has {plural(uneven[least], 'micro-batch', 'micro-batches')},"
+                f" others up to {max(uneven.values())}",
             )
         )
     if job.replication:
         cadence = job.replication.cadence
         tiers = {"memory": cadence.memory_steps, "disk": cadence.disk_steps, "remote": cadence.remote_steps}
-        facts.append(("snapshots", ", ".join(f"{tier} every {n} steps" for tier, n in tiers.items() if n)))
+        intervals = (f"{tier} every {plural(n, 'step')}" for tier, n in tiers.items() if n)
+        facts.append(("snapshots", ", ".join(intervals)))
     failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
     return [*facts, ("snapshot FAILED", several(failed)), *_checkpoints(job)]
 
 
 def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
     if job.state == "resuming":
-        yield "waits for", f"gridctl checkpoint restore {job.name}"
+        yield "waiting for", f"gridctl checkpoint restore {job.name}"
     if job.checkpointing is None:
         return
     from gridctl.runbook.checkpointing import in_words
@@ -242,11 +245,16 @@ def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
         for name in ("stall_s", "write_s", "waited_s", "missed")
     )
     if (step := min(saving.step for saving in savings.values())) >= 0:
-        yield "the last", f"step {step}: stalled {stall_s * 1e3:.0f} ms, on the disk after {write_s:.2f} s"
+        yield "last checkpoint", f"step {step}: {stall_s * 1e3:.0f} ms stall, on disk after {write_s:.2f} s"
     if waited_s or missed:
-        yield "back-pressure", f"training has waited {waited_s:.1f} s for the storage; {missed} were missed"
+        yield (
+            "back-pressure",
+            f"training waited {waited_s:.1f} s for storage; {plural(missed, 'checkpoint')} missed",
+        )
     not_saving = [
-        f"rank {rank.rank} takes none: start them anew" for rank in job.ranks if rank.rank not in savings
+        f"rank {rank.rank} is not checkpointing: run `gridctl checkpoint start` again"
+        for rank in job.ranks
+        if rank.rank not in savings
     ]
     yield (
         "checkpoint FAILED",
@@ -269,7 +277,7 @@ def spares(
     console = Console.of(context)
     read(
         lambda: console.controller.view("spares", Spare),
-        lambda found: listing(found, SPARES, "no spares: `gridagent park` on a free node parks one", where),
+        lambda found: listing(found, SPARES, "no spares: run `gridagent park` on an idle node", where),
         output,
         watch,
     )

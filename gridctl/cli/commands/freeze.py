@@ -67,7 +67,7 @@ def _set(
         return
     console.may_act(verb)
     agreed = consent(scope, yes=yes, reason=reason)
-    later = "it is passed on once they answer"
+    later = "it is sent again when they respond"
     if frozen:
         answers, later = _stop(console, scope, agreed, later)
     else:
@@ -82,12 +82,12 @@ def _told(done: str, answers: list[dict[str, str]], later: str) -> Exit:
     denied = [answer["node"] for answer in answers if "refused" in answer]
     lacking = [answer["node"] for answer in answers if answer["answer"] != "ok" and "refused" not in answer]
     if denied and len(denied) == len(answers):
-        say(f"{done} NOWHERE: every node refuses it from this certificate, and is not asked again")
+        say(f"{done} on NO node: all nodes refused this certificate; no retry")
         return Exit.REFUSED
     if denied:
-        say(f"{done}, but NOT on {several(denied)}: refused to this certificate, and not asked again")
+        say(f"{done}, but NOT on {several(denied)}: this certificate was refused; no retry")
     if lacking:
-        say(f"{done}, but NOT on {several(lacking)}, or not for good: {later}")
+        say(f"{done}, but NOT on {several(lacking)}, or not persistently: {later}")
     if lacking or denied:
         return Exit.UNKNOWN
     say(done)
@@ -103,9 +103,9 @@ def _stop(console: Console, scope: str, agreed: Consent, later: str) -> tuple[li
     try:
         answers = console.controller.freeze(scope, gate(agreed))
         if console.controller.health()["journal_owed"]:
-            say("the journal cannot be written now: the controller writes this down as soon as it can")
+            say("cannot write the journal now; the controller will record the freeze as soon as it can")
         if scope != FLEET and scope not in {job.name for job in console.controller.view("jobs", Job)}:
-            say(f"no job named {scope} is known now: this holds for one that starts under that name")
+            say(f"no job named {scope} is known; the freeze applies to any job that starts with that name")
         return answers, later
     except Refused:
         raise
@@ -113,11 +113,11 @@ def _stop(console: Console, scope: str, agreed: Consent, later: str) -> tuple[li
         noted = [line for note in getattr(error, "__notes__", ()) for line in note.splitlines()]
         lines = [str(error) or repr(error), *noted]
         why = " ".join(dict.fromkeys((lines[0], lines[-1])))  # the controller's last line is why it exited
-        say(f"no controller passes this on: {why}")
-        say("it goes from here to the agents instead, and is in no journal")
+        say(f"cannot freeze through the controller: {why}")
+        say("sending the freeze directly to the agents; it is not recorded in the journal")
 
     from gridagent.wire import FreezeRequest
     from gridctl.control.fleet.freezes import freeze_directly
 
     request = FreezeRequest(scope=scope, frozen=True, who=agreed.who, reason=agreed.reason)
-    return freeze_directly(console.home, request), "freeze again once they answer"
+    return freeze_directly(console.home, request), "freeze again when they respond"

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
@@ -18,7 +19,7 @@ app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and te
 
 COMPACTED = (
     Column("records", lambda c: c.records),
-    Column("sealed_seq", lambda c: c.sealed_seq),
+    Column("sealed_seq", lambda c: c.sealed_seq, label="archived seq"),
     Column("samples", lambda c: c.samples),
     Column("files", lambda c: c.files),
     Column("bytes", lambda c: c.bytes, size),
@@ -74,9 +75,9 @@ def stats(context: typer.Context, output: Output = Format.table) -> None:
         ("journal", found.journal_dir),
         ("segments", f"{found.journal_segments}, {size(found.journal_bytes)}"),
         ("store", found.store),
-        ("sealed", f"up to record {found.sealed_seq} of {found.journal_seq}"),
-        ("spool", f"{found.spool_dir}: {found.spool_files} files, {size(found.spool_bytes)}"),
-        ("sample", "" if found.bytes_per_sample is None else f"{found.bytes_per_sample:.2f} bytes"),
+        ("archived", f"up to record {found.sealed_seq} of {found.journal_seq}"),
+        ("spool", f"{found.spool_dir}: {plural(found.spool_files, 'file')}, {size(found.spool_bytes)}"),
+        ("per sample", "" if found.bytes_per_sample is None else f"{found.bytes_per_sample:.2f} bytes"),
         ("problem", found.problem),
     ]
     present(Page(data=full(found), columns=TABLES, items=found.tables, facts=facts), output)
@@ -120,9 +121,9 @@ def retain(context: typer.Context, dry_run: DryRun = False, output: Output = For
     if dry_run:
         found = due(place.store.catalog(), kept, time.time())
     else:
-        Console.of(context).may_act("thin telemetry")
+        Console.of(context).may_act("downsample telemetry")
         found = work(place, kept)
-    present(listing(found, DUE, "everything is in its tier"), output)
+    present(listing(found, DUE, "nothing to downsample"), output)
 
 
 @app.command()

@@ -38,7 +38,7 @@ def note(
     if text == "-":
         text = sys.stdin.buffer.read(_READ_BYTES_MAX).decode(errors="replace")
     console.controller.act(incident, "note", Act(who=who(), reason=text.strip()))
-    say(f"{incident}: noted")
+    say(f"{incident}: note added")
 
 
 def link(
@@ -54,12 +54,12 @@ def link(
 
 
 def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
-    """Acknowledge an incident, so that nobody else is paged.
+    """Acknowledge an incident, so that no one else is paged.
 
     New findings are still added to it.
     """
     found = _act(context, incident, "ack", yes, reason)
-    say(f"{incident}: in the hands of {found.acked_by}")
+    say(f"{incident}: acknowledged by {found.acked_by}")
 
 
 def assign(
@@ -83,7 +83,7 @@ def close(
 ) -> None:
     """Close an incident with a verdict.
 
-    Also sets the verdict of an incident that closed by itself. Later findings on the node open a new one.
+    Also sets the verdict of an automatically closed incident. Later findings on the node open a new one.
     """
     _act(context, incident, "close", yes, reason, verdict.name)
     say(f"{incident}: closed, {verdict}")
@@ -109,7 +109,7 @@ def merge(
     The merged incident is closed, stays readable and points to the other.
     """
     _act(context, incident, "merge", yes, reason, into)
-    say(f"{incident}: closed, a part of {into}")
+    say(f"{incident}: closed, merged into {into}")
 
 
 def _act(

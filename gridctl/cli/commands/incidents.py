@@ -4,6 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format, say
@@ -64,7 +65,7 @@ def incidents(
         return listing(found[-shown:], INCIDENTS, empty, where)
 
     if len(read(fetch, page, output, watch)) > shown > 0:
-        say(f"these are the newest {shown} and there are more: --limit 0 prints all")
+        say(f"output truncated to the newest {plural(shown, 'incident')}; --limit 0 prints all")
 
 
 def _evidence(incident: Incident) -> str:
@@ -72,7 +73,7 @@ def _evidence(incident: Incident) -> str:
     from gridctl.runbook.engine.evidence import missing
 
     collected = [
-        f"{found['node']}, taken {local(found['taken_unix_s'])} by {found['who']}: {found['file']}"
+        f"{found['node']}, collected {local(found['taken_unix_s'])} by {found['who']}: {found['file']}"
         for found in incident.evidence
         if found["state"] == "collected"
     ]
@@ -80,7 +81,7 @@ def _evidence(incident: Incident) -> str:
         return "; ".join(collected)
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
     lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")
-    return lacking or f"none was taken: gridctl collect {incident.id}"
+    return lacking or f"none collected: gridctl collect {incident.id}"
 
 
 def _command(incident: Incident) -> str:
@@ -90,7 +91,7 @@ def _command(incident: Incident) -> str:
     items = (item for item in (incident.decision, *incident.findings) if item)
     commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in items]
     command = next(filter(None, commands), "")
-    return f"once nobody runs there: {command}" if command else ""
+    return f"when the node is idle: {command}" if command else ""
 
 
 def _page(incident: Incident) -> Page:
@@ -104,9 +105,9 @@ def _page(incident: Incident) -> Page:
         ("opened", local(incident.opened_unix_s)),
         ("closed", local(incident.closed_unix_s) if incident.closed_unix_s else ""),
         ("verdict", incident.verdict.replace("_", " ")),
-        ("part of", incident.merged_into),
-        ("parts", " ".join(incident.merged)),
-        ("in hand", incident.acked_by),
+        ("merged into", incident.merged_into),
+        ("includes", " ".join(incident.merged)),
+        ("acked by", incident.acked_by),
         ("assigned to", incident.assigned_to),
         *(("links" if not place else "", link["value"]) for place, link in enumerate(incident.links)),
         ("plans", " ".join(incident.plans)),
@@ -124,11 +125,11 @@ def _page(incident: Incident) -> Page:
 def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple[str, object]]:
     """Return the recommended action as facts of a page."""
     wanted = choice["wanted"]
-    remark = "" if wanted == choice["action"] else f" (wanted: {wanted})"
-    armed = ", by itself" if choice["automatic"] else ""
+    remark = "" if wanted == choice["action"] else f" (preferred: {wanted})"
+    armed = ", automatic" if choice["automatic"] else ""
     close = "; a close call" if choice["uncertain"] else ""
     return [
-        ("ought to be done", f"{choice['action']}{armed}{remark}"),
+        ("recommended", f"{choice['action']}{armed}{remark}"),
         *(("" if place else "because", line) for place, line in enumerate(choice["why"])),
         ("forecast", f"P(fault in 24 h) {p_24h:.2g}: {basis}"),
         ("cheapest", f"{choice['cheapest']}{close}"),
@@ -137,7 +138,7 @@ def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple
 
 def alternatives(items: list[dict[str, Any]]) -> Page:
     """Return a page with the alternatives of a choice and their costs."""
-    return Page(data=None, columns=ALTERNATIVES, items=items, title="Alternatives, expected within 24 h")
+    return Page(data=None, columns=ALTERNATIVES, items=items, title="Alternatives, expected cost over 24 h")
 
 
 def _parts(cost: dict[str, Any]) -> str:

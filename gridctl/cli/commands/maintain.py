@@ -67,7 +67,7 @@ PerRack = Annotated[
 ]
 Takes = Annotated[float | None, time_option("Expected time per node, without the soak. [default: 15m]")]
 Soak = Annotated[float | None, time_option("Time under load before a node returns. [default: 10m]")]
-Age = Annotated[float | None, time_option("Wait for a checkpoint this new; 0s: never wait. [default: 1h]")]
+Age = Annotated[float | None, time_option("Wait for a checkpoint this recent; 0s: no wait. [default: 1h]")]
 Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
@@ -80,8 +80,8 @@ def page(its: Maintenance) -> Page:
         ("why", its.why),
         ("replaces", its.replaces),
         ("window", f"{terms.window}: {local(its.start_unix_s)} to {local(its.end_unix_s)}, {lasts}"),
-        ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} in a rack"),
-        ("a node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
+        ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} per rack"),
+        ("per node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
         ("nodes", _counted(its)),
         *(("note", note) for note in its.notes if its.state in ("planned", "scheduled")),
     ]
@@ -93,11 +93,11 @@ def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) ->
     if detach or its.start_unix_s > time.time():
         present(page(its), form)
         say(
-            f"The controller walks it, if one runs then (`gridctl watch`): gridctl maintain show {its.id}"
-            " --watch"
+            "A controller (`gridctl watch`) must be running during the window. To follow progress:"
+            f" gridctl maintain show {its.id} --watch"
         )
         return
-    say(f"Ctrl-C leaves it going: gridctl maintain show|pause|cancel {its.id}")
+    say(f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {its.id}")
     reported = {(visit.node, visit.phase, visit.why) for visit in its.visits}
     while its.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
@@ -108,7 +108,8 @@ def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) ->
     present(page(its), form)
     if its.state != "done":
         if any(visit.phase in ("waiting", "left", *OUT) for visit in its.visits):
-            say(f"For the rest: gridctl maintain {'resume' if its.state == 'paused' else 'replan'} {its.id}")
+            verb = "resume" if its.state == "paused" else "replan"
+            say(f"For the remaining nodes: gridctl maintain {verb} {its.id}")
         raise typer.Exit(Exit.RUN_ABORTED)
 
 
@@ -189,7 +190,7 @@ def apply(
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List all maintenances, oldest first."""
     found = Console.of(context).controller.upkeep("maintain/list", UpkeepWish(), list[Maintenance])
-    present(listing(found, MAINTENANCES, "none: `gridctl maintain plan` makes one"), output)
+    present(listing(found, MAINTENANCES, "no maintenances: `gridctl maintain plan` creates one"), output)
 
 
 @app.command()
@@ -226,7 +227,7 @@ _steers("cancel", "Cancel a maintenance. Nodes whose work has not started return
 
 def _steer(context: typer.Context, verb: str, wish: UpkeepWish, reason: str, *, yes: bool) -> None:
     console = Console.of(context)
-    console.may_act("steer a maintenance")
+    console.may_act("change a maintenance")
     maintenance = _ask(
         console, verb, replace(wish, gate=gate(consent(wish.node or wish.id, yes=yes, reason=reason)))
     )
@@ -243,7 +244,7 @@ def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> No
 def _with(terms: Terms, *given: float | None) -> Terms:
     names = ("max_parallel", "per_rack", "work_s", "soak_s", "checkpoint_age_s")
     if max(value or 0 for value in given[2:]) > SECONDS_MAX:
-        raise typer.BadParameter("--takes, --soak and --checkpoint-age are a year at most")
+        raise typer.BadParameter("--takes, --soak and --checkpoint-age must not exceed one year")
     return replace(
         terms, **{name: value for name, value in zip(names, given, strict=True) if value is not None}
     )

@@ -35,7 +35,7 @@ LATE = (
 )
 SILENCES = (
     Column("id", lambda s: s.id),
-    Column("of", lambda s: in_words(s.match)),
+    Column("of", lambda s: in_words(s.match), label="matches"),
     Column("until_unix_s", lambda s: s.until_unix_s, local),
     Column("who", lambda s: s.who),
     Column("reason", lambda s: s.reason, wraps=True),
@@ -56,11 +56,11 @@ def status(context: typer.Context, output: Output = Format.table) -> None:
 
 def _status_page(found: NotifyStatus) -> Page:
     below = [
-        Page(data=None, columns=LATE, items=found.late, title="Not told yet"),
+        Page(data=None, columns=LATE, items=found.late, title="Not delivered yet"),
         Page(data=None, columns=SILENCES, items=found.silences, title="Silences"),
     ]
-    facts = [("file", found.file), ("wrong", found.error), ("tells nobody", found.read_only)]
-    empty = f"nobody is told of anything: {found.file} names no receiver"
+    facts = [("file", found.file), ("error", found.error), ("not sending", found.read_only)]
+    empty = f"no notifications are sent: {found.file} defines no receiver"
     return Page(
         data=full(found), columns=RECEIVERS, items=found.receivers, facts=facts, below=below, empty=empty
     )
@@ -82,12 +82,12 @@ def try_out(
     from gridctl.notify.config import load
 
     console = Console.of(context)
-    console.may_act("tell anybody")
+    console.may_act("send a notification")
     config = load(console.home.notify_file)
     chosen = [entry for entry in config.receiver if receiver in ("", entry.name)]
     if not chosen:
         named = ", ".join(entry.name for entry in config.receiver) or "none"
-        raise Refused("unknown-receiver", f"{console.home.notify_file} has no such receiver; it has: {named}")
+        raise Refused("unknown-receiver", f"no such receiver in {console.home.notify_file}; defined: {named}")
     answers = [{"receiver": entry.name, "kind": entry.kind, "answer": _tried(entry)} for entry in chosen]
     present(listing(answers, TOLD, ""), output)
     if any(answer["answer"] != "ok" for answer in answers):
@@ -113,7 +113,7 @@ def _tried(receiver: "Receiver") -> str:
     for event in ("opened", "closed"):
         subject = Subject(
             labels=labels,
-            title="a test of `gridctl notify test`: nothing has happened",
+            title="test message from `gridctl notify test`: not a real incident",
             opened_unix_s=now_unix_s,
             closed=event == "closed",
         )
@@ -150,14 +150,14 @@ def silence(
     node, rack, job, owner.
     """
     console = Console.of(context)
-    console.may_act("silence anything")
+    console.may_act("add a silence")
     match = dict(_pair(word) for word in of)
     until_unix_s = _moment(until, time.time())
     agreed = consent(in_words(match), yes=yes, reason=reason)
     wanted = SilenceWanted(match=match, until_unix_s=until_unix_s, who=agreed.who, reason=agreed.reason)
     found = console.controller.silence(wanted)
     present(listing([found], SILENCES, ""), output)
-    say(f"{found.id}: nobody is told of {in_words(match)} until {local(until_unix_s)}")
+    say(f"{found.id}: notifications for {in_words(match)} are silenced until {local(until_unix_s)}")
 
 
 @app.command()
@@ -171,7 +171,7 @@ def unsilence(
     console = Console.of(context)
     console.may_act("end a silence")
     found = console.controller.unsilence(silence, gate(consent(silence, yes=yes, reason=reason)))
-    say(f"{found.id}: people are told of {in_words(found.match)} again")
+    say(f"{found.id}: notifications for {in_words(found.match)} resumed")
 
 
 def _pair(word: str) -> tuple[str, str]:
@@ -188,5 +188,5 @@ def _moment(text: str, now_unix_s: float) -> float:
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError, OSError):
         raise typer.BadParameter(
-            f"{text!r} is neither 30m, 4h or 2d nor a time like 2026-12-24T18:00"
+            f"invalid duration or time {text!r}; examples: 30m, 4h, 2d, 2026-12-24T18:00"
         ) from None

@@ -30,7 +30,7 @@ ROWS = (
 USES = (
     Column("rule", lambda u: u.rule),
     Column("table", lambda u: u.table),
-    Column("says", lambda u: u.says, wraps=True),
+    Column("says", lambda u: u.says, wraps=True, label="description"),
 )
 _XID = re.compile(r"(?:xid[. ]?)?([0-9]{1,5})", re.IGNORECASE)
 
@@ -84,8 +84,8 @@ def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
             for name in ("severity", "action", "preempt", "when")
             if getattr(delivered, name) != getattr(row, name)
         ]
-        facts += [("the site says", ", ".join(changed) or "the same as delivered")]
-        facts += [("delivered source", delivered.source)]
+        facts += [("site override", ", ".join(changed) or "same as built-in")]
+        facts += [("built-in source", delivered.source)]
     data = {
         "xid": xid,
         "in_force": full(row),
@@ -93,7 +93,7 @@ def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
         "site": full(override) if override else None,
         "uses": full(rules),
     }
-    return Page(data=data, columns=USES, items=rules, facts=facts, title="Rules that look at it")
+    return Page(data=data, columns=USES, items=rules, facts=facts, title="Rules that use it")
 
 
 def _of_kind(policy: "DetectPolicy", kind: str) -> Page:
@@ -104,5 +104,5 @@ def _of_kind(policy: "DetectPolicy", kind: str) -> Page:
     if not rows:
         near = difflib.get_close_matches(kind, sorted({row.kind for row in every}), n=3)
         hint = f"did you mean {' or '.join(near)}?" if near else "`gridctl policy list` shows all"
-        raise Refused("unknown-kind", f"no row is of kind {kind!r}: {hint}")
+        raise Refused("unknown-kind", f"unknown fault kind {kind!r}: {hint}")
     return Page(data={"kind": kind, "rows": full(rows)}, columns=ROWS, items=rows)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.commands.incident_actions import Id
 from gridctl.cli.context import Console
@@ -86,8 +87,8 @@ def record(
     check_name(out)
     count, lacking = cut_out(history_of(Console.of(context).home), incident, out)
     for lack in lacking:
-        say(f"not in it: {lack}")
-    say(f"{count} records: {out}; gridctl replay {out}")
+        say(f"not included: {lack}")
+    say(f"wrote {plural(count, 'record')} to {out}; to replay: gridctl replay {out}")
 
 
 def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str]]:
@@ -126,7 +127,7 @@ def _spooled(source: "Source") -> tuple[list["StreamRecord"], list[str]]:
             if found := spooled(Path(audit["file"]), audit["sha256"]):
                 return found, unread
         except (OSError, NotAsTold, KeyError) as error:
-            unread.append(f"the archive of evidence: {error}")
+            unread.append(f"the evidence archive: {error}")
     return [], unread
 
 

@@ -76,7 +76,7 @@ def release(context: typer.Context, node: Node, yes: Yes = False, reason: Reason
     """End a quarantine without a test; the node stays cordoned."""
     request = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
     Console.of(context).controller.upkeep("quarantine/release", request, list[Case])
-    say(f"{node} is released, untested. To open it: gridctl uncordon {node}")
+    say(f"{node} is released without a test. To return it to service: gridctl uncordon {node}")
 
 
 def _agreed(context: typer.Context, node: str, reason: str, *, yes: bool) -> Gate:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import say
@@ -26,7 +27,7 @@ def _seconds(text: str) -> float:
     """Parse 90, 90s, 10m, 2h or 1d into seconds. Raises `typer.BadParameter`."""
     found = re.fullmatch(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)([smhd]?)", text.strip())
     if not found or not (seconds := float(found[1]) * _UNITS_S[found[2]]):
-        raise typer.BadParameter(f"{text!r} is no duration: write 90s, 10m, 2h or 1d")
+        raise typer.BadParameter(f"invalid duration {text!r}; examples: 90s, 10m, 2h, 1d")
     return seconds
 
 
@@ -63,8 +64,8 @@ def record(
                     break
         finally:
             took_s = time.monotonic() - begun_s
-            say(f"{recorder.records} records in {duration(took_s)}: {out}")
-    say(f"{size(out.stat().st_size)}; gridctl replay {out}")
+            say(f"{plural(recorder.records, 'record')} in {duration(took_s)}: {out}")
+    say(f"{size(out.stat().st_size)}; to replay: gridctl replay {out}")
 
 
 def _decode(line: bytes) -> Any:
@@ -89,7 +90,7 @@ def _recorder(out: Path, first: bytes) -> "Recorder":
         nodes=beginning.nodes,
         jobs=[Job(id=name, ranks=ranks) for name, ranks in beginning.jobs.items()],
     )
-    say(f"recording {len(beginning.nodes)} nodes to {out}; Ctrl-C ends it")
+    say(f"recording {plural(len(beginning.nodes), 'node')} to {out}; press Ctrl-C to stop")
     return Recorder(out, header, beginning.start_unix_s)
 
 

@@ -43,7 +43,7 @@ def replay(
             _stream(lines)
         else:
             items = list(lines)
-            present(Page(data=items, columns=COLUMNS, items=items, empty="Nothing to say."), output)
+            present(Page(data=items, columns=COLUMNS, items=items, empty="No findings or decisions."), output)
     finally:
         recording.close()
     for flaw in recording.flaws:

@@ -25,7 +25,7 @@ def plan_page(plan: Plan) -> Page:
         ("plan", plan.id),
         ("runbook", plan.runbook),
         ("incident", plan.incident),
-        ("does", plan.purpose),
+        ("effect", plan.purpose),
         ("expires", local(plan.expires_unix_s)),
         ("digest", plan.digest),
         *(("note", note) for note in plan.notes),
@@ -59,7 +59,7 @@ def plan(
     expires after five minutes.
     """
     if reboot == (gpu is not None):
-        raise typer.BadParameter("one of --gpu N and --reboot is needed")
+        raise typer.BadParameter("give either --gpu N or --reboot")
     request = Request(
         node=node,
         devices=[] if gpu is None else [f"gpu:{gpu}"],
@@ -85,7 +85,7 @@ def apply(
 ) -> None:
     """Apply a reset plan and follow it; cannot be undone.
 
-    On a terminal, prompts for the node's name and a reason. Ctrl-C leaves the run going. The node stays
+    On a terminal, prompts for the node's name and a reason. The run continues after Ctrl-C. The node stays
     cordoned until `gridctl uncordon`.
     """
     console = Console.of(context)

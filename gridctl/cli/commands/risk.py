@@ -35,7 +35,7 @@ CLASSES = (
 PARTS = (
     Column("device", lambda p: p[0].device),
     Column("index", lambda p: p[0].index),
-    Column("takes", lambda p: p[1].weight, lambda weight: f"{weight:.0%}"),
+    Column("takes", lambda p: p[1].weight, lambda weight: f"{weight:.0%}", label="weight"),
     Column("what", lambda p: p[1].what),
     Column("rule", lambda p: p[1].rule, wraps=True),
 )
@@ -72,13 +72,13 @@ def risk(
     console = Console.of(context)
     if skill:
         if node:
-            raise typer.BadParameter("--skill is of the whole fleet", param_hint="node")
-        empty = "no day is over yet"
+            raise typer.BadParameter("--skill applies to the whole fleet; omit the node", param_hint="node")
+        empty = "no full day of forecasts to score yet"
         read(lambda: _skills(console), lambda found: listing(found, SKILL, empty, where), output, watch)
         return
 
     if node and where:
-        raise typer.BadParameter("--where is of a list, not of one node", param_hint="node")
+        raise typer.BadParameter("--where filters the list; omit the node", param_hint="node")
     if node:
         read(lambda: console.controller.one("risk", node, NodeRisk), _page, output, watch)
         return
@@ -100,13 +100,13 @@ def _page(found: Any) -> Page:
         ("verdict", found.verdict),
         ("risk index", f"{found.indices[0].index} of 100"),
         ("P(fault)", _chances(found.forecast)),
-        ("useful hours", f"{found.forecast.remaining_h:.0f} expected, if what is seen stays as it is"),
+        ("useful hours", f"{found.forecast.remaining_h:.0f} expected, if conditions do not change"),
         *choice_facts(choice, found.forecast.p_24h, found.forecast.basis),
     ]
     parts = [(index, part) for index in found.indices for part in index.parts]
     below = [
         Page(
-            data=None, columns=PARTS, items=parts, title="What makes the index, of the node and each device"
+            data=None, columns=PARTS, items=parts, title="Contributions to the risk index, node and devices"
         ),
         alternatives(choice["alternatives"]),
     ]

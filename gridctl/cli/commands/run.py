@@ -62,7 +62,7 @@ def show(context: typer.Context, run: RunId, output: Output = Format.table, watc
 
 @app.command()
 def attach(context: typer.Context, run: RunId, output: Output = Format.table) -> None:
-    """Follow a run to its end; Ctrl-C leaves it going."""
+    """Follow a run to its end; it continues after Ctrl-C."""
     console = Console.of(context)
     follow(console, console.controller.one("run", run, Run), output)
 

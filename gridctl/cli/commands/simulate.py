@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli.output import say
 from gridctl.errors import ConfigError, UsageError
 
@@ -37,12 +38,12 @@ def simulate(
     from gridctl.simulate.plan import life
 
     if incident and incident not in INCIDENTS:
-        unknown = ConfigError(f"there is no incident {incident!r}; there are:")
+        unknown = ConfigError(f"unknown incident {incident!r}; available:")
         for name, scenario in INCIDENTS.items():
             unknown.add_note(f"  {name}: {scenario.what}")
         raise unknown
     if out is None:
-        raise UsageError("there is no file to write: --out FILE")
+        raise UsageError("no output file; pass --out FILE")
     if incident:
         story, hours, counts = incident_story(incident, seed)
     else:
@@ -50,4 +51,5 @@ def simulate(
     name = incident or f"fleet-{seed}"
     truth = story.truth(**counts)
     records = write(out, story.fleet.header(name), play(story, hours), truth)
-    say(f"{out}: {records} records, {len(truth.faults)} faults; the truth stands in {truth_path(out)}")
+    faults = plural(len(truth.faults), "fault")
+    say(f"{out}: {plural(records, 'record')}, {faults}; ground truth in {truth_path(out)}")

@@ -75,7 +75,7 @@ _lists("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who drained them
 _lists("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
 _lists("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
 _changes("drain", "Drain nodes. Another person's reason is never overwritten.")
-_changes("resume", "Resume nodes that gridctl drained. A node with somebody's note stays drained.")
+_changes("resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained.")
 _changes("reboot", "Reboot nodes once their jobs end. They stay down until `resume`.")
 _changes("shrink", "Remove a vacated node from a running job. This cannot be undone.")
 
@@ -168,12 +168,12 @@ def change(
     """Preview a change to Slurm, ask for confirmation and apply it."""
     console = Console.of(context)
     if not dry_run:
-        console.may_act("change anything in Slurm")
+        console.may_act("make changes in Slurm")
         refuse_unaskable(yes=yes, reason=reason)
         if not yes:
             say(console.controller.slurm(verb, wish, str)[0])
         wish = replace(wish, gate=gate(consent(wish.name, yes=yes, reason=reason)))
     text, detour = console.controller.slurm(verb, wish, str)
-    emit(f"{clean(text)}{' (not done: a dry run)' * dry_run}\n")
+    emit(f"{clean(text)}{' (dry run: nothing was changed)' * dry_run}\n")
     if detour:
         say(detour)

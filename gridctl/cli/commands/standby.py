@@ -75,7 +75,7 @@ def list_(context: typer.Context, output: Output = Format.table, watch: Watch = 
 
     read(
         standbys,
-        lambda found: listing(found, STANDBYS, "no standby: gridctl standby add JOB RANK"),
+        lambda found: listing(found, STANDBYS, "no hot standbys: `gridctl standby add JOB RANK` adds one"),
         output,
         watch,
     )

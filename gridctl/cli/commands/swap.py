@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
@@ -34,7 +35,7 @@ STEPS = (
 BLOCKERS = (Column("code", lambda b: b.code), Column("text", lambda b: b.text, wraps=True))
 RANKING = (
     Column("node", lambda r: r.node),
-    Column("behind_for", lambda r: r.behind),
+    Column("behind_for", lambda r: r.behind, label="why lower"),
     Column("reasons", lambda r: ", ".join(r.reasons), wraps=True),
 )
 SOURCES = (
@@ -68,7 +69,7 @@ def plan_page(plan: Plan) -> Page:
         ("plan", plan.id),
         ("runbook", plan.runbook),
         ("incident", plan.incident),
-        ("does", plan.purpose),
+        ("effect", plan.purpose),
         *(_of_a_cut(plan) if plan.cuts else ()),
         ("expires", local(plan.expires_unix_s)),
         ("digest", plan.digest),
@@ -79,9 +80,9 @@ def plan_page(plan: Plan) -> Page:
             data=None,
             columns=MOVES,
             items=plan.moves,
-            title="Ranks that move" if plan.cuts else "Who follows",
+            title="Ranks that move" if plan.cuts else "Hot standbys",
         ),
-        Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, the best first; --to overrides"),
+        Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
         Page(data=None, columns=BLOCKERS, items=plan.blockers, title="Why it would not be bit-identical"),
     ]
@@ -97,14 +98,14 @@ def propose(context: typer.Context, request: Request, form: Format) -> None:
 
 def _of_a_cut(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
-    pause = f"{cost.steps_lost} steps lost, pause about {duration(cost.pause_s)}"
-    meanwhile = "during which the job stays stalled" if plan.standing else "beside the training"
+    pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
+    meanwhile = "while the job stays stalled" if plan.standing else "while training continues"
     preparation = f"{duration(cost.preparation_s)} of preparation {meanwhile}"
     return [
         ("devices", " ".join(plan.devices)),
-        ("job", f"{plan.job}, epoch {plan.epoch_from} -> {plan.epoch_to}"),
+        ("job", f"{plan.job}, generation {plan.epoch_from} -> {plan.epoch_to}"),
         ("cost", f"{pause}, {preparation}, {size(cost.state_bytes)} of state"),
-        ("in money", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
+        ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
         ("basis", cost.basis),
         *(_now_or_later(plan.cost) if plan.moves and not plan.standing else ()),
         ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
@@ -177,7 +178,7 @@ def apply(
 ) -> None:
     """Apply a plan and follow its run to the end.
 
-    On a terminal, prompts for the name of the node or job, and a reason. Ctrl-C leaves the run going.
+    On a terminal, prompts for the name of the node or job, and a reason. The run continues after Ctrl-C.
     """
     console = Console.of(context)
     carry_out(console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)

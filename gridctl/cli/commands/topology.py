@@ -58,6 +58,6 @@ def latency(
     addresses, not RDMA. Exits with 7 unless all pairs meet the SLO.
     """
     found = Console.of(context).controller.latencies()
-    present(listing(found, LATENCIES, "fewer than two nodes answer", where), output)
+    present(listing(found, LATENCIES, "fewer than two nodes respond", where), output)
     if not (found and all(link.met for link in found)):
         raise typer.Exit(Exit.NOT_VERIFIED)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes
@@ -75,7 +76,7 @@ def init(
     file.
     """
     console = Console.of(context)
-    console.may_act("make a fleet")
+    console.may_act("create a fleet")
     home = console.home
     ask = _from_file(passphrase_file) if passphrase_file else _ask if sys.stdin.isatty() else None
     with _trust_errors():
@@ -85,7 +86,7 @@ def init(
             authority = Authority(home.trust)
             authority.renew_issuer(ask)
             _note(home, "renew-issuer", authority.fleet, serials=authority.serials())
-            say(f"{home.trust}: the issuer is new")
+            say(f"{home.trust}: issuer renewed")
             return
         made = Authority.init(home.trust, fleet, ask=ask, say=say)
         _note(home, "init", made.fleet, serials=made.serials())
@@ -122,7 +123,7 @@ def enroll(
         _note(console.home, "enroll", node)
     url = f"https://{token.listen}"
     if known.get(node, url) != url:
-        say(f"{console.home.fleet_file} has {node} at {known[node]}; if that is wrong now, edit it")
+        say(f"{console.home.fleet_file} lists {node} at {known[node]}; edit it if the address has changed")
     if node not in known:
         entry = f"\n[[node]]\nname = {_toml(node)}\nurl = {_toml(url)}\nrack = {_toml(rack)}\n"
         _write(console.home.fleet_file, console.home.fleet_file.read_text(encoding="utf-8") + entry)
@@ -131,7 +132,7 @@ def enroll(
         emit(found["token"] + "\n")
     else:
         present(Page(data=found, columns=ENROLLED, items=[found]), output)
-    say(f"On {node}: gridagent join TOKEN, then gridagent serve. The token works once, within an hour.")
+    say(f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour.")
 
 
 def grant(
@@ -152,9 +153,9 @@ def grant(
     Transfer the directory securely, then delete it here.
     """
     console = Console.of(context)
-    console.may_act("give a certificate")
+    console.may_act("issue a certificate")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
-        raise GridctlError(f"{folder} is there already: name a new folder")
+        raise GridctlError(f"{folder} already exists; specify a new directory")
     agreed = consent(name, yes=yes, reason=reason)
     with _trust_errors():
         from gridctl.trust import Authority, own_identity
@@ -162,14 +163,16 @@ def grant(
         authority = Authority(console.home.trust)
         own = own_identity(console.home.trust)
         if (own.role, own.name) == (role, name):
-            raise GridctlError(f"{role}/{name} is you: to revoke it later would take both; give another name")
+            raise GridctlError(
+                f"{role}/{name} is your own identity, so revoking it would revoke yours too; use another name"
+            )
         serial = authority.write_identity(folder, role.value, name, days=days)
         _note(console.home, "grant", f"{role}/{name}", agreed.who, agreed.reason, [serial])
         end = local(own_identity(folder).not_after_unix_s)
     say(
-        f"{folder}: {role} {name}, until {end}. It becomes ~/.config/gridctl/trust of the colleague,"
-        f" beside a copy of {console.home.fleet_file}. Delete it here."
-        f" `gridctl revoke {role}/{name}` takes it back."
+        f"{folder}: {role} {name}, valid until {end}. Install it as the colleague's ~/.config/gridctl/trust,"
+        f" next to a copy of {console.home.fleet_file}, then delete it here."
+        f" To revoke it: `gridctl revoke {role}/{name}`."
     )
     emit(f"{serial}\n")
 
@@ -197,7 +200,7 @@ def revoke(
 
         serials = Authority(console.home.trust).revoke(target, cause)
         _note(console.home, "revoke", target, agreed.who, f"{agreed.reason} ({cause})", serials)
-    say(f"{len(serials)} newly revoked by {agreed.who}: {agreed.reason}")
+    say(f"{plural(len(serials), 'certificate')} newly revoked by {agreed.who}: {agreed.reason}")
     emit("".join(f"{serial}\n" for serial in serials))
 
 
@@ -205,7 +208,7 @@ def _ask(prompt: str) -> str:
     try:
         return getpass.getpass(prompt)
     except EOFError:
-        raise GridctlError("the input ended before a passphrase: nothing was made") from None
+        raise GridctlError("end of input at the passphrase prompt; nothing was created") from None
 
 
 def _from_file(path: str) -> Callable[[str], str]:
@@ -217,14 +220,14 @@ def _from_file(path: str) -> Callable[[str], str]:
     else:
         with open(path, "rb") as file:
             if stat.S_ISREG(mode := os.fstat(file.fileno()).st_mode) and mode & 0o077:
-                raise GridctlError(f"others can read {path}: chmod 600 it, and think of another passphrase")
+                raise GridctlError(f"other users can read {path}: chmod 600 it and choose a new passphrase")
             line = file.readline()
     try:
         passphrase = line.decode().rstrip("\r\n")
     except UnicodeDecodeError:
-        raise GridctlError(f"the first line of {path} is no UTF-8 text, which a passphrase is") from None
+        raise GridctlError(f"invalid passphrase: the first line of {path} is not UTF-8") from None
     if not passphrase:
-        raise GridctlError(f"the first line of {path} is empty: it is to be the passphrase")
+        raise GridctlError(f"the first line of {path} is empty; it must contain the passphrase")
     return lambda prompt: passphrase
 
 

@@ -38,13 +38,13 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
     try:
         from gridctl.tui.serve import serve
     except ImportError:
-        raise UsageError("the console in a browser needs `pip install '.[serve]'` in a clone") from None
+        raise UsageError("--serve needs an extra: run `pip install '.[serve]'` in a gridctl clone") from None
 
     arguments = [*(["--theme", theme] if theme else []), *(["--replay", replay] if replay else [])]
     arguments += ["--ascii"] * ascii
     if Console.of(context).read_only:
         os.environ[READ_ONLY] = "1"
-    serve(port, arguments, lambda url: say(f"the console, for whoever has this address: {url}"))
+    serve(port, arguments, lambda url: say(f"anyone with this address can use the console: {url}"))
 
 
 def _die_with_parent() -> None:
@@ -65,7 +65,9 @@ def _die_with_terminal() -> None:
 def refuse_no_terminal() -> None:
     """Raise `UsageError` if there is no terminal for the console."""
     if not on_terminal():
-        raise UsageError("the console needs a terminal: in a pipe or a dumb one use `gridctl tui --plain`")
+        raise UsageError(
+            "the console needs a terminal; for a pipe or dumb terminal, use `gridctl tui --plain`"
+        )
 
 
 def tui(
@@ -100,7 +102,7 @@ def tui(
     `themes` directory next to fleet.toml; custom key bindings go in `keys.toml`, also next to fleet.toml.
     """
     if serve and plain:
-        raise UsageError("--serve shows screens, --plain lines: one of them")
+        raise UsageError("--serve and --plain cannot be used together")
     if plain:
         from gridctl.cli.plain import plain as line_by_line
 
@@ -160,7 +162,7 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     gc.enable()
     known = themes(console.home.config / "themes")
     if theme and theme not in known:
-        raise UsageError(f"there is no theme {theme!a}: {', '.join(known)}")
+        raise UsageError(f"unknown theme {theme!a}; available: {', '.join(known)}")
 
     def policy() -> "Policy":
         from gridctl.config import load_policy
