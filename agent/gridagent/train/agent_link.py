@@ -135,7 +135,7 @@ class Link:
             except OSError:
                 pass  # no agent is listening
             except Exception:  # otherwise the rank would keep training and never report again
-                _log.exception("the connection to the agent is made anew")
+                _log.exception("error on the connection to the agent; reconnecting")
             finally:
                 sock.close()
             time.sleep(wait_s)
@@ -154,7 +154,7 @@ class Link:
     def _fail_asks(self) -> None:
         """Fail the requests that are pending on the lost connection."""
         for number, (event, answers) in list(self._asks.items()):
-            answers.append(wire.Answer(id=number, ok=False, error="this node's agent ended meanwhile"))
+            answers.append(wire.Answer(id=number, ok=False, error="this node's agent exited before replying"))
             event.set()
 
     def _read(self, sock: socket.socket) -> None:
@@ -195,7 +195,7 @@ class Link:
         handler = self.handlers.get(command.kind)
         try:
             if handler is None:
-                raise LinkError(f"this process cannot {command.kind} in its present state")
+                raise LinkError(f"this process cannot run the command {command.kind} in its current state")
             value = handler(command.args)
         except Exception as error:  # errors go to the requester and must not disturb training
             text = str(error) or type(error).__name__

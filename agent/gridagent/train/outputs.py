@@ -139,7 +139,7 @@ def _redirect(files: list[tuple[Callable[[], Any], str]], target: Callable[[str]
                 file.flush()
                 descriptor = target(path)
             except OSError as error:
-                print(f"gridagent: {path} is not written any more: {error.strerror}", file=sys.stderr)
+                print(f"gridagent: {path} is no longer being written: {error.strerror}", file=sys.stderr)
                 continue
             os.dup2(descriptor, file.fileno(), inheritable=False)
             os.close(descriptor)

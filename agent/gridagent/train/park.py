@@ -18,6 +18,7 @@ import torch
 
 from gridagent import wire
 from gridagent.environment import OF_THE_JOB, status_on_leaving
+from gridagent.plural import plural
 from gridagent.script import script_of
 from gridagent.train import CONTEXT
 from gridagent.train.agent_link import LinkError
@@ -53,12 +54,12 @@ def main() -> int:
         requests.put(CONTEXT.spare)
         CONTEXT.warm.wait(_WARM_TIMEOUT_S)
         if CONTEXT.failed or CONTEXT.session is None:
-            raise LinkError(f"the script ended before it was warm: {CONTEXT.failed or 'it made no Session'}")
+            raise LinkError(f"the script ended during warm-up: {CONTEXT.failed or 'it created no Session'}")
         report: wire.SessionReport = CONTEXT.session.runtime.at_boundary(CONTEXT.session.report)
         if report.buckets != CONTEXT.spare.buckets:
             raise LinkError(
                 f"DDP's buckets are {report.buckets!r} here and {CONTEXT.spare.buckets!r} in the job: "
-                "gradients would be reduced crosswise. Is the model built in the same way on every rank?"
+                "mismatched gradients would be reduced. Is the model built in the same way on every rank?"
             )
         return wire.plain(report)
 
@@ -119,7 +120,7 @@ def become(order: wire.Specialise) -> int:
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
     if not CONTEXT.warm.is_set():
-        CONTEXT.failed = f"it came to its end within {order.warmup_steps} steps of step {order.step}"
+        CONTEXT.failed = f"it finished within {plural(order.warmup_steps, 'step')} of step {order.step}"
         CONTEXT.warm.set()
     return 0
 

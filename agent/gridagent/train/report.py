@@ -34,7 +34,7 @@ def describe(
         found = [*runtime.state.blockers(void=parts.attempts.void), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
         if foreign := CONTEXT.registry.strangers():
-            text = f"{foreign}: a spare cannot join it. Make it with gloo or nccl, or with none named"
+            text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
         if parts.attempts.void and (why := objection(runtime, parts.attempts)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
@@ -47,7 +47,7 @@ def describe(
     except StateError as error:
         blockers.append(wire.Blocker(code="state-cannot-move", text=str(error), fatal=True))
     except Exception as error:  # from a registered object's own state_dict
-        text = f"a registered object cannot say its state: {type(error).__name__}: {error}"
+        text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
     script = parts.script.report(runtime.step, stalled=parts.attempts.void) if runtime.is_owner else Report()
     return wire.SessionReport(

@@ -102,7 +102,7 @@ class Runtime:
         try:
             ok, value = done.get(timeout=timeout_s)
         except queue.Empty:
-            raise SessionError(f"no step boundary came within {timeout_s:.0f} s") from None
+            raise SessionError(f"no step boundary was reached within {timeout_s:.0f} s") from None
         if not ok:
             raise value
         return value

@@ -54,7 +54,7 @@ def main(vault: str, offer: str, tenant: str) -> None:
     threading.Thread(target=rehydrate, args=(found,), daemon=True).start()
     launch = replace(launch, local_rank=0, env={**launch.env, "GRIDAGENT_TENANT": tenant})
     park.become(wire.Specialise("sandbox", launch, epoch=0, step=0))
-    return end(f"the job's script has ended before the probe: {CONTEXT.failed or 'without session.close()'}")
+    return end(f"the job's script ended before the probe: {CONTEXT.failed or 'no call of session.close()'}")
 
 
 def _read(line: Line, offer: str, tenant: str) -> tuple[wire.Vitals, wire.LaunchSpec]:
@@ -66,7 +66,7 @@ def _read(line: Line, offer: str, tenant: str) -> tuple[wire.Vitals, wire.Launch
     launch = msgspec.json.decode(line.call("launch", [offer, 0], bytes), type=wire.LaunchSpec | None)
     if launch is None:
         raise CheckpointError(
-            "its bytes are sound, but nobody knows its script: start it with `gridagent exec`"
+            "its data is intact, but its script is unknown: start the job with `gridagent exec`"
         )
     return found, launch
 

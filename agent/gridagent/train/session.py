@@ -25,6 +25,7 @@ import torch.distributed as dist
 
 from gridagent import wire
 from gridagent.names import job_flaw
+from gridagent.plural import plural
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
 from gridagent.train.collectives.group import ForwardingGroup
@@ -75,7 +76,7 @@ class Session:
         if not (unserved := self._unserved()):
             _check_group()
         if CONTEXT.session is not None:
-            raise SessionError("this process has a Session already")
+            raise SessionError("this process already has a Session")
         self.state = RankState(with_local_optimizers(objects))
         self._ddp = self.state.replicas
         self.runtime = runtime = Runtime(self.state, self.hello, self._own)
@@ -130,9 +131,9 @@ class Session:
             unserved = f"GRIDAGENT_JOB: {flaw}"
         self.runtime.link = None if unserved else CONTEXT.connect()
         if unserved:
-            _log.warning("%s. Training runs without hand-over", unserved)
+            _log.warning("%s. Training runs without handover", unserved)
         elif self.runtime.link is None:
-            _log.warning("no gridagent here (GRIDAGENT_SOCKET is not set): training runs without hand-over")
+            _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
             self.script.active = True
             self.runtime.link.handlers |= {
@@ -353,7 +354,7 @@ class Session:
             return self._proof
         if self.resuming is not None:
             self.resuming.closing()
-        self.handovers.refuse("the training has come to its end")
+        self.handovers.refuse("training has finished")
         self.shadows.close()
         self.snapshots.settle()
         self.saver.close()
@@ -362,7 +363,7 @@ class Session:
         try:
             proof = digests(self.state.inventory())
         except StateError as error:
-            _log.warning("the final state has no digests: %s", error)
+            _log.warning("cannot compute digests of the final state: %s", error)
             proof = {}
         if self.runtime.link is not None and self.runtime.is_owner:
             self.runtime.link.close(
@@ -398,7 +399,7 @@ class Session:
         while registry.in_flight():
             if time.monotonic() > deadline_s:
                 self.handovers.refuse(
-                    f"{registry.in_flight()} collectives are still in flight at the boundary"
+                    f"{plural(registry.in_flight(), 'collective')} still in flight at the boundary"
                 )
                 return
             time.sleep(0.0002)
@@ -446,7 +447,7 @@ class Session:
         try:
             callback()
         except Exception:
-            _log.exception("a take-over callback of rank %s failed; training goes on without it", self.rank)
+            _log.exception("a takeover callback of rank %s failed; training continues without it", self.rank)
 
     # ----------------------------------------------------------------------- reports
 
@@ -487,7 +488,7 @@ class Session:
 
 def _check_group() -> None:
     if not dist.is_initialized():
-        raise SessionError("call torch.distributed.init_process_group() before making a Session")
+        raise SessionError("call torch.distributed.init_process_group() before creating a Session")
     if os.environ.get("GRIDAGENT_SOCKET") and not isinstance(dist.group.WORLD, ForwardingGroup):
         raise SessionError("import gridagent.train before init_process_group(), and use gloo or nccl")
 

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
+from gridagent.plural import plural
 from gridagent.train.checkpoint.reader import VaultReader, key_of
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.state.fingerprint import checksum
@@ -36,7 +37,7 @@ class Loaded:
         self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
         for item, piece in zip(saved, pieces.values(), strict=True):
             if box_of(item) == box_of(piece.item) and not self._is_what_it_was(item, piece.tensor):
-                raise CheckpointError(f"{item.name} is not what rank {source} had")
+                raise CheckpointError(f"{item.name} differs from what rank {source} saved")
         self._check_model()
         if world_size != len(reader.manifests):
             self._check_world(reader, saved)
@@ -67,7 +68,9 @@ class Loaded:
         partial.check_fit(self.entries, live)
         for name, entry in self.entries.items():
             if entry.category == "parameters" and name not in live:
-                raise CheckpointError(f"it has {name}, and this script has no such parameter")
+                raise CheckpointError(
+                    f"the checkpoint contains {name}, but this script has no such parameter"
+                )
 
     def _check_world(self, reader: VaultReader, saved: list[Item]) -> None:
         """Refuse a new world size unless the unsharded tensors were the same on all ranks."""
@@ -83,8 +86,8 @@ class Loaded:
         ]
         if differing:
             raise CheckpointError(
-                f"{differing[0]} differs from rank to rank, and is no DTensor of a module or an optimizer:"
-                f" resume on {len(reader.manifests)} ranks"
+                f"{differing[0]} differs between ranks and is not a DTensor of a module or an optimizer:"
+                f" resume on {plural(len(reader.manifests), 'rank')}"
             )
 
 

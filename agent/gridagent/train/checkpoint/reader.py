@@ -65,7 +65,7 @@ class VaultReader(dcp.StorageReader):
             index = bisect.bisect_right(chunks, at, key=lambda chunk: chunk.at) - 1
             part = memoryview(self._chunk(rank, index))[at - chunks[index].at :][: len(rest)]
             if not part:
-                raise CheckpointError(f"no chunk of rank {rank} has the end of {item.name}")
+                raise CheckpointError(f"the end of {item.name} is missing from the chunks of rank {rank}")
             rest[: len(part)] = part
             rest, at = rest[len(part) :], at + len(part)
         return found
@@ -76,7 +76,7 @@ class VaultReader(dcp.StorageReader):
             content = self._line.call("chunk", [self._offer, rank, index], bytes, _CHUNK_S)
             if hash_of(content, self.manifests[rank].shard.order.hash) != chunk.digest:
                 raise CheckpointError(
-                    f"rank {rank}'s chunk {chunk.name[:16]} is not what that rank has hashed"
+                    f"chunk {chunk.name[:16]} of rank {rank} does not match the hash that the rank recorded"
                 )
             self._last = ((rank, index), content)
         return self._last[1]

@@ -51,7 +51,8 @@ class Resuming:
             show_buckets(self._runtime.state)
             if self._runtime.rank == 0 and CONTEXT.link:
                 print(
-                    f"gridagent: waits for `gridctl checkpoint restore {self._runtime.job}`", file=sys.stderr
+                    f"gridagent: waiting for `gridctl checkpoint restore {self._runtime.job}`",
+                    file=sys.stderr,
                 )
         if self._left <= 0:
             self._wait("" if loss is None else repr(loss))
@@ -60,7 +61,7 @@ class Resuming:
         """Wait for commands when the script has no step left to try: the checkpoint is of its last step."""
         if self._left > 0:
             requeue(
-                self._runtime, f"to resume, a script must do {WARMUP_STEPS} steps from its own start first"
+                self._runtime, f"to resume, the script must first run {WARMUP_STEPS} steps from its own start"
             )
         self._over = True
         self._wait("")
@@ -79,7 +80,7 @@ class Resuming:
                 loaded = Loaded(reader, runtime.state, runtime.rank, runtime.world_size)
             if self._over and loaded.shard.step != before:
                 raise CheckpointError(
-                    "the script has left its loop for a later checkpoint: start the job anew"
+                    "the script left its training loop after loading a later checkpoint: restart the job"
                 )
             self._install(loaded)
             self._loaded = loaded
@@ -91,7 +92,7 @@ class Resuming:
         """Run one step on the next batch and return its loss. All ranks get this command together."""
         with self._one:
             if self._loaded is None:
-                raise CheckpointError("this process has loaded no checkpoint")
+                raise CheckpointError("this process has not loaded a checkpoint")
             if self._over:
                 return ""
             self._probed = queue.SimpleQueue()
@@ -119,7 +120,7 @@ class Resuming:
     def _do(self, work: Any) -> Any:
         with self._one:
             if not self._runtime.resuming:
-                raise CheckpointError("this process trains already")
+                raise CheckpointError("this process is already training")
             return self._runtime.at_boundary(work, _COMMAND_S)
 
     def _install(self, loaded: "Loaded") -> None:
@@ -136,7 +137,7 @@ class Resuming:
                 job()
                 until_s = time.monotonic() + hold_s()
         except queue.Empty:
-            requeue(self._runtime, f"nobody has restored a checkpoint within {hold_s():g} s")
+            requeue(self._runtime, f"no checkpoint was restored within {hold_s():g} s")
 
     def _notes(self, shard: wire.Shard) -> list[str]:
         """Return the reasons why later losses may differ from those of the checkpoint's run."""
@@ -144,12 +145,14 @@ class Resuming:
         caveats = [*shard.caveats, *(text for _, text, _ in self._feeds.blockers())]
         notes = [f"NOT bit-identical: {text}" for text in caveats]
         if other := sorted(name for name, value in shard.facts.items() if facts.get(name) != value):
-            notes.append(f"not as when it was taken: {', '.join(other)}")
+            notes.append(f"changed since the checkpoint was taken: {', '.join(other)}")
         if size != shard.world_size:
             rest = (
-                "new ranks keep their own" if size > shard.world_size else "those of the others are dropped"
+                "new ranks keep their own"
+                if size > shard.world_size
+                else "those of removed ranks are dropped"
             )
             notes.append(
-                f"{shard.world_size} ranks have become {size}: each has its loader and RNG back, {rest}"
+                f"world size {shard.world_size} -> {size}: each rank's loader and RNG are restored, {rest}"
             )
         return notes

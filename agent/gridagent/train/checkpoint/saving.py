@@ -89,7 +89,7 @@ class Saver:
     def close(self) -> None:
         """Wait until the last checkpoint is on disk."""
         if not self._free.wait(PATIENCE_S):
-            _log.warning("rank %d waits for its last checkpoint to be written", self._runtime.rank)
+            _log.warning("rank %d is waiting for its last checkpoint to be written", self._runtime.rank)
             self._free.wait(_LAST_S)
         self._let_go()
 
@@ -132,7 +132,7 @@ class Saver:
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
         runtime = self._runtime
         if runtime.absent:
-            raise CheckpointError("a job that has shrunk takes no checkpoints")
+            raise CheckpointError("a job that has shrunk cannot take checkpoints")
         self._wait()
         self.taken = [taken for taken in self.taken if taken[0] < runtime.step][-_PARENTS_MAX:]
         return wire.Shard(
@@ -151,7 +151,7 @@ class Saver:
             self._free.wait(PATIENCE_S)
             self._tell(waited_s=time.monotonic() - began_s)
         if not self._free.is_set():
-            raise CheckpointError("the one before is still being written")
+            raise CheckpointError("the previous checkpoint is still being written")
         self._waited = False
 
     def _take(self, shard: wire.Shard, number: int) -> None:
@@ -206,5 +206,5 @@ class Saver:
                 old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **news
             )
         if bool(new.trouble) != bool(old.trouble):
-            _log.warning("checkpoints of rank %d: %s", self._runtime.rank, new.trouble or "all is well again")
+            _log.warning("checkpoints of rank %d: %s", self._runtime.rank, new.trouble or "working again")
         self._runtime.greet()

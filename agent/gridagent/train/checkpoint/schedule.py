@@ -36,7 +36,7 @@ class Clock:
         try:
             number = answer.get(timeout=_STORE_S)
         except queue.Empty:
-            raise CheckpointError("the job's store does not say whether one is due") from None
+            raise CheckpointError("timed out asking the job's store whether a checkpoint is due") from None
         if number < 0:
             return None
         self._number, self._last_s = number, time.monotonic()

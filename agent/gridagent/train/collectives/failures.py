@@ -144,7 +144,7 @@ class FailureHandler:
             disconnected = lasting and (peers := self._peers()) != sockets.still_open(peers)
             since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
             if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
-                self.fail("the connection to a peer ended in the middle of a collective")
+                self.fail("the connection to a peer was lost during a collective")
 
     def in_vain(self) -> bool:
         """Return whether the step is aborted before its vote. Polls the peers' connections."""
@@ -152,7 +152,7 @@ class FailureHandler:
             return False
         peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
         if peers != sockets.still_open(peers):
-            self.fail("the connection to a peer has ended")
+            self.fail("the connection to a peer was lost")
         return bool(self.failure)
 
     def guard(self, work: Any, method: str, args: tuple[Any, ...]) -> "TolerantWork":

@@ -346,7 +346,7 @@ class GroupRegistry:
     def create(self, options: Any, cuda_backend: str = "gloo") -> ForwardingGroup:
         """Make one group: torch's factory call (extended API). backend.py supplies `cuda_backend`."""
         if self.failures is not None and self.failures.failure:
-            raise StepAborted("no group can be made now: a peer is gone")
+            raise StepAborted("cannot create a process group now: a peer is gone")
         ranks = list(options.global_ranks_in_group) or list(range(options.group_size))
         name = str(options.group_id)
         group = ForwardingGroup(self, name, ranks, options.group_rank, options.timeout)
@@ -376,7 +376,7 @@ class GroupRegistry:
         groups = c10d._world.pg_map.items()
         # A "fake" group, such as an unused mesh axis, has no connections to replace.
         names = [n for group, (n, _) in groups if n != "fake" and not isinstance(group, ForwardingGroup)]
-        return f"a process group of the backend {names[0]}" if names else ""
+        return f"a process group with backend {names[0]}" if names else ""
 
     def in_flight(self) -> int:
         return sum(group.in_flight() for group in self.groups())
@@ -428,7 +428,7 @@ class GroupRegistry:
     def wait_open(self) -> None:
         with self._gate:
             if not self._gate.wait_for(lambda: not self.gate_closed, timeout=120.0):
-                raise GroupError("a hand-over kept the process groups closed for 120 s")
+                raise GroupError("a handover blocked the process groups for 120 s")
 
 
 def default_cuda_backend() -> str:

@@ -138,7 +138,7 @@ class Recording:
             return []
         restored = _storages(t for module in modules for t in (*module.parameters(), *module.buffers()))
         missed = dict.fromkeys(where for where, at in self._missed if not (at and at <= restored))
-        return [f"the result of {where} is not recorded, so a spare makes one up" for where in missed]
+        return [f"the result of {where} is not recorded, so a spare uses a placeholder" for where in missed]
 
     def record_tensors(self, group: Any, method: str, args: tuple[Any, ...]) -> Callable[[], object] | None:
         """Return what to call once a live collective has completed; None if it is not recorded."""

@@ -57,7 +57,7 @@ class Channels:
         party = f"{request.role}:{request.rank}"
         known = any((m.role, m.rank) == (request.role, request.rank) for m in self._members)
         if not known or request.purpose not in ("star", "state", "shadow", "startup"):
-            raise HandoverError(f"{party} has no part in hand-over {self._handover}")
+            raise HandoverError(f"{party} is not a member of handover {self._handover}")
         listener = self.listen()
         self._met[request.public_key] = f"{request.purpose} {party}"
         public = listener.meet(request.public_key, request.purpose)
@@ -93,7 +93,7 @@ class Channels:
         with self._changed:
             self._changed.wait_for(lambda: rank in self._states or self._given_up, timeout=timeout_s)
             if rank not in self._states:
-                raise SealedError("the other end of the transfer never came")
+                raise SealedError("the other end of the transfer never connected")
             self._states[rank].settimeout(timeout_s)
             return self._states[rank]
 

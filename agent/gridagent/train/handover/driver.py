@@ -160,7 +160,7 @@ class Driver:
         if me.role != "source":
             self._next.build(order.epoch_to, self._me, plan.new, self._trouble, self._adopters)
         if not self.live:
-            raise HandoverError("it was dropped meanwhile")
+            raise HandoverError("the handover was dropped during the join")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
         return self._state_source.found
 
@@ -176,8 +176,8 @@ class Driver:
     def _trouble(self) -> str:
         """Return why the join cannot complete, or ""."""
         if not self.live or time.monotonic() > self._expires_s:
-            return "it was dropped meanwhile"
-        return f"{', '.join(self._gone)} left it" if self._gone else ""
+            return "the handover was dropped during the join"
+        return f"{', '.join(self._gone)} left the handover" if self._gone else ""
 
     # --------------------------------------------------------------------------------------- events
 
@@ -188,7 +188,7 @@ class Driver:
     def reached(self, step: int) -> None:
         if self._groups_made != CONTEXT.registry.created:
             self.post(
-                "member", Refuse("process groups were made or destroyed after the hand-over was prepared")
+                "member", Refuse("process groups were created or destroyed after the handover was prepared")
             )
         is_source = self._member is not None and self._member.me.role == "source"
         if is_source and not self._parts.attempts.void and (why := self._parts.script.objection(step)):
@@ -200,7 +200,7 @@ class Driver:
         """As coordinator, run the cutover to its end and return the report. Blocks, within the deadlines."""
         if self._member is None or self._records is None:
             raise HandoverError(
-                f"hand-over {self.handover}: this process is not its chair, or has not joined"
+                f"handover {self.handover}: this process is not the coordinator, or has not joined"
             )
         if self._chair is None:
             old = self._member.plan
@@ -210,7 +210,7 @@ class Driver:
             )  # fmt: skip
             others = len(plan.members) - 1 - len(self._deputies)
             if (connected := self._channels.wait_star(others, order.arm_deadline_s)) < others:
-                raise HandoverError(f"only {connected} of {others} members reached the chair")
+                raise HandoverError(f"only {connected} of {others} members connected to the coordinator")
             self._chair = Chair(plan)
             now = self._boundary - plan.lead_steps if self._boundary >= 0 else self._runtime.step
             self.post("chair", Start(now))
@@ -218,7 +218,7 @@ class Driver:
                 self.post("chair", Lost(party))
         bound_s = order.arm_deadline_s + order.cut_deadline_s + 2 * order.resume_deadline_s
         if not self._done.wait(bound_s):
-            raise HandoverError(f"hand-over {self.handover} did not end within {bound_s:.0f} s")
+            raise HandoverError(f"handover {self.handover} did not finish within {bound_s:.0f} s")
         assert self._report is not None
         return self._log.report(self.handover, self._report, self._session_of)
 
@@ -374,7 +374,7 @@ class Driver:
         try:
             self._records.append(to_wire(entry))
         except OSError as error:  # a decision must be on disk before it is sent; see `protocol.py`
-            requeue(self._runtime, f"the record of hand-over {self.handover} cannot be written: {error}")
+            requeue(self._runtime, f"cannot write the record of handover {self.handover}: {error}")
         self.post("chair", Recorded(entry))
 
     def _freeze(self) -> None:

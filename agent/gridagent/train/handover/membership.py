@@ -83,9 +83,9 @@ class NextEpoch:
             work = world.allgather([gathered], [local])
             work.wait(timedelta(seconds=timeout_s))
         except RuntimeError as error:
-            return f"gather over epoch {epoch}: {error}"
+            return f"gather in generation {epoch}: {error}"
         if any(not torch.equal(other, local) for other in gathered):
-            return f"gather over epoch {epoch}: members stand at different steps"
+            return f"gather in generation {epoch}: members are at different steps"
         return ""
 
     def enter(self) -> list[Any]:
@@ -103,7 +103,7 @@ class NextEpoch:
         if self._before:
             CONTEXT.registry.switch(self._before, self._old_store)
         elif self._old_store is not None:  # the job was stalled, so there are no old groups
-            CONTEXT.registry.tolerate().fail("the hand-over was turned back")
+            CONTEXT.registry.tolerate().fail("the handover was rolled back")
         self.forget()
 
     def forget(self) -> None:

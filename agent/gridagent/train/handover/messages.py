@@ -49,11 +49,15 @@ class Plan:
     def __post_init__(self) -> None:
         old = [p.rank for p in self.members if p.role in (SURVIVOR, SOURCE)]
         if {p.role for p in self.members} not in ({SURVIVOR, SOURCE, TARGET}, {SURVIVOR}):
-            raise TransactionError(f"hand-over {self.handover}: needs survivors, sources and targets only")
+            raise TransactionError(
+                f"handover {self.handover}: members must be survivors, sources and targets, or survivors only"
+            )
         if len(set(old)) != len(old) or self._ranks(SOURCE) != self._ranks(TARGET):
-            raise TransactionError(f"hand-over {self.handover}: one process a rank, one target a source")
+            raise TransactionError(
+                f"handover {self.handover}: needs one process per rank and one target per source"
+            )
         if min(self.arm_deadline_s, self.cut_deadline_s, self.resume_deadline_s, self.lead_steps) <= 0:
-            raise TransactionError(f"hand-over {self.handover}: deadlines and lead_steps must be positive")
+            raise TransactionError(f"handover {self.handover}: deadlines and lead_steps must be positive")
 
     def _ranks(self, role: str) -> list[int]:
         return sorted(p.rank for p in self.members if p.role == role)
@@ -268,16 +272,16 @@ def from_wire(wire: Any) -> Message:
     """Parse a message or record that `to_wire` wrote. Raises `TransactionError` on anything else."""
     kind = _KINDS.get(str(wire.get("type"))) if isinstance(wire, dict) else None
     if kind is None:
-        raise TransactionError("hand-over message of unknown type: the peer speaks another version")
+        raise TransactionError("handover message of unknown type: the peer runs another version")
     readers = {field.name: _READ[field.type] for field in fields(kind)}
     if wire.keys() != readers.keys() | {"type"}:
-        raise TransactionError(f"hand-over message {kind.__name__}: wrong fields")
+        raise TransactionError(f"handover message {kind.__name__}: wrong fields")
     values = {}
     for name, read in readers.items():
         try:
             values[name] = read(wire[name])
         except ValueError as error:
-            raise TransactionError(f"hand-over message {kind.__name__}: {name}: {error}") from None
+            raise TransactionError(f"handover message {kind.__name__}: {name}: {error}") from None
     msg: Message = kind(**values)
     return msg
 
@@ -307,13 +311,13 @@ def fold_records(entries: Iterable[Entry], epoch_from: int) -> Report:
         if entry.kind in ("abort", "commit"):
             outcome = outcome or entry
         elif outcome is None or outcome.kind != "commit" or entry.kind not in ("run", "return", "dead"):
-            raise TransactionError(f"hand-over {entry.handover}: record {entry.kind!r} out of place")
+            raise TransactionError(f"handover {entry.handover}: unexpected record {entry.kind!r}")
         else:
             ending = ending or entry
     if outcome is None:
-        return Report("abort", epoch_from, -1, "the chair ended before it decided anything")
+        return Report("abort", epoch_from, -1, "the coordinator exited before making a decision")
     if ending is None and outcome.kind == "commit":
-        reason = "the chair ended after the commit and before anybody was told to run"
+        reason = "the coordinator exited after the commit, before any member was told to run"
         return Report("dead", NO_EPOCH, outcome.boundary, reason)
     last = ending or outcome
     name = {"abort": "abort", "run": "commit", "return": "returned", "dead": "dead"}[last.kind]

@@ -111,7 +111,7 @@ class Chair:
     def on(self, event: ChairEvent, now_s: float) -> list[Effect]:
         """Handle one event. Raises `TransactionError` for a party that is not in the plan."""
         if isinstance(event, Received | Lost) and event.party not in self.plan.roles:
-            raise TransactionError(f"hand-over {self.plan.handover}: no party {event.party!r}")
+            raise TransactionError(f"handover {self.plan.handover}: unknown party {event.party!r}")
         if self.phase >= Phase.RUNNING:
             return []
         match event:
@@ -138,13 +138,13 @@ class Chair:
     def _heard(self, party: str, msg: Message, now_s: float) -> list[Effect]:
         role = self.plan.roles[party]
         if role not in speakers(msg):
-            return self._trouble(f"{party} said {type(msg).__name__}, which no {role} says")
+            return self._trouble(f"{party} sent {type(msg).__name__}, which is invalid for a {role}")
         rank = int(party.partition(":")[2])
         match msg:
             case Armed():
                 self._armed |= {party}
             case AtBoundary(boundary=step) if step != self.boundary:
-                return self._trouble(f"{party} stands before step {step} instead of {self.boundary}")
+                return self._trouble(f"{party} stopped before step {step} instead of {self.boundary}")
             case AtBoundary():
                 self._standing |= {party}
             case Captured(digest=digest):
@@ -264,7 +264,7 @@ class Member:
 
     def __init__(self, plan: Plan, me: Party) -> None:
         if plan.roles.get(me.id) != me.role:
-            raise TransactionError(f"hand-over {plan.handover}: no party {me.id!r}")
+            raise TransactionError(f"handover {plan.handover}: unknown party {me.id!r}")
         self.plan = plan
         self.me = me
         self.phase = Phase.IDLE
@@ -327,7 +327,7 @@ class Member:
                 return [ContinueNew(self.plan.epoch_from + 1)]
             case Return(epoch=epoch) if epoch == self.plan.epoch_from + 2:
                 self._final(Phase.RETURNED)
-                returned = "the old members go on"
+                returned = "the old members continue"
                 return [Discard(returned) if self.me.role == TARGET else ContinueReturned(epoch)]
             case Dead(reason=reason):
                 self._final(Phase.DEAD)
@@ -337,7 +337,7 @@ class Member:
     def _arm(self, boundary: int, begun: int, now_s: float) -> list[Effect]:
         if begun >= boundary:
             self._final(Phase.LEFT)
-            return [Send(TooLate(self.plan.handover, f"has begun step {begun}, the boundary was {boundary}"))]
+            return [Send(TooLate(self.plan.handover, f"already began step {begun}, boundary was {boundary}"))]
         self.phase = Phase.ARMED
         self.boundary = boundary
         self._due_s = now_s + self.plan.arm_deadline_s
@@ -386,7 +386,7 @@ class Member:
                 return [Send(Restored(handover, digest))]
             case "target", RestoreFailed(found):
                 return [Send(Failed(handover, found))]
-        raise TransactionError(f"hand-over {handover}: {event!r} at {self.me.id}")
+        raise TransactionError(f"handover {handover}: unexpected {event!r} at {self.me.id}")
 
     def _bound(self) -> bool:
         """Return whether only the coordinator can unblock this member. Targets own nothing before Commit."""
@@ -394,7 +394,7 @@ class Member:
 
     def _lose_chair(self) -> list[Effect]:
         self._alone = True
-        return [] if self._bound() else self._leave("the channel to the chair is gone")
+        return [] if self._bound() else self._leave("lost the channel to the coordinator")
 
     def _refuse(self, why: str) -> list[Effect]:
         if not self._bound():
@@ -407,7 +407,7 @@ class Member:
     def _late(self) -> list[Effect]:
         if not self._bound():
             return self._leave(f"deadline passed in phase {self.phase.name}")
-        cause = "the channel to the chair is gone" if self._alone else "the chair said nothing"
+        cause = "lost the channel to the coordinator" if self._alone else "the coordinator did not respond"
         why = f"{cause} and the hard deadline of phase {self.phase.name} passed"
         self._final(Phase.DEAD)
         return [Die(why)]

@@ -40,7 +40,7 @@ class RecordFile:
         """Write one record and flush it to disk. Raises `OSError`."""
         line = json.dumps(record, sort_keys=True).encode() + b"\n"
         if self._offset + len(line) >= _SPACE_BYTES:
-            raise OSError("a hand-over's records outgrew their file")
+            raise OSError("the handover's record file is full")
         os.pwrite(self._fd, line, self._offset)
         os.fdatasync(self._fd)
         self._offset += len(line)

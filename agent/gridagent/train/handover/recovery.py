@@ -52,7 +52,7 @@ def align(
     ranks = standing_ranks(members)
     standby_keys = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
     if not attempts.void and not runtime.standing:
-        raise HandoverError(f"rank {runtime.rank} does not stand: nothing is to be recovered here")
+        raise HandoverError(f"rank {runtime.rank} is not blocked: nothing to recover")
     step, entered = runtime.step, attempts.void and attempts.entered
     store.set(f"stand/{runtime.rank}", f"{step} {int(entered)}")
     await_keys(store, [*standby_keys, *(f"stand/{rank}" for rank in ranks)], trouble)
@@ -65,8 +65,8 @@ def align(
         at, had_entered = positions[rank]
         if int(at) < boundary - 1 or had_entered != "1":
             raise HandoverError(
-                f"rank {rank} stands before step {at} and another one before step {boundary}: no vote can"
-                " have led there, the job must be requeued"
+                f"rank {rank} is blocked before step {at} and another rank before step {boundary}: no vote"
+                " can have caused this; requeue the job"
             )
     if runtime.rank in behind:
         with runtime.lock:

@@ -26,7 +26,9 @@ def connect_store(offer: wire.ChairOffer) -> TCPStore:
     """Connect to the store. Raises `HandoverError` if another server answers, `RuntimeError` if none does."""
     store = TCPStore(offer.store_host, offer.store_port, is_master=False, wait_for_workers=False)
     if store.get(_NONCE) != offer.nonce.encode():
-        raise HandoverError(f"the store at {offer.store_host}:{offer.store_port} is not this hand-over's")
+        raise HandoverError(
+            f"the store at {offer.store_host}:{offer.store_port} does not belong to this handover"
+        )
     return store
 
 

@@ -30,9 +30,9 @@ def refuse_other(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
     """
     handover = str(args.get("handover", ""))
     if spare is None:
-        raise HandoverError(f"this spare was not specialised for hand-over {handover}: it stays parked")
+        raise HandoverError(f"this spare was not specialised for handover {handover}: it stays parked")
     if spare.handover != handover:
-        raise HandoverError(f"this process was specialised for hand-over {spare.handover}, not {handover}")
+        raise HandoverError(f"this process was specialised for handover {spare.handover}, not {handover}")
 
 
 class Handovers:
@@ -95,8 +95,8 @@ class Handovers:
 
     def _unreleased(self, bound_s: float) -> None:
         say(
-            f"rank {self._runtime.rank} trains elsewhere, and nobody released its old process"
-            f" within {bound_s:g} s: it ends by itself"
+            f"rank {self._runtime.rank} has moved, but its old process was not released"
+            f" within {bound_s:g} s: exiting"
         )
         end_process(self._runtime, "released", 0)
 
@@ -106,8 +106,8 @@ class Handovers:
         with self._changed:
             if self._driver is not None and self._driver.live:
                 if self._driver.handover == driver.handover:
-                    raise HandoverError(f"hand-over {driver.handover} is prepared in this process already")
-                raise HandoverError(f"hand-over {self._driver.handover} is under way in this process")
+                    raise HandoverError(f"handover {driver.handover} is already prepared in this process")
+                raise HandoverError(f"handover {self._driver.handover} is in progress in this process")
             self._driver = driver
             self._changed.notify_all()
 
@@ -117,7 +117,7 @@ class Handovers:
                 lambda: self._driver is not None and self._driver.handover == handover, timeout=wait_s
             )
             if self._driver is None or self._driver.handover != handover:
-                raise HandoverError(f"hand-over {handover} is not known to this process")
+                raise HandoverError(f"handover {handover} is not known to this process")
             return self._driver
 
     def _open(self, args: dict[str, Any]) -> Any:
@@ -154,7 +154,7 @@ class Handovers:
             found = driver.join(request)
         except Exception as error:  # also of the script's own loader
             driver.drop()
-            raise HandoverError(f"cannot join hand-over {request.handover}: {error}") from error
+            raise HandoverError(f"cannot join handover {request.handover}: {error}") from error
         modules = self._runtime.state.modules.values()
         unverified = CONTEXT.registry.recording.unverified(modules) if request.me.role == "target" else []
         return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *unverified]))
@@ -164,10 +164,10 @@ class Handovers:
             self._runtime.epoch = epoch
         if epoch != self._runtime.epoch:
             raise HandoverError(
-                f"this process is in epoch {self._runtime.epoch}, not {epoch}: make a new plan"
+                f"this process is in generation {self._runtime.epoch}, not {epoch}: make a new plan"
             )
         if self._runtime.frozen:
-            raise HandoverError("this process has given its rank away and is frozen")
+            raise HandoverError("this process has handed over its rank and is frozen")
 
     def _cut(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.HandoverCut)
@@ -191,16 +191,18 @@ class Handovers:
                 self._changed.wait_for(lambda: self._runtime.frozen, timeout=_COMMIT_S)
         if not self._runtime.frozen:
             raise HandoverError("this process holds its rank: only a frozen source can be released")
-        say(f"rank {self._runtime.rank} has moved to another process; this one ends")
+        say(f"rank {self._runtime.rank} has moved to another process; this one is exiting")
         end_soon(self._runtime, "released")
         return {}
 
     def _interrupt(self, args: dict[str, Any]) -> Any:
         runtime = self._runtime
         if not self._parts.attempts.on:
-            raise HandoverError("its steps are no attempts: it would end, and not stand")
+            raise HandoverError(
+                "the rank's steps do not run as attempts: the job would exit instead of stalling"
+            )
         if runtime.step > int(args["step"]) + 1:
-            raise HandoverError(f"it does not hang: it has come to step {runtime.step}")
+            raise HandoverError(f"the rank is not hung: it has reached step {runtime.step}")
         if not self._parts.attempts.broken:
             sockets.sever(sockets.of(group.inner for group in CONTEXT.registry.groups()))
         return {}
@@ -208,6 +210,6 @@ class Handovers:
     def _retire(self, args: dict[str, Any]) -> Any:
         refuse_other(CONTEXT.spare, args)
         if self._runtime.is_owner or self._runtime.frozen:
-            raise HandoverError("this process is no spare: it holds or held a rank")
+            raise HandoverError("this process is not a spare: it holds or held a rank")
         end_soon(self._runtime, "retired")
         return {}

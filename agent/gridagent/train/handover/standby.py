@@ -52,15 +52,15 @@ class Standbys:
         try:
             feeds = self._feeds
             if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
-                raise HandoverError(f"{'; '.join(differs)}. A new plan says so, and can be applied")
+                raise HandoverError(f"{'; '.join(differs)}. A new plan will report this and can be applied")
             leader: Leader = self._runtime.at_boundary(
                 lambda: self._lead(channel, target.session), request.ttl_s
             )
             while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
                 if self._attempts.broken:  # the recovery waits for this run's end
-                    raise HandoverError("the job has come to stand before the shadow was equal")
+                    raise HandoverError("the job stalled before the hot standby was in sync")
             if not leader.settled.is_set() or leader.why:
-                raise HandoverError(f"the shadow did not become equal: {leader.why or 'too few steps came'}")
+                raise HandoverError(f"the hot standby did not sync: {leader.why or 'too few steps ran'}")
         except Exception:
             channel.close()
             raise
@@ -69,7 +69,7 @@ class Standbys:
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
         """Answer the rank's key exchange. Raises `HandoverError`."""
         if not self._expects.wait(MEET_TIMEOUT_S) or self._channels is None:
-            raise HandoverError("this process was not told to follow anybody")
+            raise HandoverError("this process was not asked to follow a rank")
         return self._channels.meet(request)
 
     def ended(self) -> None:
@@ -89,16 +89,16 @@ class Standbys:
 
     def _lead(self, channel: EncryptedSocket, spare: str) -> Leader:
         if self.leader is not None:
-            raise HandoverError(f"rank {self._runtime.rank} has a shadow already")
+            raise HandoverError(f"rank {self._runtime.rank} already has a hot standby")
         if hidden := wrapped(self._runtime.state):
-            raise HandoverError(f"{hidden} is a wrapper around another optimizer: register that one")
+            raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
         self.leader, self._led = Leader(self._runtime, channel, lambda: self._attempts.broken), spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:
         runtime, source = self._runtime, order.members[0]
         if runtime.is_owner or self._channels is not None:
-            raise HandoverError("this process holds or follows a rank already")
+            raise HandoverError("this process already holds or follows a rank")
         self._channels = channels
         self._expects.set()
         status = wire.Following(
@@ -117,7 +117,7 @@ class Standbys:
         self.follower.start()
         self.follower.settled.wait(order.ttl_s)
         if (status := self.follower.status).state != "hot":
-            raise HandoverError(f"the shadow did not become equal: {status.why or 'too few steps came'}")
+            raise HandoverError(f"the hot standby did not sync: {status.why or 'too few steps ran'}")
         return status
 
     def check_loaders(self, offered: preview.Preview) -> wire.Joined:

@@ -97,7 +97,7 @@ class StateSource:
         if rank != runtime.rank and self._parts.attempts.memory.sharded:
             if reply.kind != "tail":
                 raise StateError(
-                    f"rank {rank} has no replica, and its shadow has not come to step {boundary}"
+                    f"rank {rank} has no replica, and its hot standby has not reached step {boundary}"
                 )
             # Our shard differs from the dead rank's, so only the small state is compared.
             entries = [entry for entry in entries if not partial.is_trained(entry)]
@@ -143,7 +143,7 @@ class StateSource:
             parts = partial.settle(loaded, partial.residents(runtime.state))
             partial.install(runtime.state, parts, self._parts.feeds.reopen)
         except Exception as error:  # from the script's own load_state_dict
-            requeue(runtime, f"it cannot go back to step {head.step}: {error}")
+            requeue(runtime, f"cannot roll back to step {head.step}: {error}")
         runtime.take_over(head.step)
         if self._parts.shadows.leader:
             self._parts.shadows.ended()
@@ -151,7 +151,7 @@ class StateSource:
     def _of_shadow(self, channel: EncryptedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
         follower = self._parts.shadows.follower
         if follower is None:
-            raise StateError("this spare has followed nobody")
+            raise StateError("this spare has not followed any rank")
         follower.stop()
         if follower.has(boundary):
             partial.send(channel, Head("whole", digests=follower.said.digests))
@@ -181,7 +181,9 @@ class StateSource:
             )
         memory = self._parts.attempts.memory
         if rank != memory.ward or (memory.sharded and not source.state_from):
-            raise StateError(f"rank {runtime.rank} has not what rank {rank} had before step {boundary}")
+            raise StateError(
+                f"rank {runtime.rank} does not have the state of rank {rank} before step {boundary}"
+            )
         return deputy_state(runtime, self._parts.attempts, boundary, source.mark)
 
 
@@ -189,8 +191,8 @@ def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoi
     """Raise `HandoverError` if this rank could not repeat the code between two steps with the others."""
     if order.back_to and attempts.blocked_between and not attempts.restarts:
         raise HandoverError(
-            f"rank {runtime.rank} is blocked in a collective between two steps, from where it cannot go back"
-            " to a snapshot: requeue the job"
+            f"rank {runtime.rank} is blocked in a collective between two steps and cannot roll back"
+            " to a snapshot from there: requeue the job"
         )
     new_process = any(member.role == "target" for member in order.members)
     if order.standing and new_process and not order.back_to and (why := attempts.unrepeatable_collectives()):

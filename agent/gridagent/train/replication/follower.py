@@ -157,7 +157,7 @@ class Follower:
         partial.check_fit(self.parts, live)
         self._runtime.state.apply_optimizers(self.parts)
         if head.digests and partial.proof(self.parts.values(), self.sums) != head.digests:
-            raise StateError(f"what it has before step {head.step} is not what was sent")
+            raise StateError(f"the standby's state before step {head.step} differs from what was sent")
         self.said, self._commits, self._update = head, 0, None
         if head.digests and self.status.state == "copying":
             self._tell("hot")

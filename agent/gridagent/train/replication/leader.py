@@ -65,7 +65,7 @@ class Leader:
         """After a step, synchronise the standby's state as far as the first copy has come."""
         with self._giving_up():
             if self._groups != CONTEXT.registry.created:
-                raise StateError("process groups were made or destroyed since it warmed up")
+                raise StateError("process groups were created or destroyed after the standby warmed up")
             step = self._runtime.step
             parcel.send(self._channel, Head("compare", step))
             entries = parcel.undisturbed(self._runtime.state)
@@ -87,7 +87,7 @@ class Leader:
         """Ask the standby to exit, if it is still connected. Do not call within an optimizer's step."""
         with suppress(SealedError):
             parcel.send(self._channel, Head("farewell"))
-        self._stop("its rank has ended")
+        self._stop("its rank has exited")
         for hook in self._hooks:
             hook.remove()
 
@@ -142,7 +142,7 @@ class Leader:
             yield
         except Exception as error:  # also from a registered object's own code: training must not notice
             if not self.why:
-                _log.warning("rank %d has no shadow any more: %s", self._runtime.rank, error)
+                _log.warning("rank %d lost its hot standby: %s", self._runtime.rank, error)
             self._stop(str(error) or type(error).__name__)
 
     def _stop(self, why: str) -> None:

@@ -36,19 +36,21 @@ def deputy_state(
     peer = buddy.wards.get(step) if buddy is not None else None
     if buddy is None or peer is None:
         raise StateError(
-            f"rank {runtime.rank} holds no memory of rank {owner} for step {step}: the first is sent in the"
-            " first vote after the start"
+            f"rank {runtime.rank} has no buddy state of rank {owner} for step {step}: buddy state is first"
+            " sent in the first vote after start-up"
         )
     if step != runtime.step:
-        raise StateError(f"rank {runtime.rank} is at step {runtime.step} and cannot tell the state of {step}")
+        raise StateError(
+            f"rank {runtime.rank} is at step {runtime.step} and cannot rebuild the state of step {step}"
+        )
     try:
         if attempts.void:
             attempts.rewind()
         assembled = assemble(runtime.state, window, buddy, peer)
         if digest_at(mark, step) not in ("", ward_digest(window, buddy, peer)):
             buddy.refuted[step] = (
-                "what is known of it here is not what it had: after its last vote the script changed"
-                " there what it did not change here"
+                "the rebuilt state differs from what the rank had: after its last vote, the script changed"
+                " something on that rank that it did not change on the donor replica"
             )
             raise StateError(buddy.refuted[step])
         return assembled
@@ -137,11 +139,11 @@ def _own_parts(
     """Return the peer's buffers and objects. Raises `StateError` if one cannot be recovered."""
     buddy_state = ward.letter
     if buddy_state.unusable:
-        raise StateError(f"the memory of it cannot be used: {buddy_state.unusable}")
+        raise StateError(f"its buddy state is unusable: {buddy_state.unusable}")
     if keeper.doubtful == buddy_state.step + 1 and not buddy_state.final:
         raise StateError(
-            f"the memory of it cannot be used: in step {buddy_state.step} the script changed random states"
-            " or a loader between the vote and end_step, here at least"
+            f"its buddy state is unusable: in step {buddy_state.step} the script changed random states"
+            " or a loader between the vote and end_step, at least on the donor replica"
         )
     buffers = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ward.copy)}
     for index in _tail(keeper, ward):

@@ -99,7 +99,7 @@ class Snapshots:
                 return read(file, wanted)
         except (OSError, StateError) as error:
             raise StateError(
-                f"rank {wanted.rank}'s snapshot of step {wanted.step} is of no use: {error}"
+                f"rank {wanted.rank}'s snapshot of step {wanted.step} is unusable: {error}"
             ) from None
 
     def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
@@ -113,7 +113,7 @@ class Snapshots:
 
     def _tell(self, trouble: str) -> None:
         if bool(trouble) != bool(self.trouble):
-            _log.warning("snapshots of rank %d: %s", self._runtime.rank, trouble or "they are kept again")
+            _log.warning("snapshots of rank %d: %s", self._runtime.rank, trouble or "working again")
             self.trouble = trouble
             self._runtime.greet()
 
@@ -133,9 +133,9 @@ def read(file: BinaryIO, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]
     except Exception as error:  # whatever damaged bytes lead to
         raise StateError(f"it is damaged: {error}") from None
     if (head.about, head.step) != (_name(wanted), wanted.step):
-        raise StateError(f"it is another one: {head.about[:80]!r}")
+        raise StateError(f"the file holds a different snapshot: {head.about[:80]!r}")
     if found != head.digests:
-        raise StateError("it has not the digests that it was written with")
+        raise StateError("its digests differ from those recorded when it was written")
     for entry in filter(partial.is_trained, entries.values()):
         if isinstance(entry.data, Tensor) and _diverged(entry.data):
             raise StateError(f"{entry.name} holds NaN or infinity: choose an earlier step")

@@ -90,7 +90,7 @@ class Attempts:
     def window(self) -> Window:
         """The saved state of the running step. Raises `StateError` if none is saved yet."""
         if self._window is None:
-            raise StateError(f"the steps of this rank are no attempts: {self.off or 'none has begun'}")
+            raise StateError(f"this rank's steps do not run as attempts: {self.off or 'none has started'}")
         return self._window
 
     @property
@@ -114,8 +114,8 @@ class Attempts:
         if self._between is None or not (kind := self._between.incomplete):
             return ""
         return (
-            f"the script used collectives {kind} between the end of the step before and this one's batch,"
-            " which a new process would call alone"
+            f"the script used collectives {kind} between the end of the previous step and this step's batch;"
+            " a new process would call them alone"
         )
 
     def apply(self) -> None:
@@ -124,7 +124,7 @@ class Attempts:
         The groups need not be rebuilt yet: no collectives follow the vote.
         """
         if not self.void or not self.entered or self._rewound:
-            raise SessionError("this rank does not stand in a vote whose step could still be applied")
+            raise SessionError("this rank is not blocked in a vote whose step could still be applied")
         self._apply = True
         self._runtime.leave()
 
@@ -150,7 +150,7 @@ class Attempts:
 
     def __enter__(self) -> "Attempts":
         if self._inside:
-            raise SessionError("session.attempt() inside session.attempt(): one for each batch")
+            raise SessionError("session.attempt() inside session.attempt(): use one per batch")
         self.used = self._inside = True
         self._runtime.micro = self._micros
         if self._active():
@@ -198,7 +198,7 @@ class Attempts:
         """Vote if that is still due, and check what changed after the vote. Runs before a step is counted."""
         if not self._inside:
             raise SessionError(
-                "session.end_step() outside of session.attempt(): call it as the last line within"
+                "session.end_step() outside of session.attempt(): call it as the last line of the block"
             )
         if self._failures is not None and self._failures.armed:
             if not self._open:
@@ -251,7 +251,7 @@ class Attempts:
         if not self._open or self._voted:
             return
         if self._aborted:
-            raise StepAborted("this step is void and will be repeated")
+            raise StepAborted("this step was aborted and will be repeated")
         assert self._failures is not None
         if not self._failures.failure:
             self._before_vote()
@@ -263,7 +263,7 @@ class Attempts:
             self._stand()
             if not self._apply:
                 self._aborted = True
-                raise StepAborted("this step is void and will be repeated")
+                raise StepAborted("this step was aborted and will be repeated")
         self._voted = True
         self.memory.applied(self._runtime.step)
         self._look()
@@ -274,7 +274,7 @@ class Attempts:
             self._looks -= 1
             if why := self.spoilt():
                 self._looks = 0
-                _log.warning("if a peer dies in a step like this one, the job ends: %s", why)
+                _log.warning("if a peer dies in a step like this one, the job exits: %s", why)
 
     # ---------------------------------------------------------------------------- internals
 
@@ -289,10 +289,10 @@ class Attempts:
             and runtime.world_size > 1
             and not all_fit(runtime, not self.off)
         ):
-            self.off = self.off or "another rank says that its steps cannot be attempts"
+            self.off = self.off or "another rank reports that its steps cannot run as attempts"
         if self.off:
             if CONTEXT.link is not None:
-                _log.warning("a step that a dead peer spoils is lost with the job: %s", self.off)
+                _log.warning("steps cannot be repeated, so the job is lost if a peer dies: %s", self.off)
             return False
         self._failures = CONTEXT.registry.tolerate()
         give_up = functools.partial(requeue, runtime)
@@ -340,7 +340,7 @@ class Attempts:
         # The step may use random numbers that the script has drawn since the abort.
         if not any(map(rng.same, self._rngs)):
             requeue(
-                self._runtime, "the script draws random numbers before it takes a batch, each time other ones"
+                self._runtime, "the script draws different random numbers each time before it fetches a batch"
             )
         self._repeats = False
         self._undo_between()
@@ -366,7 +366,7 @@ class Attempts:
             self._window.rewind()
         except StateError as error:
             requeue(
-                self._runtime, f"step {self._runtime.step} cannot be repeated, between two attempts: {error}"
+                self._runtime, f"step {self._runtime.step} cannot be repeated: between two attempts, {error}"
             )
         if self._contents != self._window.contents():
             requeue(
@@ -400,7 +400,7 @@ class Attempts:
                 " which cannot be repeated",
             )
         if error is not None and not isinstance(error, StepAborted):
-            _log.warning("taken for a consequence of the failed collective: %r", error)
+            _log.warning("treating this error as a consequence of the failed collective: %r", error)
         if not self._aborted:
             self._stand(midway=error is not None)
         if self._abandoned:
@@ -436,7 +436,7 @@ class Attempts:
         self.blocked_between = False
         if self._abandoned:
             self._start_over()
-            raise StepAborted("the job has gone back to an earlier step")
+            raise StepAborted("the job was rolled back to an earlier step")
 
     def _failure_of(self, exchange: Callable[[int], None]) -> str:
         try:
@@ -478,9 +478,9 @@ class Attempts:
         if failures.buckets_spoilt:
             requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
         if trouble := self.spoilt():
-            requeue(runtime, f"step {runtime.step} is void ({why}) and cannot be repeated: {trouble}")
+            requeue(runtime, f"step {runtime.step} was aborted ({why}) and cannot be repeated: {trouble}")
         if not failures.terminal(hold_s()):
-            requeue(runtime, f"collectives of the old groups have not ended within {hold_s():g} s ({why})")
+            requeue(runtime, f"collectives of the old groups did not finish within {hold_s():g} s ({why})")
         remedy = f"until recovery (`gridctl recover rank {runtime.job}`)"
         say(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
         runtime.aborted = True
@@ -505,7 +505,7 @@ class Attempts:
                 if runtime.frozen:  # its rank was handed over, and the release is late
                     until_s = time.monotonic() + hold_s()
                     continue
-                requeue(runtime, f"nobody made the groups anew within {hold_s():g} s ({why})")
+                requeue(runtime, f"the process groups were not rebuilt within {hold_s():g} s ({why})")
             if job is not None:
                 job()
             elif self._apply or not failures.failure:

@@ -54,7 +54,7 @@ class StepBatches:
         seen: set[int] = set()
         for batch in self.kept:
             if seen & (own := places(batch.marks)):
-                return "the loader gives each batch in the memory of the one before"
+                return "the loader reuses the previous batch's memory for each batch"
             seen |= own
         return ""
 

@@ -109,13 +109,13 @@ class CollectiveLog:
         ours = threading.get_ident() == self._failures.trainer
         if self._owed and ours and not method.startswith(_NOT_REPEATED):
             if (self._owed[0].group, self._owed[0].method) != (group, method):
-                self._give_up("the script makes other collectives between two steps than the first time")
+                self._give_up("the script calls different collectives between two steps than the first time")
         elif not self._record(group, method, args, kwargs):
             return None
         results = list(tensors_in(self._send_until(len(self._sent) + 1)[:1]))
         places = list(tensors_in(args[:1]))
         if [result.shape for result in results] != [place.shape for place in places]:
-            self._give_up("the script sends other shapes between two steps than the first time")
+            self._give_up("the script sends different shapes between two steps than the first time")
         with torch.no_grad():
             for place, result in zip(places, results, strict=True):
                 place.data.copy_(result)

@@ -38,7 +38,7 @@ _TAG = 0x67726964
 _HEAD_BYTES = 8
 _ROOM_BYTES = 16 << 10  #: initial capacity of the first message; both ends grow it by the same rule
 
-_UNSEEN = "no step has ended since it began to keep the memory"
+_UNSEEN = "no step has finished since the rank started sending buddy state"
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -178,7 +178,7 @@ class Buddy:
             own = self._own = self._read(step)
         except Exception as error:  # including those of a registered object's state_dict
             self._own, self._sent = None, []
-            why = f"a registered object cannot say its state: {type(error).__name__}: {error}"
+            why = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
             return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
         self.follows = bool(self.unusable or self.tail & self.differing)
         return self._letter(own, final=False)
@@ -236,14 +236,14 @@ class Buddy:
         try:
             state = _decode(data)
         except msgspec.MsgspecError as error:
-            raise StateError(f"the memory of another rank is damaged: {error}") from None
+            raise StateError(f"the buddy state of another rank is damaged: {error}") from None
         if state.step != step:
             raise SessionError(
-                f"this rank is at step {step}, another one at {state.step}: call session.end_step() equally"
-                " often on every rank"
+                f"this rank is at step {step}, another at step {state.step}: call session.end_step() the same"
+                " number of times on every rank"
             )
         if state.layout != self._layout:
-            why = state.unusable or "its buffers are not those of this rank"
+            why = state.unusable or "its buffers do not match this rank's"
             self._large = []
             self.wards[step + 1] = PeerState(
                 msgspec.structs.replace(state, unusable=why), BufferCopy([], []), frozenset(), {}
@@ -292,8 +292,8 @@ class Buddy:
             self.doubtful = own.step + 1
         if changed and not self.unusable:
             self.unusable = (
-                f"its script changes {' and '.join(changed)} between the vote and end_step, and it died there"
-                " or in the first step that did so"
+                f"its script changes {' and '.join(changed)} between the vote and end_step, and the rank died"
+                " between the two or in the first step with such a change"
             )
 
     def _read(self, step: int) -> _Own:

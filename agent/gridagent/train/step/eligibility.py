@@ -34,7 +34,7 @@ def all_fit(runtime: Runtime, fit: bool) -> bool:
     begun_s, warned = time.monotonic(), False
     while missing := [rank for rank, key in keys.items() if not store.check([key])]:
         waited_s = time.monotonic() - begun_s
-        late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} did not come to session.attempt()"
+        late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} has not reached session.attempt()"
         if waited_s > getattr(world_group, "timeout", dist.default_pg_timeout).total_seconds():
             raise SessionError(f"{late}: it must enclose the step on every rank")
         if waited_s > _MEET_S and not warned:
@@ -47,7 +47,7 @@ def all_fit(runtime: Runtime, fit: bool) -> bool:
 def unfit(runtime: Runtime) -> str:
     """Return why a step of this session cannot be repeated; "" if it can."""
     if CONTEXT.link is None:
-        return "there is no agent here"
+        return "there is no agent on this node"
     if os.environ.get("GRIDAGENT_RECOVERY") == "0":
         return "GRIDAGENT_RECOVERY is 0"
     if runtime.world_size < 2:
@@ -57,7 +57,7 @@ def unfit(runtime: Runtime) -> str:
     if sharded := _cannot_reset(runtime.state):
         return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
     if hidden := wrapped(runtime.state):
-        return f"{hidden} is a wrapper around another optimizer: register that one"
+        return f"{hidden} is a wrapper around another optimizer: register the inner one"
     try:
         runtime.state.inventory(loaders=False)
     except StateError as error:

@@ -19,6 +19,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from gridagent.plural import plural
 from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.wire import MICRO_BATCHES_MAX, Portions
@@ -47,12 +48,15 @@ class Rebalancer:
         """Request new counts and wait until all ranks have them. Raises `SessionError`."""
         counts = msgspec.convert(args, Portions).counts
         if (len(counts), sum(counts)) != (len(self.counts), sum(self.counts)):
-            raise SessionError(f"the job deals {sum(self.counts)} micro-batches to {len(self.counts)} ranks")
+            raise SessionError(
+                f"the job distributes {plural(sum(self.counts), 'micro-batch', 'micro-batches')}"
+                f" over {plural(len(self.counts), 'rank')}"
+            )
         with self._changed:
             number = max(self._agreed, self._wanted)[0] // _ORDER + 1
             self._wanted = wanted = [number * _ORDER + count for count in counts]
             if not self._changed.wait_for(lambda: self._agreed >= wanted, _IN_FORCE_S):
-                raise SessionError("no step has begun since")
+                raise SessionError("no step has started since the request")
         return {"step": self._runtime.step}
 
     def of(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
@@ -60,8 +64,8 @@ class Rebalancer:
         runtime, total = self._runtime, len(micro_batches)
         if not runtime.state.replicas or not runtime.world_size <= total <= MICRO_BATCHES_MAX:
             raise SessionError(
-                f"session.portion() takes DDP and {runtime.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
-                f" it got {total}"
+                f"session.portion() needs DDP and {runtime.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
+                f" got {total}"
             )
         self._deal(total)
         first, weight = sum(self.counts[: runtime.rank]), runtime.world_size / total

@@ -82,7 +82,7 @@ class Shares:
                 if adopter == self._runtime.rank:
                     self.adopted = self._adopt(rank, boundary)
         except Exception as error:  # including those of the script's own code
-            return f"it cannot take another rank's batches on: {error}"
+            return f"cannot take over another rank's batches: {error}"
         return ""
 
     def _adopt(self, rank: int, boundary: int) -> _Adopted:
@@ -90,7 +90,7 @@ class Shares:
         state, memory = self._runtime.state, self._memory
         peer = memory.keeper.wards.get(boundary) if memory.keeper and memory.ward == rank else None
         if peer is None or peer.letter.unusable or self.loader_of is None:
-            raise StateError(f"nobody knows where the loader of rank {rank} was before step {boundary}")
+            raise StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
         own = Rng.read(state.generators)
         try:
             (position,) = peer.letter.loaders.values()

@@ -77,7 +77,7 @@ class Buffers:
         place, key = self._places[index]
         buffer = place.get(key)
         if buffer is None:
-            raise StateError(f"{self.names[index]} is no buffer any more")
+            raise StateError(f"{self.names[index]} is no longer a buffer")
         return local(buffer)
 
     def copy(self) -> BufferCopy:
@@ -416,7 +416,7 @@ def _trouble(read: Callable[[], None]) -> str:
     try:
         read()
     except Exception as error:
-        return f"a registered object cannot say its state: {type(error).__name__}: {error}"
+        return f"cannot read the state of a registered object: {type(error).__name__}: {error}"
     return ""
 
 

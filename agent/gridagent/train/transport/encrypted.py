@@ -119,7 +119,7 @@ class _Direction:
             context.finalize_with_tag(bytes(sealed[offset:]))
         except InvalidTag:
             raise SealedError(
-                "a frame was changed, repeated, reordered, or sealed for another transfer"
+                "a frame was changed, repeated, reordered, or encrypted for another transfer"
             ) from None
 
 
@@ -196,7 +196,7 @@ class EncryptedSocket:
         size = _HEADER.unpack_from(self._header)[0]
         last = self._header[4]
         if not TAG_BYTES <= size <= FRAME_BYTES_MAX or last > 1:
-            raise SealedError(f"a frame header is not ours (size {size})")
+            raise SealedError(f"invalid frame header (size {size})")
         if len(self._receive_buffer) < size:
             self._receive_buffer = bytearray(size)
         ciphertext = memoryview(self._receive_buffer)[:size]
@@ -269,7 +269,7 @@ class Listener:
             sock.settimeout(None)
             from_us, to_us, public = keys
             return greeting, EncryptedSocket(sock, from_us, to_us, self._handover, key_id(greeting, public))
-        raise SealedError("no peer came in time")
+        raise SealedError("no peer connected in time")
 
     def close(self) -> None:
         self._sock.close()

@@ -33,7 +33,7 @@ def of_environment(link: Link) -> str:
         try:
             link.ask("damage", {}, _ASK_S)
         except LinkError as error:
-            _log.warning("GRIDAGENT_DAMAGE=%s is not heeded: %s", ascii(word), error)
+            _log.warning("ignoring GRIDAGENT_DAMAGE=%s: %s", ascii(word), error)
             return ""
     return word
 
@@ -96,7 +96,7 @@ def _first(entries: list[Entry], wanted: Any) -> int:
     for index, entry in enumerate(entries):
         if wanted(entry):
             return index
-    raise ValueError("this job has no such part to spoil")
+    raise ValueError("this job has no such part to corrupt")
 
 
 def _tensor(entry: Entry) -> Tensor:

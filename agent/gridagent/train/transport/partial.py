@@ -67,7 +67,7 @@ def receive(channel: Frames) -> Head:
     try:
         return msgspec.msgpack.decode(channel.receive(), type=Head)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise TransferError([f"the head of a parcel is damaged: {error}"]) from None
+        raise TransferError([f"the header of a partial state is damaged: {error}"]) from None
 
 
 def land(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None) -> dict[str, Entry]:
@@ -76,7 +76,7 @@ def land(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None)
     for pieces in chunks([wanted.nbytes for wanted in head.manifest]):
         views = [landings[piece.index].view(piece) for piece in pieces]
         if channel.receive_pieces(views) != sum(piece.stop - piece.start for piece in pieces):
-            raise TransferError([f"a parcel is cut off in {head.manifest[pieces[0].index].name}"])
+            raise TransferError([f"a partial state is truncated in {head.manifest[pieces[0].index].name}"])
         for piece, view in zip(pieces, views, strict=True):
             landings[piece.index].landed(piece, view)
     return {landing.wanted.name: landing.entry() for landing in landings}
@@ -137,7 +137,7 @@ def residents(state: RankState) -> dict[str, Entry]:
 def check_fit(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
     """Raise `TransferError` unless all parameters and buffers arrived with the right dtype and shape."""
     found = [
-        f"{name} is {ours.dtype}{list(ours.shape)} here, and did not come so"
+        f"{name} is {ours.dtype}{list(ours.shape)} here, but is missing or different in the received state"
         for name, ours in live.items()
         if ours.category != "optimizer" and not _alike(ours, came.get(name))
     ]

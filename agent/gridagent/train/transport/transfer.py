@@ -346,7 +346,7 @@ def receive_state(
     found = read_back(state, received)
     digests = category_digests(zip(received.values(), hashes, strict=True))
     found += [
-        f"{name}: digest {value[:12]} of what landed, {trailer.digests.get(name, 'none')[:12]} at the source"
+        f"{name}: received digest {value[:12]}, source digest {trailer.digests.get(name, 'none')[:12]}"
         for name, value in digests.items()
         if value != trailer.digests.get(name)
     ]
@@ -391,7 +391,7 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
             or name.startswith("rng/numpy")
         )
         if not known:
-            found.append(f"{name} ({wanted.category}) is in the manifest but no part of the rank here")
+            found.append(f"{name} ({wanted.category}) is in the manifest but not part of the rank here")
     found += [
         f"{name} (other) is part of the rank but not in the manifest"
         for name in loaders
@@ -417,7 +417,7 @@ def _land_all(channel: EncryptedSocket, landings: list[Landing], by: Hash) -> li
                 first = landings[pieces[0].index].wanted
                 where = f"{first.name} ({first.category}) from byte {pieces[0].start}"
                 raise TransferError(
-                    [f"the stream is cut off: {size} of {wanted_bytes} bytes of {where} came"]
+                    [f"the stream is truncated: received {size} of {wanted_bytes} bytes of {where}"]
                 )
             running.feed(
                 [(p, landings[p.index].landed(p, view)) for p, view in zip(pieces, views, strict=True)]
@@ -451,7 +451,7 @@ def _compare(landings: list[Landing], hashes: list[str], trailer: Trailer) -> li
     for landing, ours, theirs in zip(landings, hashes, trailer.hashes, strict=True):
         name = f"{landing.wanted.name} ({landing.wanted.category})"
         if ours != theirs:
-            found.append(f"{name} differs from the source's by hash")
+            found.append(f"{name} does not match the source's hash")
         elif landing.wanted.category in ("parameters", "optimizer", "buffers") and not landing.finite:
             found.append(f"{name} holds NaN or infinity")
     return found
