@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping
 
+from gridagent.plural import plural
 from gridagent.wire import LoadReport
 
 #: Each load is one agent operation, and those may last at most an hour.
@@ -33,15 +34,15 @@ def tiers(soak_s: float) -> list[tuple[str, float]]:
 def faults(report: LoadReport, gpus: int) -> Iterator[str]:
     """Yield the reasons why a node that should have `gpus` GPUs fails. Missing telemetry is a failure."""
     if report.status:
-        yield f"the load ended with {report.status}: {report.text[-300:] or 'it said nothing'}"
+        yield f"the load test ended with status {report.status}: {report.text[-300:] or 'no output'}"
     reporting = [
         name for name, values in report.after.items() if name.startswith("gpu:") and values.keys() - {"lost"}
     ]
     if len(reporting) < gpus:
-        yield f"{len(reporting)} of {gpus} GPUs tell of themselves"
+        yield f"{len(reporting)} of {plural(gpus, 'GPU')} reporting"
     for device, before in sorted(report.before.items()):
         if device not in report.after:
-            yield f"{device} has fallen silent"
+            yield f"{device} stopped reporting"
         else:
             yield from (f"{device}: {what}" for what in _of_device(before, report.after[device]))
 
@@ -58,6 +59,6 @@ def _of_device(before: Mapping[str, float], after: Mapping[str, float]) -> Itera
     for name, most in _RISE_MAX.items():
         was, now = before.get(f"{name}_total"), after.get(f"{name}_total")
         if was is not None and now is None:
-            yield f"{name} is not told any more"
+            yield f"{name} is no longer reported"
         elif was is not None and now is not None and not 0 <= now - was <= most:
             yield f"{name} went from {was:g} to {now:g}"

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.model.policy import Caps
 
 HOUR_S = 3600.0
@@ -56,4 +57,4 @@ def full(caps: Caps, acts: Iterable[Act], wanted: Act, nodes: int) -> list[str]:
 
 
 def _over(what: str, count: int, limit: int, within: str) -> str:
-    return f"{what}: {count} hand-overs within {within}, the limit is {limit}" if count >= limit else ""
+    return f"{what}: {plural(count, 'handover')} within {within}, limit is {limit}" if count >= limit else ""

@@ -147,13 +147,13 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
     size = copies[0].shard.world_size
     if len(ranks) < size or max(ranks) >= size:
         missing = next((rank for rank in range(size) if rank not in ranks), size)
-        return "incomplete", f"{len(ranks)} of {size} ranks' manifests were found; not rank {missing}'s"
+        return "incomplete", f"found {len(ranks)} of {size} rank manifests; missing rank {missing}"
     if len({copy.sha256 for copy in copies}) > size:
-        return "incomplete", "two processes have written one rank's part of it"
+        return "incomplete", "two processes wrote the same rank's shard"
     if not seen and (revoked := {copy.shard.node for copy in copies if copy.revoked}):
-        return "untrusted", f"{several(revoked)} has signed it and is revoked; it was not seen before that"
+        return "untrusted", f"signed by revoked node {several(revoked)}, and not seen before the revocation"
     if len(replicas := {copy.shard.replicas for copy in copies}) > len(dict(replicas)):
-        return "rejected", "ranks that should have the same parameters and optimizer had different ones"
+        return "rejected", "parameters or optimizer state differ between ranks that should be replicas"
     for rank, group in ranks.items():
         if not _tiers(group) and tried[0] != "rejected":
             flaws = [f"{copy.tier} of {copy.holder}: {copy.flaw}" for copy in group if copy.flaw]
@@ -179,9 +179,9 @@ def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, s
             earlier = [c for c in among if c.t_unix_s < t_unix_s]
             sure = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
             before += (sure[-1:] or earlier[:1]) + earlier[-1:]
-        yield from ((c.id, "the last before a suspect step") for c in before)
+        yield from ((c.id, "last before a suspect step") for c in before)
     for among in (good, [c for c in series if c.state != "retired"]):
-        yield from [(c.id, "the newest verified") for c in among if c.id in marks.verified][-1:]
+        yield from [(c.id, "newest verified") for c in among if c.id in marks.verified][-1:]
     yield from ((name, "being verified") for name in marks.reading.values())
     yield from ((c.id, "pinned") for c in series if c.pinned)
 
@@ -235,7 +235,7 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
     if "@" not in name:
         return [c for c in reversed(found) if c.series == found[-1].series]
     if len(found) > 1:
-        raise Refused("bad-request", f"{name} is each of {several(c.id for c in found)}: name one")
+        raise Refused("bad-request", f"{name} is ambiguous: specify one of {several(c.id for c in found)}")
     return found
 
 
@@ -248,7 +248,7 @@ def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
         checkpoint.state in ("rejected", "untrusted") and not force
     ):
         return f"{checkpoint.state}: {checkpoint.why}"
-    return "the job has gone back to before it" if checkpoint.abandoned and "@" not in name else ""
+    return "the job was rolled back to an earlier step" if checkpoint.abandoned and "@" not in name else ""
 
 
 def may_retry(checkpoint: Checkpoint, marks: Marks) -> bool:
@@ -273,14 +273,14 @@ def nonsense(
     """
     for rank in vitals:
         if rank.diverged:
-            return f"{rank.diverged} holds NaN or infinity"
+            return f"{rank.diverged} contains NaN or infinity"
         if rank.faintest and rank.faintest_magnitude < least:
             return f"{rank.faintest} has collapsed: its mean magnitude is {rank.faintest_magnitude:.1e}"
     now = magnitude(vitals)
     if any(rank.count for rank in vitals) and not now:
         return "all parameters are zero"
     if before and not ratios[0] <= now / before <= ratios[1]:
-        return f"the parameters' mean magnitude is {now:.1e}, and was {before:.1e} in the last verified one"
+        return f"mean parameter magnitude is {now:.1e}, but was {before:.1e} in the last verified checkpoint"
     return ""
 
 

@@ -11,6 +11,8 @@ import tomllib
 
 import msgspec
 
+from gridagent.plural import plural
+
 HOURS_A_DAY = 24.0
 BASE_RATE = "base rate"
 
@@ -179,10 +181,10 @@ def _check(situation: Situation) -> None:
     optional = (situation.recovery_h, situation.usd_per_gpu_h, situation.repaired_days_ago)
     for value in (*numbers, *(v for v in optional if v is not None)):
         if not (math.isfinite(value) and value >= 0):
-            raise ValueError(f"a cost cannot be made of {value}: all numbers must be finite and not negative")
+            raise ValueError(f"invalid cost input {value}: all numbers must be finite and not negative")
     for p in (situation.p_fault or 0.0, situation.p_after, *(situation.p_fault_range or ())):
         if not 0 <= p <= 1:
-            raise ValueError(f"{p} is no probability")
+            raise ValueError(f"{p} is not a probability")
 
 
 def _from_base(situation: Situation, prior: Priors, rate: float | None) -> float:
@@ -210,7 +212,7 @@ def _now(situation: Situation, prior: Priors) -> Cost:
         "recovery if the spare fails",
         situation.p_after * recovery_h * situation.job_gpus,
         f"P(fault in {situation.defer_h:g} h) {situation.p_after:.2g} x {recovery_h:g} h"
-        f" x {situation.job_gpus} GPUs",
+        f" x {plural(situation.job_gpus, 'GPU')}",
         why,
     )
     return total(
@@ -219,14 +221,14 @@ def _now(situation: Situation, prior: Priors) -> Cost:
                 situation.usd_per_gpu_h,
                 "pause",
                 situation.job_gpus * pause_h,
-                f"{situation.job_gpus} GPUs x {situation.pause_s:g} s",
+                f"{plural(situation.job_gpus, 'GPU')} x {situation.pause_s:g} s",
                 "estimate of the pause",
             ),
             priced(
                 situation.usd_per_gpu_h,
                 "spare in use earlier",
                 situation.spare_gpus * situation.defer_h,
-                f"{situation.spare_gpus} GPUs x {situation.defer_h:g} h",
+                f"{plural(situation.spare_gpus, 'GPU')} x {situation.defer_h:g} h",
                 "given",
             ),
             *([spare_fails] if situation.p_after else []),
@@ -251,14 +253,14 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
                 situation.usd_per_gpu_h,
                 "recovery if it fails first",
                 p_fault * recovery_h * situation.job_gpus,
-                f"{chance} x {recovery_h:g} h x {situation.job_gpus} GPUs",
+                f"{chance} x {recovery_h:g} h x {plural(situation.job_gpus, 'GPU')}",
                 why,
             ),
             priced(
                 situation.usd_per_gpu_h,
                 "the same pause later",
                 (1 - p_fault) * pause_h * situation.job_gpus,
-                f"{1 - p_fault:.2g} x {situation.job_gpus} GPUs x {situation.pause_s:g} s",
+                f"{1 - p_fault:.2g} x {plural(situation.job_gpus, 'GPU')} x {situation.pause_s:g} s",
                 "estimate of the pause",
             ),
         ]

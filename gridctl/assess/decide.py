@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.assess.costs import BASE_RATE, Cost, Part, priced, total
 from gridctl.assess.forecast import DAY_H, NOT_THE_NODE, Forecast
 from gridctl.model.actions import RECOVER
@@ -125,14 +126,14 @@ def _by_evidence(case: Case) -> tuple[str, list[str]]:
     rungs = [(_rung(finding), finding) for finding in case.findings]
     worst = max((rung for rung, _ in rungs), key=LADDER.index, default="none")
     why = [line for rung, finding in rungs if rung == worst for line in finding.why] or [
-        "nothing that weighs is known"
+        "no significant findings"
     ]
     if decisive(case):
         why = [line for f in case.findings if f.preempt_job for line in f.why] or why
         return ("swap_now" if case.ranks else "quarantine"), why
     if case.verdict == "blind":
         return max(worst, "watch", key=LADDER.index), [
-            "nothing is heard of it: unknown, which is not faulty",
+            "no telemetry: state unknown, not confirmed faulty",
             *(why if case.findings else []),
         ]
     return worst, why
@@ -162,16 +163,16 @@ def _by_cost(case: Case, cheapest: str) -> str:
 def _allowed(case: Case, wanted: str) -> tuple[str, list[str]]:
     """Return the permitted action, and the reasons if it differs from `wanted`."""
     if case.held and wanted not in ("none", "watch"):
-        return "watch", [f"{case.held}: whoever holds the node decides, not gridctl"]
+        return "watch", [f"{case.held}: gridctl leaves the decision to whoever holds the node"]
     if wanted not in LEAVING:
         return wanted, []
     if wanted == "swap_now" and 0 < case.device_ranks <= case.spares < case.ranks and _one_device(case):
-        few = [f"the spares do not take all {case.ranks} ranks, and one device is all that is wrong"]
+        few = [f"too few spares for all {case.ranks} ranks, and only one device is faulty"]
         return ("ask", case.caps) if case.caps else ("evacuate_device", few)
     if refused := _refused(case, wanted):
-        return "ask", [f"{wanted} is held back: {refused}"]
+        return "ask", [f"{wanted} is blocked: {refused}"]
     if wanted in AUTOMATIC and not decisive(case):
-        return "ask", ["a forecast moves no job by itself: a person decides"]
+        return "ask", ["a forecast alone never moves a job: an operator must decide"]
     return wanted, []
 
 
@@ -182,7 +183,7 @@ def _automatic(case: Case, action: str) -> bool:
 def _by_person(case: Case, action: str) -> list[str]:
     """Return the reason, if any, why an otherwise automatic action waits for an operator."""
     waits = case.armed and action in AUTOMATIC and case.person
-    return [f"a person applies the plan: {case.person}"] if waits else []
+    return [f"an operator must apply the plan: {case.person}"] if waits else []
 
 
 def _one_device(case: Case) -> bool:
@@ -204,7 +205,7 @@ def _refused(case: Case, action: str) -> str:
     if not needed:
         return "no rank runs there"
     if case.spares < needed:
-        return f"{needed} ranks would move, and spares take {case.spares}"
+        return f"needs {plural(needed, 'spare')}, {case.spares or 'none'} available"
     return "; ".join(case.caps)
 
 
@@ -216,17 +217,17 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
     wanted = "swap_now"
     action, because = wanted, list[str]()
     if case.run:
-        because = [f"run {case.run} is at it"]
+        because = [f"run {case.run} is recovering the job"]
     elif case.held:
-        action, because = "watch", [f"{case.held}: whoever holds the node decides, not gridctl"]
+        action, because = "watch", [f"{case.held}: gridctl leaves the decision to whoever holds the node"]
     elif any(finding.fault in NOT_THE_NODE for finding in dead):
         action = "ask"
     elif case.spares < case.ranks:
         ranks = f"{case.ranks} rank{'s have' if case.ranks > 1 else ' has'} no process"
-        park = "park one (`gridagent park` on a free node), the job waits"
-        action, because = "ask", [f"{ranks}, and spares take {case.spares}: {park}"]
-    pause = f"{case.job_gpus} GPUs x {case.pause_s:g} s"
-    again = f"{case.recovery_h:g} h x {case.job_gpus} GPUs"
+        park = "park one (`gridagent park` on a free node); the job is waiting"
+        action, because = "ask", [f"{ranks}, {plural(case.spares, 'spare')} available: {park}"]
+    pause = f"{plural(case.job_gpus, 'GPU')} x {case.pause_s:g} s"
+    again = f"{case.recovery_h:g} h x {plural(case.job_gpus, 'GPU')}"
     recovery = _line(
         case, "restart once the ranks stop waiting", case.recovery_h * case.job_gpus, again,
         case.recovery_basis or BASE_RATE,
@@ -251,7 +252,7 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
 def alternatives(case: Case) -> list[Alternative]:
     """Return the possible actions with their expected costs, least disruptive first."""
     if not case.ranks:
-        idle = total([priced(case.usd_per_gpu_h, "no rank runs there", 0.0, "nothing waits", "given")])
+        idle = total([priced(case.usd_per_gpu_h, "no rank runs there", 0.0, "no job is paused", "given")])
         return [Alternative(action=rung, cost=idle) for rung in ("none", "watch", "quarantine")]
     rungs = ["watch", "reset_after_job", "swap_in_window", "swap_now"]
     if case.device_ranks:
@@ -266,7 +267,7 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
     """Return an action's expected cost within the horizon. `p(hours)` is the node's fault probability."""
     window_h = min(case.window_h, HORIZON_H)
     pause_gpu_h = case.pause_s / 3600 * case.job_gpus
-    pause = f"{case.job_gpus} GPUs x {case.pause_s:g} s"
+    pause = f"{plural(case.job_gpus, 'GPU')} x {case.pause_s:g} s"
     if rung in ("watch", "reset_after_job"):
         return total([_recovery(case, "recovery if it fails", p(HORIZON_H), HORIZON_H, case.forecast)])
     if rung == "swap_in_window":
@@ -280,7 +281,7 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
                 _recovery(case, "recovery if the spare fails", left * spare, later_h, case.spare),
             ]
         )
-    earlier = f"{case.spare_gpus} GPUs x {window_h:g} h"
+    earlier = f"{plural(case.spare_gpus, 'GPU')} x {window_h:g} h"
     return total(
         [
             _line(case, "pause", pause_gpu_h, pause, "estimate of the pause"),
@@ -292,7 +293,7 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
 
 def _recovery(case: Case, name: str, p: float, hours: float, about: Forecast) -> Part:
     lost = f", about {case.recovery_h * 3600 / case.step_s:.0f} steps" if case.step_s else ""
-    how = f"P {p:.2g} in {hours:g} h x {case.recovery_h:g} h{lost} x {case.job_gpus} GPUs"
+    how = f"P {p:.2g} in {hours:g} h x {case.recovery_h:g} h{lost} x {plural(case.job_gpus, 'GPU')}"
     basis = f"{about.basis}; recovery: {case.recovery_basis or BASE_RATE}"
     return _line(case, name, p * case.recovery_h * case.job_gpus, how, basis)
 

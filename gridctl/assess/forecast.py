@@ -10,13 +10,14 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.assess.costs import BASE_RATE
 from gridctl.assess.rates import Base, FaultClass, Signal, signal_p_24h
 from gridctl.model.findings import Finding
 
 HORIZONS_H = (1.0, 6.0, 24.0)
 DAY_H = 24.0
-PRESENT = "the fault is there"
+PRESENT = "fault present"
 #: Fault domains outside the node, which do not predict its failure.
 NOT_THE_NODE = ("app", "config", "monitor")
 
@@ -150,7 +151,7 @@ def _come(found: Forecast, cause: Finding | None) -> Forecast:
         p_24h=1.0,
         p_24h_range=(1.0, 1.0),
         remaining_h=0.0,
-        basis=f"{PRESENT}: {cause.kind} on {cause.device}" if cause else f"{PRESENT}: detection's verdict",
+        basis=f"{PRESENT}: {cause.kind} on {cause.device}" if cause else f"{PRESENT}: watchdog verdict",
         present=True,
     )
 
@@ -190,7 +191,7 @@ def _words(node: NodeHistory, factor: Hazard) -> str:
     if factor.pieces and node.repaired_h_ago is not None:
         reasons.append(f"repaired {node.repaired_h_ago:.0f} h ago")
     if factor.tail > 1:
-        reasons.append(f"{node.faults} faults in {node.watched_h / DAY_H:.0f} days")
+        reasons.append(f"{plural(node.faults, 'fault')} in {node.watched_h / DAY_H:.0f} days")
     return f"{BASE_RATE} and history: {', '.join(reasons)}" if reasons else BASE_RATE
 
 
@@ -218,11 +219,11 @@ def _boost(
 def _signal_words(signal: Signal, its: FaultClass, base: Base) -> str:
     observed = base.signals.get(signal.kind)
     figures = (
-        "a guess is in its figures" if "guess" in (signal.basis, its.coverage_basis) else "published figures"
+        "figures partly guessed" if "guess" in (signal.basis, its.coverage_basis) else "published figures"
     )
     text = f"signal {signal.kind} ({figures})"
     return (
-        f"{text}; here {observed.followed} of {observed.seen} were followed by it"
+        f"{text}; in this fleet the fault followed in {observed.followed} of {plural(observed.seen, 'case')}"
         if observed and observed.seen
         else text
     )

@@ -43,11 +43,11 @@ class FaultClass(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def __post_init__(self) -> None:
         if not 0 < self.low < self.central < self.high < math.inf:
-            raise ValueError(f"{self.name}: low, central and high must rise")
+            raise ValueError(f"{self.name}: low, central and high must be positive and increasing")
         if not 0 <= self.coverage_low <= self.coverage <= self.coverage_high <= 1:
-            raise ValueError(f"{self.name}: a coverage is a share, and its range must enclose it")
+            raise ValueError(f"{self.name}: coverage must be between 0 and 1, and within its range")
         if self.coverage_basis not in BASES:
-            raise ValueError(f"{self.name}: {self.coverage_basis!r} is none of {', '.join(BASES)}")
+            raise ValueError(f"{self.name}: {self.coverage_basis!r} is not one of {', '.join(BASES)}")
 
     @property
     def foreseeable(self) -> bool:
@@ -66,7 +66,9 @@ class Signal(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def __post_init__(self) -> None:
         if not 0 < self.false_per_node_day < 1 or self.basis not in BASES:
-            raise ValueError(f"{self.kind}: a share between 0 and 1, and one of {', '.join(BASES)}")
+            raise ValueError(
+                f"{self.kind}: false_per_node_day must be between 0 and 1, basis one of {', '.join(BASES)}"
+            )
 
 
 class Seen(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,7 +140,7 @@ class Gamma(msgspec.Struct, frozen=True, kw_only=True):
     def updated(self, events: int, exposure: float) -> "Gamma":
         """Return the posterior after `events` in `exposure`. Raises `ValueError` for invalid counts."""
         if events < 0 or not 0 <= exposure < math.inf:
-            raise ValueError(f"{events} events in {exposure} is no record")
+            raise ValueError(f"invalid observation: {events} events in exposure {exposure}")
         return Gamma(shape=self.shape + events, rate=self.rate + exposure)
 
     def quantile(self, p: float) -> float:

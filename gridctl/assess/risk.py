@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.assess.costs import packaged
 from gridctl.assess.forecast import NOT_THE_NODE
 from gridctl.model.findings import Finding
@@ -92,7 +93,7 @@ def _index(device: str, parts: list[Part]) -> Index:
 
 def _of_finding(finding: Finding, by: Weights) -> Part:
     if finding.fault in NOT_THE_NODE:
-        why = f"{finding.kind}: no defect of the node ({finding.fault})"
+        why = f"{finding.kind}: not a node fault ({finding.fault})"
         return Part(device=finding.device, weight=0.0, what=why, rule=finding.rule)
     weight: float = getattr(by.severity, "decisive" if finding.preempt_job else finding.severity)
     what = f"{finding.kind} ({finding.severity}{', decisive' if finding.preempt_job else ''})"
@@ -103,10 +104,10 @@ def _of_history(known: Known, by: Weights) -> list[Part]:
     parts = []
     if counted := min(known.faults_30d, by.history.faults_max):
         weight = 1 - (1 - by.history.fault) ** counted
-        parts.append(Part(device=NODE, weight=weight, what=f"{known.faults_30d} faults in 30 days"))
+        parts.append(Part(device=NODE, weight=weight, what=f"{plural(known.faults_30d, 'fault')} in 30 days"))
     if known.repaired_h_ago is not None and known.repaired_h_ago <= _WEEK_H:
         what = f"repaired {known.repaired_h_ago:.0f} h ago"
         parts.append(Part(device=NODE, weight=by.history.repaired_7d, what=what))
     if known.verdict == "blind":
-        parts.append(Part(device=NODE, weight=by.unseen.blind, what="blind: what holds there is unknown"))
+        parts.append(Part(device=NODE, weight=by.unseen.blind, what="unmonitored: state unknown"))
     return parts

@@ -9,6 +9,8 @@ from collections.abc import Iterable
 
 import msgspec
 
+from gridagent.plural import plural
+
 #: One-sided 95 %: the gain must be this many standard errors above zero.
 _Z95 = 1.6449
 #: With fewer faults than this, the scores are inconclusive.
@@ -59,7 +61,7 @@ def skills(outcomes: Iterable[Outcome]) -> list[Skill]:
     by_class: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
         if not (0 <= outcome.p <= 1 and 0 <= outcome.base <= 1):
-            raise ValueError(f"{outcome} holds no probability")
+            raise ValueError(f"invalid probability in {outcome}")
         by_class.setdefault(outcome.name, []).append(outcome)
     return [_skill(name, found) for name, found in sorted(by_class.items())]
 
@@ -100,7 +102,7 @@ def _verdict(events: int, claims: bool, gain: float, gain_low: float) -> str:
     if not claims:
         return "base rate"
     if events < EVENTS_MIN:
-        return f"not known: {events} faults, {EVENTS_MIN} are needed"
+        return f"unknown: {plural(events, 'fault')}, {EVENTS_MIN} needed"
     if gain_low > 0:
         return "better than the base rate"
     return "not shown to be better than the base rate" if gain > 0 else "worse than the base rate"

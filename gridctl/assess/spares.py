@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.model.topology import Place, Ranked
 
 #: A node repaired this recently fails again about ten times as often (`priors.toml`).
@@ -52,8 +53,8 @@ def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
 def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     here, there, left = source.place, spare.place, spare.processes - source.processes
     yield bool(there.barred), there.barred
-    yield left < 0, f"takes {spare.processes} of {source.processes} ranks" * (left < 0)
-    yield (0, "the same machine") if there.node == here.node else (1, "another machine")
+    yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
+    yield (0, "same machine") if there.node == here.node else (1, "another machine")
     yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict
     yield _same("driver", source.driver, spare.driver)
     yield (0, "attested") if spare.attested else (1, "not attested")
@@ -64,11 +65,11 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     # Bucket the load by tenths and the risk by powers of two, so that noise does not mask later criteria.
     share = there.uplink_share
     yield (math.inf, "uplink load unknown") if share is None else (int(share * 10), f"uplink at {share:.0%}")
-    yield spare.faults_30d, f"{spare.faults_30d} faults in 30 days"
+    yield spare.faults_30d, f"{plural(spare.faults_30d, 'fault')} in 30 days"
     recent = spare.repaired_days_ago is not None and spare.repaired_days_ago <= REPAIR_DAYS
     yield recent, f"repaired within {REPAIR_DAYS:g} days" * recent
     yield math.floor(math.log2(max(spare.p_24h, 1e-9))), f"P(fault in 24 h) {spare.p_24h:.2g}"
-    yield abs(left), f"{left:+d} spares beside the need" if left else "fits exactly"
+    yield abs(left), f"spare surplus {left:+d}" if left else "fits exactly"
 
 
 def _same(what: str, ours: str, its: str) -> Reason:
@@ -80,7 +81,7 @@ def _same(what: str, ours: str, its: str) -> Reason:
 def _cooling(here: Place, there: Place) -> Reason:
     """Score the cooling head-room after the swap. A swap within a zone adds no heat to it."""
     if there.headroom_w is None:
-        return 1, "head-room unknown"
+        return 1, "cooling headroom unknown"
     more_w = 0.0 if here.cooling_zone == there.cooling_zone else (here.power_w or 0) - (there.power_w or 0)
     left_w = there.headroom_w - max(0.0, more_w)
-    return (0, f"{left_w:.0f} W of head-room") if left_w >= 0 else (2, f"{-left_w:.0f} W beyond its cooling")
+    return (0, f"{left_w:.0f} W headroom") if left_w >= 0 else (2, f"{-left_w:.0f} W over cooling capacity")

@@ -7,13 +7,14 @@ from typing import Any
 import msgspec
 
 from gridagent.journal import Record
+from gridagent.plural import plural
 from gridctl.model.actions import RECOVER
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Incident, Moment
 
 #: Timeline wording of an operator's action, by the audit record's `what`.
-SAYS = {"note": "notes", "link": "links", "ack": "has it in hand", "assign": "assigns it to"}
+SAYS = {"note": "added a note", "link": "linked", "ack": "acknowledged it", "assign": "assigned it to"}
 _DAY_S = 86400.0
 
 
@@ -198,7 +199,8 @@ def told(record: Record) -> str:
         case "finding":
             return _because(f"{data['type']} {data['kind']} on {data['device']}", data)
         case "decision" if data["type"] == "choice":
-            return _because(f"{data['action']} is what ought to be done", data)
+            action = data["action"]
+            return _because("no action needed" if action == "none" else f"recommended action {action}", data)
         case "decision":
             what = data.get("decision") or data["type"]
             return _because(f"{what} ({data['kind']})", data)
@@ -213,7 +215,7 @@ def told(record: Record) -> str:
         case "notice":
             return f"{data['receiver']} ({data['event']}, {data['state']}): {data['text']}"
         case "lease":
-            return f"lease with fence {data['fence']} from {len(data['granted'])} agents"
+            return f"lease with fence {data['fence']} from {plural(len(data['granted']), 'agent')}"
         case "note" if "phase" in data:
             return f"{data['phase']}: rank {data['rank']} on {data['node']}"
     return str(data.get("text", "")) or record.kind
@@ -236,7 +238,7 @@ def _said(kind: str, data: dict[str, Any]) -> str:
 
 def _planned(plan: dict[str, Any]) -> str:
     if plan.get("action"):
-        what = f"{', '.join(plan['devices'])} is reset" if plan["devices"] else "a reboot"
+        what = f"reset {', '.join(plan['devices'])}" if plan["devices"] else "reboot the node"
         waived = f", without evidence: {plan['waiver']}" if plan["waiver"] else ""
         return f"plan {plan['id']}: {what}{waived}"
     moves = ", ".join(f"rank {move['rank']} -> {move['target']['node']}" for move in plan["moves"])

@@ -59,8 +59,8 @@ class JournalState:
         self.damage = ""  #: why the journal cannot be trusted, else empty
         if not found.ok:
             self.damage = (
-                f"record {found.first_bad} of {home.journal}: {found.what}. Nothing is begun on it: find out"
-                " who did that, then put a sound copy there or move it away, and restart the controller"
+                f"record {found.first_bad} of {home.journal}: {found.what}. No new action will start: find"
+                " out who changed it, restore an intact copy or move it away, then restart the controller"
             )
         self._take_all()
 
@@ -127,21 +127,21 @@ class JournalState:
     def run(self, run: str) -> Run:
         """Raises `Refused` for an unknown id."""
         if run not in self.runs:
-            raise Refused("unknown-run", f"there is no run {run}: `gridctl run list` shows them")
+            raise Refused("unknown-run", f"unknown run {run}: see `gridctl run list`")
         plan, state = self.runs[run]
         return progress.view(run, self.plans[plan], state, driven=run in self.driven)
 
     def plan(self, plan: str) -> Plan:
         """Raises `Refused` for an unknown id."""
         if plan not in self.plans:
-            raise Refused("unknown-plan", f"there is no plan {plan}: make one with `gridctl swap plan NODE`")
+            raise Refused("unknown-plan", f"unknown plan {plan}: create one with `gridctl swap plan NODE`")
         return self.plans[plan]
 
     def incident(self, incident: str) -> Incident:
         """Raises `Refused` for an unknown id."""
         found = self.incidents.get(incident)
         if found is None:
-            raise Refused("unknown-incident", f"there is no incident {incident}: see `gridctl incidents`")
+            raise Refused("unknown-incident", f"unknown incident {incident}: see `gridctl incidents`")
         return found
 
     def all_runs(self) -> list[Run]:

@@ -201,7 +201,7 @@ class Story:
         known, received_s = self._known[name], self._heard_s.get(name)
         silent_s = self._playback.now_s - (0.0 if received_s is None else received_s)
         if received_s is None:
-            return Node(name=name, url="", rack=known.rack, error="it has told nothing yet")
+            return Node(name=name, url="", rack=known.rack, error="no data yet")
         seen = sum(device.startswith("gpu:") for device in self._devices.of(name))
         ranks = [status for node, status in self._ranks.values() if node == name]
         parked = [SpareStatus(session=f"spare of {name}", pid=0, connected=True, state="parked")]
@@ -210,7 +210,7 @@ class Story:
             url="",
             rack=known.rack,
             reachable=silent_s <= SILENT_S,
-            error=f"it has told nothing for {silent_s:.0f} s" if silent_s > SILENT_S else "",
+            error=f"no data for {silent_s:.0f} s" if silent_s > SILENT_S else "",
             seen_unix_s=received_s,
             status=NodeStatus(
                 node=name,

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node, several
@@ -73,7 +74,7 @@ def steps(
     return [
         Step(
             name="vaults",
-            text="each node makes room for checkpoints, its own and others'",
+            text="prepare each node to store its own and other nodes' checkpoints",
             calls=expect if strict else [replace(call, tolerate=["op-failed"]) for call in expect],
         ),
         Step(name="checkpoint", text=f"checkpoints: {in_words(wanted.schedule)}", calls=calls),
@@ -83,15 +84,15 @@ def steps(
 def in_words(schedule: Schedule) -> str:
     """Describe a schedule, for a plan and for `gridctl jobs JOB`."""
     if not schedule.every_steps:
-        return "none any more"
+        return "turned off"
     tiers = {
         "a buddy's memory": schedule.memory_each,
         f"{schedule.data}+{schedule.parity} fragments": schedule.erasure_each,
         "the object store": schedule.object_each,
     }
-    every = f"{schedule.every_s:g} s" if schedule.every_s else f"{schedule.every_steps} steps"
+    every = f"{schedule.every_s:g} s" if schedule.every_s else plural(schedule.every_steps, "step")
     further = "".join(f", {'each' if n == 1 else f'1 in {n}'} to {tier}" for tier, n in tiers.items() if n)
-    return f"every {every} to disk{further}; {schedule.keep} are kept"
+    return f"every {every} to disk{further}; keep {schedule.keep}"
 
 
 def build(
@@ -108,28 +109,26 @@ def build(
     wanted = replace(new, schedule=schedule)
     if not schedule.every_steps:
         if job.checkpointing is None or not job.checkpointing.schedule.every_steps:
-            raise Refused("not-now", f"{job.name} takes no checkpoints")
+            raise Refused("not-now", f"checkpointing is not enabled for {job.name}")
         wanted = replace(wanted, schedule=replace(job.checkpointing.schedule, every_steps=0, every_s=0.0))
         stop = steps(job.name, members, nodes, wanted, strict=False)[1:]
-        return JobCommand(members=members, steps=stop, notes=["those that it has taken stay"])
+        return JobCommand(members=members, steps=stop, notes=["existing checkpoints are kept"])
     if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
-        text = (
-            f"{width} fragments take as many nodes, {_FRAGMENTS_MAX} at most, and {job.name} has {len(names)}"
-        )
+        text = f"{width} fragments need one node each (at most {_FRAGMENTS_MAX}); {job.name} has {len(names)}"
         raise Refused("bad-request", f"{text}: choose another --code")
     if schedule.object_each and (bare := [name for name in names if not status_of(nodes[name]).object_store]):
-        raise Refused("bad-request", f"agent.toml of {several(bare)} names no checkpoint_object")
+        raise Refused("bad-request", f"checkpoint_object is not set in agent.toml of {several(bare)}")
     notes = [
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         *(f"unverified for a restore: {text}" for text in report.unverified),
-        f"each rank keeps up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
-        " share the writing out",
-        f"sealed for tenant {new.tenant}: BACK UP {escrow}, without which none opens",
-        "a controller of this home that runs removes old ones; nobody else does",
+        f"each rank uses up to {sum(report.state_bytes.values()) / 1e6:.1f} MB of shared memory; replicas"
+        " split the writing",
+        f"encrypted for tenant {new.tenant}: BACK UP {escrow}; no checkpoint can be decrypted without it",
+        "old checkpoints are removed only while a controller of this home is running",
     ]
     if not (schedule.erasure_each or schedule.object_each):
-        lost = "a lost disk and its buddy's reboot" if schedule.memory_each else "one lost disk"
-        notes.append(f"with {lost} all are lost: see --erasure-each and --object-each")
+        lost = "one lost disk plus a reboot of its buddy" if schedule.memory_each else "one lost disk"
+        notes.append(f"{lost} destroys all checkpoints: see --erasure-each and --object-each")
     return JobCommand(
         members=members, steps=steps(job.name, members, nodes, wanted, strict=True), notes=notes
     )

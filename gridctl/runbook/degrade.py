@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 
+from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
 from gridctl.errors import Refused
@@ -45,28 +46,29 @@ def shares(request: Request, members: list[Member], own: SessionReport, peer: Se
     counts, notes = Portions.even(sum(now), len(now)).counts, []
     if rank >= 0:
         if not (request.speed or (own.micro_batch_s and peer.micro_batch_s)):
-            raise Refused("bad-request", f"how slow rank {rank} is could not be measured: give --speed")
+            raise Refused("bad-request", f"could not measure the speed of rank {rank}: pass --speed")
         speed = request.speed or min(1.0, peer.micro_batch_s / own.micro_batch_s)
-        counts, basis = dealt(now, rank, speed), "your word" if request.speed else f"beside rank {peer.rank}"
+        counts = dealt(now, rank, speed)
+        basis = "from --speed" if request.speed else f"relative to rank {peer.rank}"
         notes = [
-            f"rank {rank} has {speed:.0%} of the speed ({basis}): {counts[rank]} micro-batches, not"
-            f" {now[rank]}",
-            f"expected loss of throughput: {lost_share(counts, rank, speed):.0%}, as it is now"
-            f" {lost_share(now, rank, speed):.0%}; less, as far as a step is not computing",
-            f"the shares stay, also over a swap, until `gridctl degrade shares {job} --restore`",
+            f"rank {rank} runs at {speed:.0%} speed ({basis}):"
+            f" {plural(counts[rank], 'micro-batch', 'micro-batches')} instead of {now[rank]}",
+            f"expected throughput loss: {lost_share(counts, rank, speed):.0%}, currently"
+            f" {lost_share(now, rank, speed):.0%}; less if part of a step is not compute",
+            f"the shares persist, even across a swap, until `gridctl degrade shares {job} --restore`",
         ]
     if counts == now or (rank >= 0 and counts[rank] == now[rank]):
-        why = "are even" if rank < 0 else f"make the shortest step ({notes[0].partition(':')[0]})"
+        why = "are already even" if rank < 0 else f"are already optimal ({notes[0].partition(':')[0]})"
         raise Refused("nothing-to-move", f"the shares of {job} {why}")
     deadline_s = min(3000.0, 30.0 + 4 * own.step_s_median)
     step = Step(
         name="deal",
-        text="from the next step on all ranks deal the micro-batches out anew",
+        text="redistribute the micro-batches on all ranks, starting with the next step",
         calls=[to_session(members[0], "job.portions", job, plain(Portions(counts)), deadline_s)],
         inverse=[to_session(members[0], "job.portions", job, plain(Portions(now)), deadline_s, GONE)],
         deadline_s=deadline_s + 15.0,
     )
-    bits = "the same batch and an unbiased gradient, but summed in another order: not bit-identical"
+    bits = "same batch and an unbiased gradient, but summed in a different order: not bit-identical"
     return JobCommand(members=members, steps=[step], notes=[*notes, bits])
 
 
@@ -80,7 +82,7 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Jo
     if not devices or not set(devices) <= uuids.keys():
         which = ", ".join(sorted(uuids)) or "no GPU"
         raise Refused(
-            "unknown-device", f"{node.name} {'tells of' if limit_w else 'has a cap of ours on'} {which}"
+            "unknown-device", f"{node.name} {'reports' if limit_w else 'has a gridctl power cap on'} {which}"
         )
     job = next((rank.job for rank in at_work(node)), "")
 
@@ -94,18 +96,18 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Jo
         inverse=[call(device, capped[device].limit_w if device in capped else 0.0) for device in devices],
     )
     if not limit_w:
-        return JobCommand(members=[], steps=[step], notes=["a limit that somebody else has set since stays"])
+        return JobCommand(members=[], steps=[step], notes=["a limit set by someone else since then is kept"])
     drawn_w = max(number(samples[device].values.get("power_w")) or 0.0 for device in devices)
-    back = f"it stays until a reboot, or `gridctl degrade power {node.name} --restore`"
+    back = f"the cap lasts until a reboot or `gridctl degrade power {node.name} --restore`"
     return JobCommand(members=[], steps=[step], notes=[_cost_of_a_cap(limit_w, drawn_w), back])
 
 
 def _cost_of_a_cap(limit_w: float, drawn_w: float) -> str:
     """Estimate the throughput loss. Power is clock x voltage^2: cubic while voltage falls, else linear."""
     if not drawn_w:
-        return "expected loss of throughput: unknown, no power is told"
+        return "expected throughput loss: unknown, power draw is not reported"
     left = min(1.0, limit_w / drawn_w)
     return (
-        f"expected loss of throughput: {1 - left ** (1 / 3):.0%} to {1 - left:.0%}, by a model, from the"
-        f" {drawn_w:.0f} W drawn now; all of a job waits for its slowest rank"
+        f"expected throughput loss: {1 - left ** (1 / 3):.0%} to {1 - left:.0%}, modelled from the current"
+        f" draw of {drawn_w:.0f} W; the whole job waits for its slowest rank"
     )

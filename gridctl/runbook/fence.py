@@ -23,20 +23,22 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
     on_node = [rank for rank in on_node if rank.state in ("training", "unknown")]
     others = [rank for rank in job.ranks if rank not in on_node and rank.state in ("training", "standing")]
     if not on_node or not others:
-        raise Refused("nothing-to-move", f"no rank of {job.name} waits for a process on {node.name}")
+        raise Refused("nothing-to-move", f"no rank of {job.name} is waiting for a process on {node.name}")
     if not all(rank.protection.attempts for rank in others):
-        raise Refused("not-possible", f"the steps of {job.name} are no attempts: it would end. Requeue it")
+        raise Refused(
+            "not-possible", f"{job.name} does not use session.attempt(), so it would exit. Requeue it"
+        )
     quiet_s = min(_quiet_s(rank, nodes[rank.node]) for rank in others)
     if quiet_s < max(HANGS_S, HANGS_STEPS * max(rank.step_s_median for rank in others)):
-        raise Refused("not-now", f"{job.name} has ended a step {quiet_s:.1f} s ago: it does not hang")
+        raise Refused("not-now", f"{job.name} finished a step {quiet_s:.1f} s ago: it is not hung")
     ranks = ", ".join(str(rank.rank) for rank in on_node)
     if node.reachable:
-        targets, kind, text = on_node, "rank.kill", f"the process of rank {ranks} on {node.name} is killed"
+        targets, kind, text = on_node, "rank.kill", f"kill the process of rank {ranks} on {node.name}"
     else:
         targets, kind, text = (
             others,
             "job.interrupt",
-            f"the others stop waiting for rank {ranks} on {node.name}",
+            f"make the other ranks stop waiting for rank {ranks} on {node.name}",
         )
     members = [member_of("survivor", rank.rank, rank, nodes) for rank in targets]
     calls = [
@@ -44,8 +46,9 @@ def build(request: Request, job: Job, nodes: Mapping[str, Node]) -> JobCommand:
         for member, rank in zip(members, targets, strict=True)
     ]
     notes = [
-        f"{job.name} has ended no step for {quiet_s:.0f} s. That it waits for {node.name} is your word",
-        "ranks that wait outside of an attempt (in an evaluation, at a checkpoint) end instead of standing",
+        f"{job.name} has not finished a step for {quiet_s:.0f} s. gridctl has not verified that it is waiting"
+        f" for {node.name}",
+        "ranks that wait outside an attempt (in an evaluation or a checkpoint) exit instead of stalling",
         f"afterwards: gridctl recover node {node.name}{'' if node.reachable else ' --assume-dead'}",
     ]
     return JobCommand(members=members, steps=[Step(name="fence", text=text, calls=calls)], notes=notes)

@@ -13,6 +13,7 @@ from functools import cached_property
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridctl.assess.timetable import Stop, rounds
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, at_work, several, spares
@@ -63,11 +64,11 @@ class Scene:
 def forbids(scene: Scene, visit: Visit) -> str:
     """Return why this maintenance must skip the node, or ""."""
     if (node := scene.nodes.get(visit.node)) is None:
-        return "it is not in the fleet any more"
+        return "it is no longer in the fleet"
     if (status := node.status) is None:
         return ""
     if status.cordon_owner not in ("", "gridctl"):
-        return f"{status.cordon_owner} has cordoned it: {status.cordon_reason}"
+        return f"cordoned by {status.cordon_owner}: {status.cordon_reason}"
     if visit.work == "none":  # whoever drained the node wants it tested
         return ""
     if visit.work != "evict" and (why := must_stay_up(status)):
@@ -84,17 +85,17 @@ def delays(scene: Scene, visit: Visit, terms: Terms, at_unix_s: float, end_unix_
     """Yield the temporary reasons why the work on a node cannot start at `at_unix_s`."""
     node = scene.nodes[visit.node]
     if not node.reachable:
-        yield "it does not answer: unknown, not failed"
+        yield "it is unreachable: its state is unknown"
     theirs = scene.slurm.reserved(node.name, at_unix_s, at_unix_s + terms.visit_s)
     if theirs and visit.work != "none":
-        yield f"somebody's reservation {theirs.name} has it"
+        yield f"it is in someone else's reservation {theirs.name}"
     yield from _kept(scene, visit, end_unix_s - terms.visit_s)
     for name in sorted({rank.job for rank in at_work(node)}) if terms.checkpoint_age_s else ():
         last = scene.saved.get(name)
         usable = last and last.state in ("told", "written", "verified")
         if not (last and usable and scene.now_unix_s - last.t_unix_s <= terms.checkpoint_age_s):
             age_min = terms.checkpoint_age_s / 60
-            yield f"{name} has no checkpoint of the last {age_min:g} min (--checkpoint-age)"
+            yield f"{name} has no checkpoint from the last {age_min:g} min (--checkpoint-age)"
 
 
 def _kept(scene: Scene, visit: Visit, until_unix_s: float) -> list[str]:
@@ -152,7 +153,8 @@ def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], repla
     start_unix_s, end_unix_s = window(terms.window, scene.now_unix_s)
     if max(start_unix_s, scene.now_unix_s) + terms.visit_s > end_unix_s:
         raise Refused(
-            "bad-request", f"a node takes {terms.visit_s / 60:g} min (--takes, --soak): no time is left"
+            "bad-request",
+            f"too little time left in the window: a node takes {terms.visit_s / 60:g} min (--takes, --soak)",
         )
     sooner = pending(m for m in others if m.start_unix_s < end_unix_s)
     wanted = {node: entry for node, entry in deferred(scene, terms).items() if node not in sooner}
@@ -163,7 +165,7 @@ def plan(name: str, terms: Terms, scene: Scene, others: list[Maintenance], repla
             visit = replace(visit, work=terms.work)
         wanted[node] = (cost, replace(visit, renews=(visit.work, terms.work) == ("reboot", "command")))
     if not wanted:
-        raise Refused("nothing-to-move", "no node is named (--nodes), and the watchdog has put nothing off")
+        raise Refused("nothing-to-move", "no nodes given (--nodes), and the watchdog has no deferred work")
     visits = list(_timed(wanted, terms, scene, max(start_unix_s, scene.now_unix_s), end_unix_s))
     visits.sort(key=lambda v: v.at_unix_s or math.inf)
     made = Maintenance(
@@ -194,7 +196,7 @@ def overlaps(made: Maintenance, others: Iterable[Maintenance]) -> list[str]:
             and made.start_unix_s < other.end_unix_s
         ):
             if both := pending([other]).intersection(visit.node for visit in made.visits):
-                raise Refused("busy", f"{other.id} has {compress(both)} at that time: replan or cancel that")
+                raise Refused("busy", f"{other.id} covers {compress(both)} at that time: replan or cancel it")
             notes.append(
                 f"{other.id} runs at the same time: the nodes of both count against the limits of each"
             )
@@ -239,11 +241,11 @@ def _timed(
                 [*notes, f"too few spares{' in its rack' * scene.policy.require_same_rack}"],
             )
         elif at_unix_s + terms.visit_s > end_unix_s:
-            at_unix_s, notes = 0.0, [*notes, "no time is left for it"]
+            at_unix_s, notes = 0.0, [*notes, "no time left in the window"]
         elif stop.ranks and stop.rack not in racks:
-            notes.append("no spare in its rack now: its ranks may go to another")
+            notes.append("no spare in its rack now: its ranks may move to another rack")
         if at_unix_s and stop.ranks + stop.spares and not stop.parks:
-            notes.append("no spare is parked on it afterwards: jobs have so much less cover")
+            notes.append("no spare is parked on it afterwards: jobs have fewer spares")
         names = sorted({rank.job for rank in at_work(scene.nodes[stop.node])})
         yield replace(visit, jobs=names, at_unix_s=at_unix_s, why="; ".join(filter(None, notes)))
 
@@ -280,14 +282,14 @@ def _kind(scene: Scene, name: str) -> Hashable:
 
 def _notes(made: Maintenance, scene: Scene) -> Iterator[str]:
     if late := [v.node for v in made.visits if not v.at_unix_s]:
-        yield f"{len(late)} of {len(made.visits)} nodes are not expected to be renewed: {several(late)}"
+        yield f"{len(late)} of {plural(len(made.visits), 'node')} unlikely to be serviced: {several(late)}"
     if any(v.jobs for v in made.visits):
-        yield "only swaps that are bit-identical are made; the spares that they use cover no fault meanwhile"
+        yield "only bit-identical swaps are made; the spares they use are unavailable for faults meanwhile"
     if any(v.work in POWERS_OFF and scene.jobs_on[v.node] for v in made.visits):
-        yield "a node that its ranks have left is shrunk out of their job in Slurm, for good"
+        yield "once its ranks have moved, a node is permanently removed from their Slurm job"
         if scene.holds:
-            yield "while that job trains, it then joins the pool of spares, until `gridctl spares release`"
+            yield "if that job is still training, it then joins the spare pool until `gridctl spares release`"
     if made.terms.deferred:
-        yield "what the watchdog puts off until the window opens is taken along: rebooted, or quarantined"
+        yield "nodes that the watchdog defers before the window opens are included: rebooted or quarantined"
     if not made.terms.soak_s:
-        yield "nodes return without having been under load"
+        yield "nodes return to service without a load test"

@@ -22,7 +22,7 @@ def window(text: str, now_unix_s: float) -> tuple[float, float]:
         return now_unix_s, now_unix_s + int(found[1]) * _UNITS_S[found[2]]
     try:
         if not (found := _WRITTEN.fullmatch(text.strip())):
-            raise ValueError("it has a day, two times and a zone")
+            raise ValueError("expected a day, two times and a time zone")
         zone, begin = ZoneInfo(found[4]), time.fromisoformat(found[2])
         end = time.fromisoformat(found[3].replace("24:00", "00:00"))
         for day in _days(found[1], datetime.fromtimestamp(now_unix_s, zone).date()):
@@ -32,8 +32,8 @@ def window(text: str, now_unix_s: float) -> tuple[float, float]:
                 return start_unix_s, end_unix_s
     except (ValueError, ZoneInfoNotFoundError, OSError, OverflowError) as error:
         like = "'Sat 02:00-06:00 Europe/Berlin', '2027-01-09 22:00-04:00 UTC' or 'now+4h'"
-        raise Refused("bad-request", f"{text[:80]!a} is no window ({error!s:.80}): write {like}") from None
-    raise Refused("bad-request", f"the window {text} is over, or falls into a change of the clocks")
+        raise Refused("bad-request", f"invalid window {text[:80]!a} ({error!s:.80}): use {like}") from None
+    raise Refused("bad-request", f"the window {text} is over, or falls within a clock change")
 
 
 def _days(word: str, today: date) -> list[date]:

@@ -18,7 +18,7 @@ def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Har
 def not_replaced(name: str, before: Hardware, now: Hardware, cases: Iterable[Case]) -> str:
     """Return why the hardware does not look replaced, or "". Parts that only swap places do not count."""
     if not before.keys() & now.keys():
-        return f"{name} tells no serial to compare: write `serial` into its agent.toml, or call it a repair"
+        return f"{name} reports no serial to compare: set `serial` in its agent.toml, or record a repair"
     new = {serial for part, serial in now.items() if part in before} - set(before.values())
     if not new:
         return f"{name} is the same machine with the same parts ({several(now.values())})"

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import TIERS, Cadence, Member, Replication, SessionReport, plain
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -48,9 +49,9 @@ def steps(job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted
         settings = replace(wanted, buddy=buddy_node, buddy_url=nodes[buddy_node].url if buddy_node else "")
         return to_session(member, "job.replicate", job, plain(settings), tolerate=GONE)
 
-    every = f"every rank takes a snapshot each {cadence.memory_steps} steps"
+    every = f"every rank takes a snapshot every {plural(cadence.memory_steps, 'step')}"
     return [
-        Step(name="buddies", text="each node makes room for another one's snapshots", calls=expect),
+        Step(name="buddies", text="prepare each node to store another node's snapshots", calls=expect),
         Step(name="replicate", text=every, calls=list(map(order, members))),
     ]
 
@@ -62,46 +63,46 @@ def build(
     members = members_of(job, nodes)
     every = cadence.memory_steps
     if not every and (cadence.disk_steps or cadence.remote_steps):
-        raise Refused("bad-request", "what goes to disk or remote is taken from memory: --every cannot be 0")
+        raise Refused("bad-request", "disk and remote snapshots are copied from memory: --every cannot be 0")
     if not every:
         return _stop(job, members, nodes)
     if cadence.disk_steps % every or cadence.remote_steps % every:
         raise Refused(
-            "bad-request", f"what goes to disk or remote is taken from memory: multiples of {every} steps"
+            "bad-request", f"disk and remote snapshots are copied from memory: use multiples of {every} steps"
         )
     buddy = buddies((member.node for member in members), nodes)
     size_mb = sum(report.state_bytes.values()) / 1e6
     near = sum(not other or nodes[other].rack == nodes[name].rack for name, other in buddy.items())
     notes = [
-        f"a rank that dies without replica or standby costs at most {every} steps",
-        f"each rank stops to write and hash {size_mb:.1f} MB each {every} steps, and sends as much; a node"
-        f" keeps up to {6 * size_mb:.1f} MB a rank in memory (two of its own, two of another's, two on their"
-        " way)",
-        "snapshots travel over mutual TLS and lie unencrypted, readable by the agent's user alone",
+        f"a rank that dies without a replica or standby costs at most {plural(every, 'step')}",
+        f"every {plural(every, 'step')} each rank pauses to write and hash {size_mb:.1f} MB, and sends as"
+        f" much; a node keeps up to {6 * size_mb:.1f} MB per rank in memory (two snapshots of its own, two of"
+        " another node, two in transit)",
+        "snapshots are sent over mutual TLS and stored unencrypted, readable only by the agent's user",
     ]
     if near:
         notes.append(
-            f"{near} of {len(buddy)} nodes have no buddy in another rack: the loss of a rack takes both"
+            f"no buddy in another rack for {near} of {plural(len(buddy), 'node')}: losing a rack loses both"
             " copies"
         )
     if not job.attempts:
-        notes[0] = "its steps are no attempts: it can be rolled back, but ends when a rank dies"
+        notes[0] = "the job does not use session.attempt(): it can be rolled back, but exits when a rank dies"
     before = job.replication or Replication(series, Cadence())
     if not job.replication:
         first = (job.step // every + 1) * every
         notes.insert(
-            1, f"NOT until the first snapshot: at a multiple of {every}, step {first} at the earliest"
+            1, f"NOT protected until the first snapshot: at a multiple of {every}, step {first} or later"
         )
     for tier in TIERS:
         if getattr(before.cadence, f"{tier}_steps") and not getattr(cadence, f"{tier}_steps"):
-            notes.append(f"no snapshots go to {tier} any more: --{tier}-every keeps that")
+            notes.append(f"snapshots no longer go to {tier}: pass --{tier}-every to keep that tier")
     wanted = replace(before, cadence=cadence)
     return JobCommand(members=members, steps=steps(job.name, members, nodes, wanted), notes=notes)
 
 
 def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobCommand:
     if job.replication is None:
-        raise Refused("not-now", f"{job.name} takes no snapshots")
+        raise Refused("not-now", f"snapshots are not enabled for {job.name}")
     series = job.replication.series
     stop = [to_session(m, "job.replicate", job.name, plain(Replication(series, Cadence()))) for m in members]
     names = sorted({member.node for member in members})
@@ -109,11 +110,11 @@ def _stop(job: Job, members: list[Member], nodes: Mapping[str, Node]) -> JobComm
     return JobCommand(
         members=members,
         steps=[
-            Step(name="replicate", text="no rank takes snapshots any more", calls=stop),
-            Step(name="free", text="the nodes give their memory back", calls=free),
+            Step(name="replicate", text="all ranks stop taking snapshots", calls=stop),
+            Step(name="free", text="free the snapshot memory on the nodes", calls=free),
         ],
         notes=[
-            f"no plan goes back to series {series} afterwards; its folder in a remote store is yours to"
-            " remove"
+            f"no plan can roll back to series {series} afterwards; remove its folder from any remote store"
+            " manually"
         ],
     )

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.wire import Blocker, NodeStatus, ResetReport
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, Sample, jobs
@@ -97,43 +98,43 @@ def in_the_way(node: Node) -> Iterator[Blocker]:
     """Yield a blocker for every rank and spare, known to the agent, that a reset would kill."""
     status = status_of(node)
     if not status.complete:
-        text = f"the agent of {node.name} has just begun: processes that it does not know may be on their way"
+        text = f"the agent of {node.name} has just started: some processes may not have reconnected yet"
         yield fatal("not-idle", f"{text}. Plan again in ten seconds")
     for rank in status.ranks:
         if rank.state in _LIVES:
             text = f"rank {rank.rank} of {rank.job} (process {rank.pid}) is {rank.state} on {node.name}"
-            yield fatal("not-idle", f"{text}: `gridctl swap plan {node.name}` moves it")
+            yield fatal("not-idle", f"{text}: move it with `gridctl swap plan {node.name}`")
     for spare in status.spares:
-        text = f"a spare is {spare.state} on {node.name}: end its process {spare.pid} there, and park another"
+        text = f"a spare is {spare.state} on {node.name}: stop its process {spare.pid}, and park another"
         yield fatal("not-idle", f"{text} elsewhere (`gridagent park`)")
 
 
 def _standing(node: Node, nodes: Mapping[str, Node]) -> Iterator[Blocker]:
     for job in jobs(nodes.values()):
         if job.state == "standing" and any(rank.node == node.name for rank in job.ranks):
-            text = f"{job.name} stands for want of a rank that was on {node.name}: first bring it on"
+            text = f"{job.name} is stalled, waiting for a rank that was on {node.name}: recover it first"
             yield fatal("job-stands", f"{text} (`gridctl swap plan {node.name}`)")
 
 
 def _impossible(request: Request, node: Node, samples: Mapping[str, Sample]) -> Iterator[Blocker]:
     kind = _kind(request.devices)
     if len(request.devices) > 1 or any(not device.startswith("gpu:") for device in request.devices):
-        yield fatal("bad-request", f"{request.devices} is not one GPU: a reset is of gpu:N")
+        yield fatal("bad-request", f"{request.devices} is not a single GPU: expected gpu:N")
     elif kind == "gpu" and request.devices[0] not in samples:
         known = ", ".join(sorted(name for name in samples if name.startswith("gpu:"))) or "no GPU"
         yield fatal(
             "unknown-device",
-            f"{node.name} tells nothing of {request.devices[0]} (it tells of {known}): nobody could see"
-            " whether it is back. Are `nvml` or `amdsmi` among the sources of its agent.toml?",
+            f"{node.name} does not report {request.devices[0]} (it reports {known}), so its recovery could"
+            " not be verified. Is `nvml` or `amdsmi` among the sources in its agent.toml?",
         )
     for device in request.devices:
         if count := _count(samples, device, "processes"):
-            text = f"{count} process(es) compute on {device} of {node.name}, says its driver"
-            yield fatal("not-idle", f"{text}: end them there first")
+            text = f"the driver reports {plural(count, 'process', 'processes')} on {device} of {node.name}"
+            yield fatal("not-idle", f"{text}: stop all processes on that GPU first")
     if not request.devices and (why := must_stay_up(status_of(node))):
-        yield fatal("not-idle", f"{why}: reboot the node after that")
+        yield fatal("not-idle", f"{why}: reboot the node after the job has ended")
     if kind not in status_of(node).resets:
-        text = f"{node.name} has no command for that: write `{COMMANDS[kind]}` into its agent.toml"
+        text = f"{node.name} has no command for this action: add `{COMMANDS[kind]}` to its agent.toml"
         yield fatal("no-command", f"{text} and restart its agent")
 
 
@@ -159,13 +160,13 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
         return Call(node=node.name, url=node.url, kind=kind, args=args, deadline_s=deadline_s)
 
     kind = _kind(request.devices)
-    what = f"{request.devices[0]} of {node.name} is reset" if request.devices else f"{node.name} is rebooted"
+    what = f"reset {request.devices[0]} of {node.name}" if request.devices else f"reboot {node.name}"
     release = [msgspec.structs.replace(call("run.end", 15.0), tolerate=["node-unreachable"])]
-    yield Step(name="engage", text="the run takes the node", inverse=release)
+    yield Step(name="engage", text="reserve the node for this run", inverse=release)
     if not status_of(node).cordoned:
         yield Step(
             name="cordon",
-            text=f"cordon {node.name}: nothing new is placed on it; it stays so after the reset",
+            text=f"cordon {node.name}: no new ranks are placed on it; it stays cordoned after the reset",
             calls=[call("node.cordon", 30.0, reason=f"gridctl reset: {what}")],
             verify="cordoned",
             inverse=[call("node.uncordon", 15.0)],
@@ -175,7 +176,7 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
     if collects:
         yield Step(
             name="evidence",
-            text="take evidence, fetch it and check it; without it nothing is reset",
+            text="collect, fetch and verify evidence; nothing is reset without it",
             calls=[call("evidence.collect", EVIDENCE_S)],
             deadline_s=EVIDENCE_S,
             hasty=True,
@@ -185,7 +186,7 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
         reset |= {"device": request.devices[0], **_which(samples[request.devices[0]])}
     yield Step(
         name="reset",
-        text=f"{what}, by the command in its agent.toml; there is no way back",
+        text=f"{what} with the command in its agent.toml; this cannot be undone",
         calls=[call("node.reset", COMMAND_S[kind], **reset)],
         precheck="may-be-reset",
         verify="carried-out",
@@ -193,34 +194,36 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
         commits=True,
     )
     back = (
-        "it tells of itself again and asks for no recovery" if kind == "gpu" else "it answers in another boot"
+        "wait until the GPU reports again and needs no recovery action"
+        if kind == "gpu"
+        else "wait until the node responds with a new boot id"
     )
     yield Step(name="back", text=back, verify=f"{kind}-back", deadline_s=BACK_S[kind])
-    yield Step(name="end", text="the run lets go of the node", calls=release, deadline_s=30.0)
+    yield Step(name="end", text="release the node", calls=release, deadline_s=30.0)
 
 
 def _notes(
     request: Request, node: Node, samples: Mapping[str, Sample], incident: Incident, action: str
 ) -> Iterator[str]:
     status = status_of(node)
-    yield f"there is no way back from it; it takes away {LOST_BY[action]}"
+    yield f"this cannot be undone; it discards {LOST_BY[action]}"
     if request.waiver:
-        yield f"no evidence of {incident.id} is waited for, on the word of {request.who}: {request.waiver}"
+        yield f"evidence for {incident.id} was waived by {request.who}: {request.waiver}"
     elif taken := newest(incident):
-        yield f"evidence of {incident.id} was taken by {taken['who']}: {taken['file']}"
+        yield f"evidence for {incident.id} was collected by {taken['who']}: {taken['file']}"
     else:
-        yield f"no evidence of {incident.id} was taken yet: it is taken first, or nothing is reset"
+        yield f"no evidence for {incident.id} yet: it is collected first, and nothing is reset without it"
     if action == REBOOT:
-        yield "a process that was started neither with `gridagent exec` nor `park` is not seen, and ends"
+        yield "processes not started with `gridagent exec` or `park` are not detected, and will be killed"
     if request.devices and (which := _which(samples[request.devices[0]])):
         yield f"{request.devices[0]} is {' at '.join(which.values())}"
     if request.devices and "nvlink_down" in samples[request.devices[0]].values:
-        yield f"the NVLinks of {request.devices[0]} go down with it: other GPUs lose them for that time"
+        yield f"the NVLinks of {request.devices[0]} go down during the reset: other GPUs lose them meanwhile"
     if request.devices and (recovery := _recovery(samples[request.devices[0]])):
-        yield f"the driver asks for recovery action {recovery:g} of {request.devices[0]}"
+        yield f"the driver requests recovery action {recovery:g} for {request.devices[0]}"
     if status.cordoned:
         yield f"{node.name} is cordoned by {status.cordon_owner or 'somebody'} ({status.cordon_reason})"
-    yield f"{node.name} stays cordoned: `gridctl uncordon {node.name}` is for who has found it sound"
+    yield f"{node.name} stays cordoned: run `gridctl uncordon {node.name}` once you have found it healthy"
 
 
 # --------------------------------------------------------------------------------------------------
@@ -231,17 +234,19 @@ def may_be_reset(context: Context) -> Problem | None:
     plan = context.plan
     if not plan.waiver:
         if context.incident is None:
-            return Problem("no-evidence", f"incident {plan.incident} is not known: nothing was reset")
+            return Problem("no-evidence", f"unknown incident {plan.incident}: nothing was reset")
         if problem := missing(context.incident, plan.action):
             return problem
     node = context.nodes.get(plan.node)
     if node is None or not node.reachable or node.status is None:
-        why = node.error if node else "not asked"
-        return Problem("node-unreachable", f"{plan.node} does not answer ({why}): unknown, nothing was reset")
+        why = node.error if node else "not polled"
+        return Problem(
+            "node-unreachable", f"{plan.node} is unreachable ({why}): its state is unknown, nothing was reset"
+        )
     if node.status.boot_id != _boot_before(plan):
-        return Problem("stale-plan", f"{plan.node} has booted since the plan was made: nothing was reset")
+        return Problem("stale-plan", f"{plan.node} has rebooted since the plan was made: nothing was reset")
     if not node.status.cordoned:
-        return Problem("not-idle", f"{plan.node} is not cordoned any more: nothing was reset")
+        return Problem("not-idle", f"{plan.node} is no longer cordoned: nothing was reset")
     blocker = next(in_the_way(node), None)
     return Problem(blocker.code, f"{blocker.text}. Nothing was reset") if blocker else None
 
@@ -251,9 +256,9 @@ def _carried_out(context: Context) -> Problem | None:
     if report.status in (0, None) or _has_booted(context):
         return None
     begun = not report.text.startswith("not begun")
-    known = " What it has done is not known, so the node stays cordoned" if begun else ""
+    known = " Its effect is unknown, so the node stays cordoned" if begun else ""
     ended = f"ended by signal {-report.status}" if report.status < 0 else f"ended with status {report.status}"
-    text = f"the command on {context.plan.node} {ended}: {report.text or 'it said nothing'}.{known}"
+    text = f"the command on {context.plan.node} {ended}: {report.text or 'no output'}.{known}"
     return Problem("reset-failed", text, final=report.status > 0 or bool(context.plan.devices))
 
 
@@ -267,20 +272,22 @@ def _gpu_back(context: Context) -> Problem | None:
     since_unix_s = status.now_unix_s - FRESH_S if ended_unix_s is None else ended_unix_s
     sample = context.samples.get(device)
     if sample is None or sample.t_unix_s <= since_unix_s:
-        return _not_back(f"{device} of {status.node} has told nothing since")
+        return _not_back(f"{device} of {status.node} has not reported since the reset")
     requested = _reset_call(context.plan).args
     if any(requested.get(name, known) != known for name, known in _which(sample).items()):
-        return _not_back(f"{device} of {status.node} is another GPU now")
+        return _not_back(f"{device} of {status.node} is a different GPU now")
     values = sample.values
     if values.get("lost"):
         return _not_back(f"{device} of {status.node} is lost")
     if all(value is None for name, value in values.items() if name != "lost"):
-        return _not_back(f"{device} of {status.node} tells no value: its driver does not answer")
+        return _not_back(f"{device} of {status.node} reports no values: its driver is not responding")
     recovery = _recovery(sample)
     if recovery is None:
-        return _not_back(f"whether the driver asks for a recovery of {device} is not told")
+        return _not_back(f"the driver does not report whether {device} needs a recovery action")
     return (
-        _not_back(f"the driver still asks for recovery action {recovery:g} of {device}") if recovery else None
+        _not_back(f"the driver still requests recovery action {recovery:g} for {device}")
+        if recovery
+        else None
     )
 
 
@@ -295,7 +302,7 @@ def _reboot_back(context: Context) -> Problem | None:
         return _silent(context)
     if _has_booted(context):
         return None
-    return _not_back(f"{context.plan.node} answers in the boot in which it was asked to reboot")
+    return _not_back(f"{context.plan.node} responds but has not rebooted: its boot id is unchanged")
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:
@@ -306,17 +313,17 @@ def settled(context: Context, *, final: bool) -> Problem | None:
         an operator must decide, or "node-unreachable" if the agent may know more; None while undecided.
     """
     plan, failure = context.plan, context.failure
-    why = failure.text if failure else "nothing is known of it"
+    why = failure.text if failure else "no details"
     if plan.devices:
-        text = f"whether {plan.devices[0]} of {plan.node} was reset is not known ({why})"
+        text = f"it is unknown whether {plan.devices[0]} of {plan.node} was reset ({why})"
         if failure and failure.code in NO_WORD:
-            return Problem("node-unreachable", f"{text}: `gridctl run resume` asks once more how it ended")
-        again = "It is not done again: look at it, then `gridctl run resume` goes on with what is seen"
+            return Problem("node-unreachable", f"{text}: `gridctl run resume` queries the outcome again")
+        again = "The reset is not repeated: check the GPU, then continue with `gridctl run resume`"
         return Problem("outcome-unknown", f"{text}. {again}")
     if _has_booted(context):
-        return Problem("committed", f"{plan.node} answers in another boot: it was rebooted")
+        return Problem("committed", f"{plan.node} responds with a new boot id: it was rebooted")
     if final and _answers(context):
-        text = f"{plan.node} answers in the same boot: it was not rebooted ({why})"
+        text = f"{plan.node} responds with the same boot id: it was not rebooted ({why})"
         return Problem("reset-failed", text)
     return None
 
@@ -335,8 +342,8 @@ def _not_back(text: str) -> Problem:
 
 def _silent(context: Context) -> Problem:
     node = context.nodes.get(context.plan.node)
-    why = node.error if node else "not asked"
-    return _not_back(f"{context.plan.node} does not answer ({why}): unknown, not failed")
+    why = node.error if node else "not polled"
+    return _not_back(f"{context.plan.node} is unreachable ({why}): its state is unknown")
 
 
 def _answers(context: Context) -> NodeStatus | None:

@@ -84,8 +84,8 @@ def drop(request: Request, nodes: Mapping[str, Node]) -> JobCommand:
     return JobCommand(
         members=members,
         steps=[
-            Step(name="retire", text="the standby's process ends; training goes on", calls=retire),
-            Step(name="park", text="a new spare is parked in its place", calls=park, deadline_s=75.0),
+            Step(name="retire", text="stop the standby's process; training continues", calls=retire),
+            Step(name="park", text="park a new spare in its place", calls=park, deadline_s=75.0),
         ],
         notes=[
             f"if rank {request.rank} dies afterwards, its state comes from a replica or a snapshot, if at all"

@@ -53,7 +53,7 @@ def _reports_hold(context: Context) -> Problem | None:
         try:
             report = msgspec.convert(value, SessionReport)
         except msgspec.ValidationError as error:
-            return Problem("version-skew", f"a session's report is not understood: {error}")
+            return Problem("version-skew", f"cannot parse a session's report: {error}")
         if report.role != "rank":
             continue
         report = msgspec.structs.replace(report, rank=move.rank)  # a donor replica reports for another rank
@@ -61,7 +61,7 @@ def _reports_hold(context: Context) -> Problem | None:
             return Problem("not-possible", f"rank {report.rank}: {fatal[0].text}")
         if new := _unconfirmed(context.plan, report):
             return Problem(
-                "stale-plan", f"since the plan was made: {new}. Make a new one (`{context.plan.command}`)"
+                "stale-plan", f"new since the plan was made: {new}. Plan again (`{context.plan.command}`)"
             )
         now = of_report(report)
         if changed := changes({key: context.plan.relied_on.get(key, "") for key in now}, now):
@@ -83,7 +83,7 @@ def _cordoned(context: Context) -> Problem | None:
         return _unreachable(context, context.plan.node)
     if status.cordoned:
         return None
-    return Problem("step-failed", f"{context.plan.node} took the cordon but does not show it", final=False)
+    return Problem("step-failed", f"{context.plan.node} accepted but does not report the cordon", final=False)
 
 
 def _warm(context: Context) -> Problem | None:
@@ -96,7 +96,7 @@ def _warm(context: Context) -> Problem | None:
             return Problem(
                 "step-failed",
                 f"the spare on {move.target.node} warmed up as rank {report.rank} of {report.job or 'no job'}"
-                f" and not as rank {move.rank} of {context.plan.job}",
+                f" instead of rank {move.rank} of {context.plan.job}",
             )
         if fatal := [blocker for blocker in report.blockers if blocker.fatal]:
             return Problem("not-possible", f"the spare on {move.target.node}: {fatal[0].text}")
@@ -105,13 +105,13 @@ def _warm(context: Context) -> Problem | None:
         if differ := _numerics(context.plan, report) or _rehearsed(report):
             return Problem(
                 "not-possible",
-                f"the spare on {move.target.node} would not go on bit-identically as the plan says: {differ}",
+                f"the spare on {move.target.node} would not continue bit-identically as planned: {differ}",
             )
         wanted = context.plan.relied_on.get(f"rank {move.rank} inventory", "")
         if wanted and report.inventory and report.inventory != wanted:
             return Problem(
                 "not-possible",
-                f"the spare on {move.target.node} built other state tensors than rank {move.rank} has:"
+                f"the spare on {move.target.node} built state tensors that differ from rank {move.rank}'s:"
                 " the script does not build the same model from the same command line",
             )
     return None
@@ -127,7 +127,7 @@ def _hot(context: Context) -> Problem | None:
     for move in context.plan.moves:
         if move.source.state_from == "shadow" and move.target.session not in hot:
             return Problem(
-                "step-failed", f"the spare on {move.target.node} follows rank {move.rank} no longer"
+                "step-failed", f"the spare on {move.target.node} no longer follows rank {move.rank}"
             )
     return None
 
@@ -138,8 +138,8 @@ def _script(plan: Plan, report: SessionReport, node: str) -> str:
     if not here or not there or here == there:
         return ""
     return (
-        f"the script on {node}, or a module that it imports, is another one than rank {report.rank} runs"
-        f" (digests {there} and {here}): was it edited since the job was started? Put the job's files there"
+        f"the script on {node}, or a module it imports, differs from what rank {report.rank} runs"
+        f" (digests {there} and {here}): was it edited after the job started? Copy the job's files there"
     )
 
 
@@ -190,8 +190,8 @@ def _all_training(context: Context) -> Problem | None:
         if rank.epoch != context.plan.epoch_from:
             return Problem(
                 "boundary-past",
-                f"rank {member.rank} is in epoch {rank.epoch}, not {context.plan.epoch_from}: another"
-                " hand-over took place; make a new plan",
+                f"rank {member.rank} is in generation {rank.epoch}, not {context.plan.epoch_from}: another"
+                " handover took place; make a new plan",
             )
     return None
 
@@ -204,11 +204,11 @@ def _committed(context: Context) -> Problem | None:
     text = report.reason + (f" ({found})" if found else "")
     if report.outcome == "returned":
         return Problem(
-            "target-lost", f"{text}; {_after_return(context.plan.standing)} in epoch {report.epoch}"
+            "target-lost", f"{text}; {_after_return(context.plan.standing)} in generation {report.epoch}"
         )
     if report.outcome == "abort":
-        goes_on = "the others still stand" if context.plan.standing else "training went on"
-        return Problem("cut-aborted", f"{text}; {goes_on} in epoch {report.epoch}")
+        goes_on = "the other ranks are still stalled" if context.plan.standing else "training continued"
+        return Problem("cut-aborted", f"{text}; {goes_on} in generation {report.epoch}")
     return Problem("job-lost", f"{text}; the job lost a rank it cannot train without and must be requeued")
 
 
@@ -252,26 +252,28 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     sources = [_find(context, move.source.session) for move in plan.moves] or survivors
     targets = [_find(context, move.target.session) for move in plan.moves] or survivors
     if all(_trains(rank, plan.epoch_to) for rank in targets):
-        return Problem("committed", "the new process trains: the cut was committed")
+        return Problem("committed", "the new process is training: the cutover was committed")
     old = sources + survivors
     if all(_goes_on(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)):
         text = "the new process was lost before its first step"
-        return Problem("target-lost", f"{text}; {_after_return(plan.standing)} in epoch {plan.epoch_to + 1}")
+        return Problem(
+            "target-lost", f"{text}; {_after_return(plan.standing)} in generation {plan.epoch_to + 1}"
+        )
     if all(_lost(context, member.session) for member in plan.members if member.role != "target"):
-        return Problem("job-lost", "every process that trained has ended: the job must be requeued")
+        return Problem("job-lost", "all training processes have exited: the job must be requeued")
     if final:
         if any(_trains(rank, plan.epoch_to) for rank in survivors):
-            return Problem("committed", "the survivors train in the new epoch: the cut was committed")
+            return Problem("committed", "the survivors are training in the new generation: cutover committed")
         if all(_trains(rank, plan.epoch_from) for rank in sources):
-            return Problem("cut-aborted", "the old members train on in the old epoch: the cut was called off")
+            return Problem("cut-aborted", "the old members are still in the old generation: cutover aborted")
         if plan.standing and all(rank and rank.state == "standing" for rank in survivors):
-            return Problem("cut-aborted", "the others still stand: the cut was called off")
+            return Problem("cut-aborted", "the other ranks are still stalled: cutover aborted")
         if all(_status(context, m.node) for m in plan.members) and not any(
             rank.job == plan.job and rank.state in ("training", "standing", "frozen", "unknown")
             for node in context.nodes.values()
             for rank in ranks_of(node)
         ):
-            return Problem("job-lost", "no process of the job lives: it must be requeued")
+            return Problem("job-lost", "the job has no live process: it must be requeued")
     return None
 
 
@@ -293,7 +295,7 @@ def _goes_on(rank: Rank | None, epoch: int, standing: bool) -> bool:
 
 
 def _after_return(standing: bool) -> str:
-    return "the others still stand, now" if standing else "the old members train on"
+    return "the other ranks are still stalled, now" if standing else "the old members continue training"
 
 
 def _status(context: Context, name: str) -> Any:
@@ -311,5 +313,5 @@ def _find(context: Context, session: str) -> Rank | None:
 
 def _unreachable(context: Context, name: str) -> Problem:
     node = context.nodes.get(name)
-    why = node.error if node else "not asked"
-    return Problem("node-unreachable", f"{name} does not answer ({why}): unknown, not failed", final=False)
+    why = node.error if node else "not polled"
+    return Problem("node-unreachable", f"{name} is unreachable ({why}): its state is unknown", final=False)

@@ -24,16 +24,16 @@ class Claims(msgspec.Struct, frozen=True):
         """Describe another job's plan that chose the spare, or a run that uses its node, or return ""."""
         for plan in self.plans:
             if plan.job != job and _moves_to(plan, spare):
-                return f"{_of(f'plan {plan.id}', plan)} has chosen it too: whichever is applied first has it"
+                return f"{_of(f'plan {plan.id}', plan)} also chose it: the plan applied first gets it"
         for run, plan in self.runs.items():
             if any(move.target.node == spare.node for move in plan.moves):
-                return f"{_of(f'run {run}', plan)} moves a rank to that node: wait for its end"
+                return f"{_of(f'run {run}', plan)} is moving a rank to that node: wait for it to finish"
         return ""
 
     def notes(self, chosen: Iterable[Spare], job: str) -> list[str]:
         """Return a plan's notes on chosen spares that others also claim because no free one was left."""
         wanted = {f"the spare on {spare.node}": self.wanted(spare, job) for spare in chosen}
-        return [f"no other spare is left than {which}, and {why}" for which, why in wanted.items() if why]
+        return [f"only {which} is left, and {why}" for which, why in wanted.items() if why]
 
 
 def _moves_to(plan: Plan, spare: Spare) -> bool:

@@ -107,7 +107,7 @@ def _readable(value: Any) -> Any:
             return f"({of}, sha256 {launch['sha256'][:12]})"
         if "$result" in value:
             step, index = value["$result"]
-            return f"(answer {index} of step {step})"
+            return f"(result {index} of step {step})"
         return {key: _readable(inner) for key, inner in value.items()}
     if isinstance(value, list):
         return [_readable(inner) for inner in value]

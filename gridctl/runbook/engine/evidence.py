@@ -11,15 +11,15 @@ from gridctl.runbook.engine.checks import Problem
 
 #: A finding's action -> the evidence that it destroys. Other actions destroy none.
 LOST_BY: Mapping[str, str] = {
-    "collect_stacks_then_restart": "the stacks of the ranks and what their flight recorders have",
-    "restart_app": "the stacks of the ranks and what their flight recorders have",
+    "collect_stacks_then_restart": "the ranks' stack traces and flight recorder data",
+    "restart_app": "the ranks' stack traces and flight recorder data",
     "drain_and_reset_gpu": "the GPU's error counters since its last reset, and the driver's state",
     "evacuate_and_reset_gpu": "the GPU's error counters since its last reset, and the driver's state",
     "reset_gpu_before_reuse": "the GPU's error counters since its last reset, and the driver's state",
     "defer_reset_to_window": "the GPU's error counters since its last reset, and the driver's state",
     "rollback_driver": "the driver's state and its log in the kernel's ring buffer",
-    "drain_then_restart_fabricmanager": "the fabric's state as the old process has it",
-    "evacuate_and_reboot": "the kernel's ring buffer, every process and all counters that live in memory",
+    "drain_then_restart_fabricmanager": "the fabric state held by the old process",
+    "evacuate_and_reboot": "the kernel's ring buffer, all processes and all in-memory counters",
     "drain_and_replace_gpu": "the GPU, with its counters and its serial number",
     "evacuate_and_replace_gpu": "the GPU, with its counters and its serial number",
     "replace_gpu": "the GPU, with its counters and its serial number",
@@ -32,8 +32,8 @@ def missing(incident: Incident, action: str) -> Problem | None:
         return None
     return Problem(
         "no-evidence",
-        f"{action} takes away {LOST_BY[action]}, and no evidence of {incident.id} was taken:"
-        f" `gridctl collect {incident.id}` takes it, a plan with `--without-evidence WHY` does without",
+        f"{action} discards {LOST_BY[action]}, and no evidence was collected for {incident.id}:"
+        f" run `gridctl collect {incident.id}`, or plan with `--without-evidence WHY`",
     )
 
 

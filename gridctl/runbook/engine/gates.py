@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.errors import Refused
 from gridctl.model.fleet import Node, several
 from gridctl.model.plans import Gate, Plan
@@ -36,8 +37,8 @@ def check_gate(plan: Plan, gate: Gate) -> None:
     if digest(plan) != plan.digest or gate.digest != plan.digest:
         raise Refused(
             "wrong-digest",
-            f"plan {plan.id} has digest {plan.digest[:12]}, confirmed was {gate.digest[:12] or 'none'}:"
-            " look at the plan again",
+            f"plan {plan.id} has digest {plan.digest[:12]}, but the confirmed digest is"
+            f" {gate.digest[:12] or 'none'}: review the plan again",
         )
     check_meant(plan.name, gate)
 
@@ -54,16 +55,18 @@ def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
     if not plan.standing:
         why += [f"unverified: {text}" for text in plan.unverified]
     if plan.cost.steps_lost > steps_lost_max:
-        why.append(f"it loses {plan.cost.steps_lost} steps, auto_steps_lost_max allows {steps_lost_max}")
+        why.append(
+            f"it loses {plural(plan.cost.steps_lost, 'step')}, auto_steps_lost_max allows {steps_lost_max}"
+        )
     return why
 
 
 def check_meant(name: str, gate: Gate) -> None:
     """Raise `Refused` unless a reason was given and either `name` was typed or --yes passed."""
     if not gate.reason.strip():
-        raise Refused("not-confirmed", "a reason is needed (--reason): it stands in the journal")
+        raise Refused("not-confirmed", "a reason is required (--reason): it is recorded in the journal")
     if not gate.yes and gate.typed != name:
-        raise Refused("not-confirmed", f"this is confirmed by typing {name}, or with --yes and --reason")
+        raise Refused("not-confirmed", f"to confirm, type {name}, or pass --yes and --reason")
 
 
 def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> None:
@@ -71,8 +74,8 @@ def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> Non
     if now_unix_s < plan.created_unix_s - CLOCK_SLACK_S:
         raise Refused(
             "expired-plan",
-            f"plan {plan.id} was made {plan.created_unix_s - now_unix_s:.0f} s from now: the clock was set"
-            f" back and its age is not known. Make a new one (`{plan.command}`)",
+            f"plan {plan.id} is dated {plan.created_unix_s - now_unix_s:.0f} s in the future: the clock was"
+            f" set back, so its age is unknown. Make a new one (`{plan.command}`)",
         )
     if now_unix_s >= plan.expires_unix_s:
         raise Refused(
@@ -98,7 +101,7 @@ def check_silent(plan: Plan, nodes: Mapping[str, Node]) -> None:
     if plan.assume_dead and nodes[plan.node].reachable:
         raise Refused(
             "stale-plan",
-            f"{plan.node} answers again, and says itself what lives there: make a new plan without"
+            f"{plan.node} is reachable again and reports its own processes: make a new plan without"
             f" --assume-dead (`{plan.command}`)",
         )
 
@@ -113,9 +116,9 @@ def check_unsteered(holder: str, nodes: Iterable[Node]) -> None:
         if status and status.lease_left_s > 0 and status.lease_holder not in ("", holder):
             raise Refused(
                 "fenced",
-                f"{status.lease_holder} acts on {node.name} with fence {status.fence} and holds the lease for"
-                f" {status.lease_left_s:.0f} s more, or as long as it renews it: wait for the end of its run,"
-                " or act there",
+                f"{status.lease_holder} holds the lease on {node.name} (fence {status.fence}) for another"
+                f" {status.lease_left_s:.0f} s, or longer if renewed: wait for its run to finish, or use that"
+                " controller",
             )
 
 
@@ -127,7 +130,7 @@ def check_alone(node: str, job: str, runs: Iterable[Run]) -> None:
             what = f"node {node}" if run.node == node else f"job {job}"
             raise Refused(
                 "busy",
-                f"run {run.id} on {what} is {run.state}: wait for its end, or end it"
+                f"run {run.id} on {what} is {run.state}: wait for it to finish, or end it"
                 f" (`gridctl run resume|rollback {run.id}`)",
             )
 
@@ -141,10 +144,10 @@ def check_nodes(plan: Plan, claims: Claims) -> None:
             continue
         spares = {move.target.session: move.target.node for move in other.moves}
         shared = [spares[move.target.session] for move in plan.moves if move.target.session in spares]
-        why = f"has {several(both)}, and a node serves one run at a time: wait for its end"
+        why = f"is using {several(both)}, and a node serves one run at a time: wait for it to finish"
         if shared:
             why = (
-                f"has the spare on {shared[0]}: wait for its end, or make a new plan (`{plan.command}`),"
-                " which takes another spare where there is one"
+                f"is using the spare on {shared[0]}: wait for it to finish, or make a new plan"
+                f" (`{plan.command}`), which picks another spare if there is one"
             )
         raise Refused("busy", f"run {run} ({other.purpose}) {why}")

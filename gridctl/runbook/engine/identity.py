@@ -36,7 +36,7 @@ def _parsed(reply: Any) -> Joined:
     try:
         return msgspec.convert(reply or {}, Joined)
     except msgspec.ValidationError as error:
-        return Joined(unverified=[f"a member's reply to join is not understood: {error}"])
+        return Joined(unverified=[f"cannot parse a member's reply to join: {error}"])
 
 
 def _unique(texts: Iterable[str]) -> list[str]:

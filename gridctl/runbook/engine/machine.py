@@ -217,9 +217,9 @@ def _watched(state: RunState, event: Watched) -> Advance:
     if event.lost:
         ranks = ", ".join(map(str, event.lost))
         text = (
-            f"rank {ranks} ended while the swap was watched. If the others stand in their step,"
-            f" `gridctl jobs {state.plan.job}` names the node that has the dead process now, and"
-            " `gridctl swap plan` for that node brings a new one in; else the job must be requeued"
+            f"rank {ranks} exited during the watch after the swap. If the other ranks are stalled,"
+            f" `gridctl jobs {state.plan.job}` shows the node with the dead process, and"
+            " `gridctl swap plan` for that node replaces it; otherwise the job must be requeued"
         )
         return _fail(state, Problem("job-lost", text))
     verdict = judge(event.before, event.after)
@@ -229,7 +229,7 @@ def _watched(state: RunState, event: Watched) -> Advance:
 
 
 def _wanting(state: RunState, event: Wanting) -> RunState:
-    text = f"step {state.step}: not within {_step(state.plan, state.step).deadline_s:g} s: {event.text}"
+    text = f"step {state.step}: timed out after {_step(state.plan, state.step).deadline_s:g} s: {event.text}"
     return _put(state, problem=Problem("rank-silent", text))
 
 
@@ -323,7 +323,7 @@ def _fail(state: RunState, problem: Problem) -> Advance:
     if committed(state) and problem.code == "job-lost":
         return _then(effects, _let_go(state, problem))
     if committed(state) and state.progress.fails[state.step] > 1:  # failed again: skip the step
-        return _then(effects, _complete(state, [], f"left as it is: {problem.text}", problem.code))
+        return _then(effects, _complete(state, [], f"left as is: {problem.text}", problem.code))
     if committed(state):
         return _then(effects, _hold(state, problem))
     if state.back:  # the step records its own failure; the run ends because an operator asked
@@ -336,7 +336,7 @@ def _let_go(state: RunState, problem: Problem) -> Advance:
     effects: list[Effect] = []
     for step in state.plan.steps[:-1]:
         if step.name not in state.progress.done:
-            fresh, text = _fresh(state, step.name), f"left as it is: {problem.text}"
+            fresh, text = _fresh(state, step.name), f"left as is: {problem.text}"
             state, more = _record_step(fresh, "done", code=problem.code, text=text)
             effects += more
     return _then(effects, _enter(state))
@@ -396,9 +396,9 @@ def _undoing_ended(state: RunState) -> Advance:
         return _put(state, stage="stopped"), [*effects, Stop()]
     left = "; ".join(f"{step}: {why}" for step, why in progress.leftover.items())
     if progress.attempt == 1:
-        text = f"{text}. Could not be undone: {left}. `gridctl run rollback {state.run}` tries once more"
+        text = f"{text}. Could not be undone: {left}. Retry with `gridctl run rollback {state.run}`"
         return _hold(state, Problem(code, text))
-    state, effects = _record_run(state, "failed", code=code, text=f"{text}. Left as it is: {left}")
+    state, effects = _record_run(state, "failed", code=code, text=f"{text}. Left as is: {left}")
     return _put(state, stage="stopped"), [*effects, Stop()]
 
 
@@ -477,11 +477,11 @@ def _left(state: RunState) -> str:
 
 
 def _unknown(state: RunState) -> str:
-    of_ranks = f"how the cut of hand-over {state.plan.handover} ended could not be learned from its ranks"
-    what = of_ranks if state.plan.handover else f"whether {state.plan.purpose} by now could not be learned"
-    return f"{what}; `gridctl run resume {state.run}` looks again"
+    of_ranks = f"the cutover outcome of handover {state.plan.handover} could not be determined from its ranks"
+    what = of_ranks if state.plan.handover else f"the outcome could not be determined ({state.plan.purpose})"
+    return f"{what}; `gridctl run resume {state.run}` checks again"
 
 
 def _silent(call: Call, step: Step, state: RunState) -> str:
     limit_s = UNDO_DEADLINE_S if state.progress.undoing else step.deadline_s
-    return f"{call.kind} on {call.node} brought no answer within {limit_s:g} s"
+    return f"{call.kind} on {call.node} did not respond within {limit_s:g} s"

@@ -10,28 +10,28 @@ def check_not_past(state: RunState) -> None:
     run, resume = state.run, f"`gridctl run resume {state.run}`"
     moved = state.plan.cuts
     if committed(state):
-        text = "the ranks have moved" if moved else "what was to be destroyed is"
-        back = ", and the way back is a new hand-over" if moved else "; there is no way back"
-        raise Refused("boundary-past", f"run {run} is past its commit: {text}; {resume} ends it{back}")
+        text = "the ranks have moved" if moved else "the destructive step has run"
+        back = ", and only a new handover can reverse it" if moved else "; it cannot be undone"
+        raise Refused("boundary-past", f"run {run} is past its commit: {text}; {resume} finishes it{back}")
     if cutting(state) and moved:
         raise Refused(
             "boundary-past",
-            f"run {run} is in its cut, which ends by itself in a commit or an abort; if it is held,"
-            f" {resume} finds out which",
+            f"run {run} is in its cutover, which commits or aborts automatically; if the run is held,"
+            f" {resume} determines the outcome",
         )
     if cutting(state):
-        text = "may have destroyed already what it is to destroy; if it is held"
-        raise Refused("boundary-past", f"run {run} {text}, {resume} goes on with what is seen")
+        text = "may already have run its destructive step; if it is held"
+        raise Refused("boundary-past", f"run {run} {text}, {resume} continues from the observed state")
 
 
 def done(run: str, plan: Plan) -> Refused:
     """Return the refusal for undoing or resuming a run that is done."""
     if plan.runbook == "reset":
-        return Refused("boundary-past", f"run {run} is done, and a reset has no way back")
+        return Refused("boundary-past", f"run {run} is done, and a reset cannot be undone")
     if not (plan.cuts and plan.moves):
-        return Refused("boundary-past", f"run {run} is done ({plan.purpose}): only a new plan changes that")
+        return Refused("boundary-past", f"run {run} is done ({plan.purpose}): make a new plan to change it")
     return Refused(
         "boundary-past",
-        f"run {run} was committed and is done; the way back is a new hand-over: `gridctl swap plan` for the"
-        f" node that has the ranks now, --to {plan.node}",
+        f"run {run} was committed and is done; to reverse it, start a new handover: `gridctl swap plan` for"
+        f" the node that has the ranks now, with --to {plan.node}",
     )

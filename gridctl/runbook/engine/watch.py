@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.wire import Member, StepEntry
 
 GRAD_NORM_FACTOR = 4.0
@@ -48,9 +49,10 @@ def wants(members: Iterable[Member], steps: int, heard: Mapping[int, int], told:
     texts = []
     for rank in sorted(rank for rank, count in heard.items() if count < steps):
         seen = told.get(rank)
-        status = f"{seen.state}, epoch {seen.epoch}, step {seen.step}" if seen else "nothing of it"
+        status = f"{seen.state}, generation {seen.epoch}, step {seen.step}" if seen else "nothing about it"
         texts.append(
-            f"rank {rank} on {nodes[rank]}: {heard[rank]} of {steps} steps came, its agent says {status}"
+            f"rank {rank} on {nodes[rank]}: received {heard[rank]} of {plural(steps, 'step')}, its agent"
+            f" reports {status}"
         )
     return "; ".join(texts)
 
@@ -72,7 +74,7 @@ def judge(before: Entries, after: Entries) -> Verdict:
         step_s_after=median(times_after) if times_after else 0.0,
     )
     if times_before and verdict.step_s_after > STEP_TIME_FACTOR * max(times_before):
-        note = f"steps take {verdict.step_s_after:.3g} s, before {verdict.step_s_before:.3g} s"
+        note = f"steps take {verdict.step_s_after:.3g} s, previously {verdict.step_s_before:.3g} s"
         return msgspec.structs.replace(verdict, note=note)
     return verdict
 
@@ -88,7 +90,7 @@ def _problems(rank: int, entries: list[StepEntry], band: list[StepEntry]) -> Ite
             yield f"{where}: the loss is not a finite number"
         if has_norms and (entry.grad_norm is None or not entry.grad_norm <= limit):
             norm = "not a finite number" if entry.grad_norm is None else f"{entry.grad_norm:.4g}"
-            yield f"{where}: the gradient norm is {norm}, the band ends at {limit:.4g}"
+            yield f"{where}: the gradient norm is {norm}, the limit is {limit:.4g}"
 
 
 def _finite(value: float | None) -> bool:

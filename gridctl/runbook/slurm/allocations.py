@@ -23,7 +23,7 @@ def allocations_in(nodes: Iterable[Node]) -> set[str]:
 def in_use(node: Node | None, job: SlurmJob) -> str:
     """Return what of this allocation is or may be running on the node; "" if its agent knows of nothing."""
     if node is None or not (node.reachable and node.status and node.status.complete):
-        return "no agent tells what works there"
+        return "no agent reports what is running there"
     for rank in node.status.ranks:
         if rank.state in _LIVES and rank.seat.allocation == str(job.id):
             return f"rank {rank.rank} of {rank.job} is {rank.state} there"
@@ -38,7 +38,7 @@ def keeps(job: SlurmJob, name: str) -> str:
     """Return why the job cannot lose that node whatever its flags, or ""."""
     if job.nodes == [name]:
         return "it has no other node"
-    return "its script runs there" if job.batch_host == name else ""
+    return "its batch script runs there" if job.batch_host == name else ""
 
 
 def fears_down(script: str) -> str:
@@ -52,10 +52,10 @@ def fears_down(script: str) -> str:
     try:
         sruns = [options for line in lines[head:] for options in _sruns(line)]
     except ValueError:
-        return "its script is not understood"
+        return "its batch script cannot be parsed"
     if not _no_kill(directives.split()):
-        return "no #SBATCH --no-kill is seen"
-    return "" if sruns and all(map(_no_kill, sruns)) else "not each srun is seen to have --no-kill"
+        return "no #SBATCH --no-kill found in its script"
+    return "" if sruns and all(map(_no_kill, sruns)) else "cannot confirm that every srun has --no-kill"
 
 
 def _sruns(line: str) -> Iterator[list[str]]:

@@ -42,16 +42,17 @@ def objection(verb: str, node: SlurmNode) -> str:
     """Return why gridctl may not drain, resume or reboot the node, or ""."""
     if not is_ours(node) and node.reason not in (("",) if verb == "resume" else _NOBODYS):
         return (
-            f"{node.name} has a reason of {node.reason_by or 'somebody'}, who alone lifts it: {node.reason}"
+            f"{node.name} has a reason set by {node.reason_by or 'someone else'}, who must clear it:"
+            f" {node.reason}"
         )
     if verb != "drain" and node.comment:
-        return f"{node.name} has somebody's comment: {node.comment}"
+        return f"{node.name} has someone else's comment: {node.comment}"
     if any(flag.startswith("REBOOT") for flag in node.state.flags):
-        return f"{node.name} is being rebooted: wait for that, or `scontrol cancel_reboot`"
+        return f"{node.name} is being rebooted: wait, or run `scontrol cancel_reboot`"
     if verb == "resume" and not is_out(node):
         return f"{node.name} is neither drained nor down"
     if is_out(node) and not node.reason:
-        return f"somebody has taken {node.name} out without a reason"
+        return f"someone took {node.name} out of service without giving a reason"
     return ""
 
 
@@ -70,7 +71,7 @@ class Seen:
         if (node := self.nodes.get(name)) is None:
             return ""
         by_hand = is_ours(node) and not node.reason.startswith(_OF_A_CORDON)
-        return objection("work", node) or f"somebody has taken {name} out: {node.reason}" * by_hand
+        return objection("work", node) or f"someone took {name} out of service: {node.reason}" * by_hand
 
     def reserved(self, name: str, from_unix_s: float, until_unix_s: float) -> Reservation | None:
         """Return someone else's reservation of the node that overlaps this period, or None."""
@@ -81,13 +82,13 @@ class Seen:
         """Return why no rank should move there, or "". Non-MAINT reservations may well be the job's own."""
         node = self.nodes.get(name)
         if node and is_out(node) and not node.reason.startswith(_OF_A_CORDON):  # cordons: trust the agent
-            return f"{name} is out in Slurm: {node.reason or 'no reason'}"
+            return f"{name} is out of service in Slurm: {node.reason or 'no reason'}"
         for reservation in self._reserved.get(name, []):
             if (
                 "MAINT" in reservation.flags
                 and reservation.start_unix_s - _SOON_S <= now_unix_s < reservation.end_unix_s
             ):
-                return f"{name} is in the maintenance {reservation.name} of Slurm"
+                return f"{name} is in Slurm maintenance reservation {reservation.name}"
         return ""
 
 

@@ -36,7 +36,7 @@ def price(
     pause_s, why = preflight.pause_s(state_bytes, rates)
     pairs = list(zip(selection.moves, reports, strict=False))
     if not selection.way.back and all(move.source.state_from for move, _ in pairs):
-        pause_s, why = SWITCH_S, "no state moves in the cut"
+        pause_s, why = SWITCH_S, "no state is transferred during the cutover"
     following = [r for move, r in pairs if move.source.state_from == "shadow" and move in selection.to_parked]
     # Gradients are as large as parameters; everything but the optimizer state is sent each step.
     step_bytes = sum(size for r in following for part, size in r.state_bytes.items() if part != "optimizer")

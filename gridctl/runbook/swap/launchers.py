@@ -8,9 +8,9 @@ from gridctl.model.plans import Request
 from gridctl.runbook.swap.preflight import fatal
 
 _CONSEQUENCES = {
-    "torchrun": "torchrun would take the end of a rank's process for the end of the rank, and end or restart"
-    " the others",
-    "srun": "srun would take the end of a rank's process for the end of the rank",
+    "torchrun": "torchrun would treat the exit of a rank's process as the end of that rank, and stop or"
+    " restart the others",
+    "srun": "srun would treat the exit of a rank's process as the end of that rank",
 }
 
 
@@ -21,8 +21,8 @@ def launcher_blockers(request: Request, job: Job, status: NodeStatus) -> Iterato
         if launcher and not launcher.supervised and launcher.name in _CONSEQUENCES:
             yield fatal(
                 "launcher",
-                f"rank {rank.rank} of {job.name} runs under {launcher.name} with no `gridagent exec` between"
-                f" the two: {_CONSEQUENCES[launcher.name]}. Start the job with {_launch_line(job, launcher)}",
+                f"rank {rank.rank} of {job.name} runs directly under {launcher.name}, without `gridagent"
+                f" exec`: {_CONSEQUENCES[launcher.name]}. Start the job with {_launch_line(job, launcher)}",
             )
             return
     # A job that has lost a rank is recovered in any case: refusing would end it too.
@@ -30,7 +30,7 @@ def launcher_blockers(request: Request, job: Job, status: NodeStatus) -> Iterato
     if leaves_node and (launcher := _c10d_host(status, job.name)):
         yield fatal(
             "launcher",
-            f"{_store_text(status, job.name)}, so the node cannot be given up. Start the job with a static"
+            f"{_store_text(status, job.name)}, so the node cannot be vacated. Start the job with a static"
             f" rendezvous, {_launch_line(job, launcher)}, or serve the c10d store on a host that runs no"
             " rank",
         )
@@ -41,7 +41,7 @@ def launcher_notes(job: Job, status: NodeStatus) -> Iterator[str]:
     if launcher := _c10d_host(status, job.name):
         yield (
             f"{_store_text(status, job.name)}, whichever nodes its ranks and standbys are on. Keep"
-            f" {status.node} up. A job that outlives any node: {_launch_line(job, launcher)}"
+            f" {status.node} up. To survive the loss of any node, start it with {_launch_line(job, launcher)}"
         )
     elif any(
         (starter := rank.seat.launcher) and starter.name == "torchrun" and not starter.rendezvous
@@ -49,8 +49,9 @@ def launcher_notes(job: Job, status: NodeStatus) -> Iterator[str]:
         if rank.node == status.node
     ):
         yield (
-            f"torchrun on {status.node} cannot be seen from its rank (another container or user), so whether"
-            f" it serves a c10d rendezvous is unknown. If it does, {job.name} ends when that node goes down"
+            f"torchrun on {status.node} is not visible from its rank (different container or user), so it is"
+            f" unknown whether it serves a c10d rendezvous. If it does, {job.name} ends when that node goes"
+            " down"
         )
 
 
@@ -72,8 +73,8 @@ def _c10d_host(status: NodeStatus, job: str) -> Launcher | None:
 
 def _store_text(status: NodeStatus, job: str) -> str:
     return (
-        f"torchrun on {status.node} serves the c10d rendezvous of {job}, and every torchrun ends its ranks if"
-        " that goes away before the job's end"
+        f"torchrun on {status.node} serves the c10d rendezvous of {job}, and every torchrun stops its ranks"
+        " if it is lost before the job ends"
     )
 
 

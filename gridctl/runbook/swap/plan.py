@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.wire import (
     Blocker,
     LaunchSpec,
@@ -150,15 +151,15 @@ def _of_shadows(selection: Selection, cost: Cost) -> Iterator[str]:
         step_s = max(rank.step_s_median for rank in selection.job.ranks)
         rate = f" ({cost.shadow_bytes_per_step / 1e6 / step_s:.1f} MB/s)" if step_s else ""
         yield (
-            f"while a spare follows, each step sends it about {cost.shadow_bytes_per_step / 1e6:.1f}"
-            f" MB{rate} and waits for that; it holds {cost.shadow_memory_bytes / 1e6:.1f} MB, the rank no"
-            " more than now"
+            f"while a spare follows a rank, each step sends it about {cost.shadow_bytes_per_step / 1e6:.1f}"
+            f" MB{rate} and waits for the transfer; the spare holds {cost.shadow_memory_bytes / 1e6:.1f} MB,"
+            " and the rank needs no extra memory"
         )
     if selection.runbook == "standby-add":
         yield (
-            "this arms the take-over: when the job stands for want of that rank, a controller that runs asks"
-            " nobody, whatever `auto` says; also if its node is silent, or it died before it could tell the"
-            " end of its step (not-proven). A freeze holds it back"
+            "this arms automatic takeover: if the job stalls waiting for that rank, a running controller acts"
+            " without confirmation, regardless of `auto`, even if the rank's node is unreachable or the rank"
+            " died before reporting the end of its step (not-proven). A freeze blocks the takeover"
         )
 
 
@@ -166,17 +167,17 @@ def _of_slurm(selection: Selection) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
         if move.allocation and selection.runbook in ("hot-swap", "recover-node"):
             yield (
-                f"{move.origin} stays in Slurm's job {move.allocation} and drains at job end, unless `gridctl"
-                f" slurm shrink {move.origin}` can take it out"
+                f"{move.origin} stays in Slurm job {move.allocation} and drains at job end, unless `gridctl"
+                f" slurm shrink {move.origin}` can remove it"
             )
         if spare.seat.allocation not in ("", move.allocation):
-            held = f"the spare on {spare.node} runs in Slurm's job {spare.seat.allocation}"
-            yield f"{held}: the rank ends with that"
+            held = f"the spare on {spare.node} runs in Slurm job {spare.seat.allocation}"
+            yield f"{held}: the rank exits when that job ends"
 
 
 def _has_died(move: Move, selection: Selection) -> str:
     taken = selection.request.assume_dead and move.origin == selection.request.node
-    return "is taken for dead" if taken else "has died"
+    return "is assumed dead" if taken else "has died"
 
 
 def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str]:
@@ -184,52 +185,52 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
     name, job = selection.request.node, selection.job
     if selection.request.assume_dead:
         yield (
-            f"{name} does not answer and is taken for dead on your word. A process of {job.name} that lives"
-            f" there after all trains no further: the others have left the groups of epoch {job.epoch}, and"
-            " it is no member of the next one. But until it ends by itself (GRIDAGENT_HOLD_S, status 75) it"
-            " may write what the script writes by itself, a checkpoint or a log, and a scheduler may take its"
-            f" end for the job's. {name} is not cordoned either: see to it that it is off, or cut off"
+            f"{name} is unreachable and is assumed dead at your request. If a process of {job.name} is still"
+            f" alive there, it cannot train: the other ranks have left the groups of generation {job.epoch},"
+            " and it is not a member of the next. But until it exits (GRIDAGENT_HOLD_S, status 75) its script"
+            " may still write a checkpoint or a log, and a scheduler may treat its exit as the end of the"
+            f" job. {name} is not cordoned either: make sure that it is powered off or disconnected"
         )
     for move, spec in zip(selection.to_parked, launches, strict=True):
         if spec.rank != move.rank:
             yield (
-                f"how rank {move.rank} was started is not known any more: it is started as rank {spec.rank}"
-                " was, with its own number. Where the ranks' command lines differ, this is wrong"
+                f"the launch command of rank {move.rank} is no longer known: it is started like rank"
+                f" {spec.rank}, with its own rank number. This is wrong if the ranks' command lines differ"
             )
         if spec.withheld:
             yield (
-                f"{spec.withheld} environment variable(s) of rank {spec.rank} look like secrets (*KEY*,"
-                " *TOKEN*, *PASS* ... in the name, or a login in the value): nobody compares them, so a"
-                " script must not compute with them"
+                f"rank {spec.rank} has {plural(spec.withheld, 'environment variable')} that may be secret"
+                " (*KEY*, *TOKEN*, *PASS* ... in the name, or a login in the value): such variables are not"
+                " compared, so the script's results must not depend on them"
             )
 
 
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
-        f"the process of rank {move.rank} on {move.origin} {_has_died(move, selection)}, and the others"
-        f" stand in the step that this spoilt; parameters and optimizer come from rank"
-        f" {selection.deputy(move).rank}, a replica, the loader's position, random state and buffers"
+        f"the process of rank {move.rank} on {move.origin} {_has_died(move, selection)}, and the other ranks"
+        " are stalled in the aborted step; parameters and optimizer come from donor replica rank"
+        f" {selection.deputy(move).rank}, and the loader position, random state and buffers"
         " from that rank's memory"
         for move in selection.moves
         if move.dead and not move.source.state_from
     ]
     if back := selection.way.back:
-        more = "" if selection.standing else ", and all until the cut"
+        more = "" if selection.standing else ", plus all steps until the cutover"
         notes.append(
-            f"all ranks go back to step {back[0].snapshot.step}: {selection.way.steps_lost} steps are done"
-            f" again{more}, with all that they write"
+            f"all ranks roll back to step {back[0].snapshot.step} and repeat"
+            f" {plural(selection.way.steps_lost, 'step')}{more}, including everything those steps write"
         )
     if selection.standing and selection.moves and not any(move.dead for move in selection.moves):
         notes.append(
-            "no process has died, but all stand because a connection broke: the new process, and new"
-            " connections of all, let them go on"
+            "no process has died, but all ranks are stalled because a connection broke: the new process and"
+            " new connections between all ranks let them continue"
         )
     here = status_of(nodes[selection.request.node])
     for name in sorted({move.target.node for move in selection.moves}):
         there = status_of(nodes[name])
         if there.rack != here.rack:
             notes.append(
-                f"{name} stands in rack {there.rack or 'unknown'}, {here.node} in {here.rack or 'unknown'}"
+                f"{name} is in rack {there.rack or 'unknown'}, {here.node} in {here.rack or 'unknown'}"
             )
         if name != here.node and not (there.serial and here.serial):
             notes.append(
@@ -237,10 +238,10 @@ def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
                 " missing (`serial` in agent.toml sets one)"
             )
         if there.version != here.version:
-            notes.append(f"the agents differ: {there.version} on {name}, {here.version} on {here.node}")
+            notes.append(f"agent versions differ: {there.version} on {name}, {here.version} on {here.node}")
         if there.attestation != "attested":
             notes.append(f"{name} is {there.attestation}")
     if here.cordoned:
         owner = here.cordon_owner or "somebody"
-        notes.append(f"{here.node} is cordoned by {owner} already and stays so whatever happens")
+        notes.append(f"{here.node} is already cordoned by {owner} and stays cordoned whatever the outcome")
     return notes

@@ -5,6 +5,7 @@ A fatal `Blocker` makes the swap impossible; one that is not fatal makes it not 
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from gridagent.plural import plural
 from gridagent.script import script_of
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
 from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, several
@@ -25,26 +26,26 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
         why = node.error or "no answer yet"
         yield fatal(
             "node-unreachable",
-            f"{node.name} does not answer ({why}). Its state is unknown, which is not the same as failed:"
-            " nothing is done with it. Reach its agent (`gridctl doctor`), then plan again",
+            f"{node.name} is unreachable ({why}). Its state is unknown, which is not the same as failed:"
+            " no action is taken on it. Check its agent (`gridctl doctor`), then plan again",
         )
         return
     if status.wire != WIRE_VERSION:
         yield fatal(
             "version-skew",
-            f"the agent of {node.name} speaks version {status.wire} of the messages, this controller"
+            f"the agent of {node.name} uses protocol version {status.wire}, this controller"
             f" {WIRE_VERSION}: install matching versions",
         )
     if abs(node.skew_s) > policy.clock_skew_max_s:
         yield fatal(
             "clock-skew",
             f"the clock of {node.name} is {node.skew_s:+.1f} s off, the policy allows"
-            f" {policy.clock_skew_max_s:g} s: repair its time service",
+            f" {policy.clock_skew_max_s:g} s: fix its time synchronization",
         )
     if scope := next((scope for scope in status.frozen if scope in ("fleet", job)), ""):
         what = "the fleet" if scope == "fleet" else f"job {scope}"
         by = f" by {who}" if (who := status.frozen_by.get(scope)) else ""  # older agents omit it
-        yield fatal("frozen", f"{what} is frozen on {node.name}{by}: `gridctl thaw` when the reason is gone")
+        yield fatal("frozen", f"{what} is frozen on {node.name}{by}: run `gridctl thaw` once it is safe")
     if policy.require_attestation and status.attestation != "attested":
         yield fatal(
             "not-attested",
@@ -56,41 +57,41 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
 def of_job(job: Job) -> Iterator[Blocker]:
     """Yield what forbids a swap in a job. Every rank must be known and, unless the job stalls, training."""
     if job.absent:
-        yield fatal("shrunk", f"{job.name} has shrunk: requeue it from its next checkpoint to make it whole")
+        yield fatal("shrunk", f"{job.name} has shrunk: requeue from its next checkpoint to restore all ranks")
         return
     if job.state == "resuming":
-        yield fatal("not-now", f"{job.name} does not train yet: `gridctl checkpoint restore {job.name}`")
+        yield fatal("not-now", f"{job.name} is not training yet: run `gridctl checkpoint restore {job.name}`")
         return
     stalled = any(rank.state == "standing" for rank in job.ranks)
     present = {rank.rank for rank in job.ranks}
     for missing in sorted(set(range(job.world_size)) - present):
         yield fatal(
             "node-unreachable",
-            f"nobody reports rank {missing} of {job.name}: the node that has it is unknown or does not"
-            " answer; add it to fleet.toml or reach its agent",
+            f"no agent reports rank {missing} of {job.name}: its node is unknown or unreachable;"
+            " add it to fleet.toml or check its agent",
         )
     for rank in job.ranks:
         if rank.state == "unknown":
             yield fatal(
                 "node-unreachable",
-                f"rank {rank.rank} of {job.name} is on {rank.node}, which does not answer (or has just begun"
-                " to, and waits for its processes): it is unknown, not failed",
+                f"rank {rank.rank} of {job.name} is on {rank.node}, which is unreachable (or just came back"
+                " and is waiting for its processes): the rank's state is unknown",
             )
         elif stalled and rank.state in ("standing", *GIVEN_UP):
             continue
         elif stalled and rank.state == "training":
             yield fatal(
                 "rank-silent",
-                f"rank {rank.rank} of {job.name} on {rank.node} (process {rank.pid}) has not come to stand"
-                f" as the others have: it is said to train in step {rank.step}. If that is still so in a"
-                " moment its process was stopped or hangs: let it go on, or end it"
+                f"rank {rank.rank} of {job.name} on {rank.node} (process {rank.pid}) has not stalled like the"
+                f" other ranks: it is reported as training in step {rank.step}. If this persists, its process"
+                " is stopped or hung: resume it, or kill it"
                 f" (`gridctl recover fence {rank.node}`), then plan again",
             )
         elif rank.state != "training":
             yield fatal(
                 "rank-silent" if rank.state == "lost" else "nothing-to-move",
-                f"rank {rank.rank} of {job.name} on {rank.node} is {rank.state}; a live hand-over needs all"
-                " ranks at work",
+                f"rank {rank.rank} of {job.name} on {rank.node} is {rank.state}; a live handover requires all"
+                " ranks to be training",
             )
 
 
@@ -98,34 +99,35 @@ def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Po
     """Yield what forbids moving a rank with `gpus` devices from the source node to this spare."""
     status = node.status
     if status is None or not node.reachable:
-        yield fatal("node-unreachable", f"the spare's node {node.name} does not answer: unknown, not failed")
+        yield fatal("node-unreachable", f"the spare's node {node.name} is unreachable: its state is unknown")
         return
     same_serial = bool(status.serial) and status.serial == source.serial
     if node.name == source.node or same_serial:
-        why = f"both say chassis serial {status.serial}" if same_serial else "it is the node to leave"
+        why = f"both report chassis serial {status.serial}" if same_serial else "it is the source node"
         yield fatal(
             "same-host",
-            f"the spare on {node.name} is on the machine of {source.node} ({why}): a swap would change"
+            f"the spare on {node.name} is on the same machine as {source.node} ({why}): a swap would change"
             " nothing; park a spare on another machine",
         )
     if status.quarantined:
         yield fatal(
             "spare-quarantined",
-            f"{node.name} is quarantined: its spare takes no rank until"
+            f"{node.name} is quarantined: its spare cannot be used until"
             f" `gridctl quarantine return {node.name}`",
         )
     elif status.cordoned:
         who = status.cordon_owner or "somebody"
-        lift = f"`gridctl uncordon {node.name}`" if who == "gridctl" else f"ask {who}"
+        lift = f"run `gridctl uncordon {node.name}`" if who == "gridctl" else f"ask {who}"
         yield fatal(
             "spare-quarantined",
-            f"{node.name} is cordoned by {who} ({status.cordon_reason or 'no reason'}): once it is sound,"
+            f"{node.name} is cordoned by {who} ({status.cordon_reason or 'no reason'}): once it is healthy,"
             f" {lift}, or park a spare elsewhere",
         )
     if len(spare.gpus) != gpus:
         yield fatal(
             "spare-size",
-            f"the spare on {node.name} has {len(spare.gpus)} GPUs, the rank uses {gpus}: park one alike",
+            f"the spare on {node.name} has {plural(len(spare.gpus), 'GPU')}, the rank uses {gpus}: park a"
+            " matching spare",
         )
     yield from _alike(source, status, policy)
 
@@ -134,17 +136,17 @@ def of_seat(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]
     """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
     if spare.seat.slot_of not in ("", rank.job):
         yield fatal(
-            "spare-barred", f"the spare on {spare.node} is of {spare.seat.slot_of}, and ends with that"
+            "spare-barred", f"the spare on {spare.node} belongs to job {spare.seat.slot_of} and exits with it"
         )
-    ours, theirs = (seat.fraction or "a whole one" for seat in (rank.seat, spare.seat))
+    ours, theirs = (seat.fraction or "a whole GPU" for seat in (rank.seat, spare.seat))
     if ours != theirs:
-        text = f"of its GPU rank {rank.rank} has {ours}, the spare on {spare.node} {theirs}"
-        yield fatal("spare-size", f"{text}: park one alike")
+        text = f"GPU shares differ: rank {rank.rank} has {ours}, the spare on {spare.node} has {theirs}"
+        yield fatal("spare-size", f"{text}; park a matching spare")
     elif rank.seat.fraction or mig:
         text = (
             f"rank {rank.rank} or the spare on {spare.node} has part of a GPU ({rank.seat.fraction or 'MIG'})"
         )
-        why = "whether both parts are alike, and who else computes there, is not known"
+        why = "it is unknown whether the two parts match, and what else runs on those GPUs"
         yield Blocker(code="fraction", text=f"{text}: {why}", fatal=False)
 
 
@@ -159,7 +161,7 @@ def _alike(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Bl
         theirs, ours = spare.driver or "unknown", source.driver or "unknown"
         text = f"{spare.node} runs driver {theirs}, {source.node} {ours}:"
         if policy.require_same_driver:
-            text += " the policy asks for the same (require_same_driver)"
+            text += " the policy requires the same driver (require_same_driver)"
             yield fatal("spare-driver", text)
         else:
             yield Blocker(
@@ -168,8 +170,8 @@ def _alike(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Bl
     if policy.require_same_rack and (source.rack != spare.rack or not source.rack):
         yield fatal(
             "spare-rack",
-            f"{spare.node} stands in rack {spare.rack or 'unknown'}, {source.node} in"
-            f" {source.rack or 'unknown'}: the policy asks for the same (require_same_rack)",
+            f"{spare.node} is in rack {spare.rack or 'unknown'}, {source.node} in"
+            f" {source.rack or 'unknown'}: the policy requires the same rack (require_same_rack)",
         )
 
 
@@ -202,7 +204,7 @@ def of_launch(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
         yield fatal(
             "command-line",
             f"rank {source.rank} was started by {ascii(started)[1:-1][:COMMAND_CHARS_MAX]} ...: a spare can"
-            " run `python SCRIPT ...` or `python -m MODULE ...`, with no option of the interpreter but -u, -B"
+            " run `python SCRIPT ...` or `python -m MODULE ...`, with no interpreter options except -u, -B"
             " and -q",
         )
 
@@ -213,21 +215,20 @@ def of_environment(source: SessionReport, launch: LaunchSpec, spare: Spare) -> I
     script = f"the script of rank {source.rank} would run on {spare.node}"
     if here is None or there is None:
         whose = f"rank {source.rank}" if here is None else f"the spare on {spare.node}"
-        text = f"{script} with environment variables that cannot be compared: {whose} does not tell its own"
+        text = f"{script} with environment variables that cannot be compared: {whose} does not report its own"
         yield Blocker(code="environment", text=text, fatal=False)
         return
     names = {name for name in here.keys() | there.keys() if here.get(name) != there.get(name)}
     if differ := names - launch.env.keys():
         shown = several(
-            "too many to tell them singly" if name == "=" else ascii(name)[1:-1][:ENV_NAME_CHARS_MAX]
-            for name in differ
+            "too many to list" if name == "=" else ascii(name)[1:-1][:ENV_NAME_CHARS_MAX] for name in differ
         )
         yield Blocker(
             code="environment",
-            text=f"{script} with other environment variables than in the job: {shown} (values are not told)."
-            " If it reads one of them, this becomes another run. Start the spare with those of the job, or"
-            " start the job with their names in env_allow of agent.toml, and they go along (but for what a"
-            " process reads only as it starts: PYTHONHASHSEED, LD_*)",
+            text=f"{script} with environment variables that differ from the job's: {shown} (values are not"
+            " reported). If it reads one of them, the run is not the same. Start the spare with the job's"
+            " values, or list the names in env_allow in agent.toml before starting the job, so that they are"
+            " passed on (except those read only at process start: PYTHONHASHSEED, LD_*)",
             fatal=False,
         )
 
@@ -237,10 +238,10 @@ def _agent_code(source: SessionReport, there: str, spare_node: str) -> Iterator[
     if (here := source.facts.get("agent_code", "")) != there:
         yield fatal(
             "agent-code-differs",
-            f"the spare on {spare_node} runs other code of gridctl-agent than rank {source.rank}"
-            f" ({there or 'an older one'} and {here or 'an older one'}): they would not speak the same"
-            " protocol. A process keeps the code that it was started with: install the rank's on"
-            f" {spare_node}, end the spare and park it anew",
+            f"the spare on {spare_node} runs different gridctl-agent code than rank {source.rank}"
+            f" ({there or 'an older version'} and {here or 'an older version'}): their protocols would not"
+            " match. A process keeps the code it started with: install the rank's version on"
+            f" {spare_node}, then stop the spare and park it again",
         )
 
 
@@ -256,10 +257,13 @@ def pause_s(state_bytes: int, rates: Rates) -> tuple[float, str]:
     measured = [(size, ms) for size, ms in rates if size > 0 and ms > 0]
     if measured:
         slowest = min(size / ms for size, ms in measured) * 1000
-        basis = f"estimate from {len(measured)} earlier cuts here, the slowest at {slowest / 1e6:,.1f} MB/s"
+        basis = (
+            f"estimate from {plural(len(measured), 'earlier cutover')} in this fleet, the slowest at"
+            f" {slowest / 1e6:,.1f} MB/s"
+        )
         return state_bytes / slowest, basis
     return 0.15 + state_bytes / ASSUMED_BYTES_PER_S, (
-        f"estimate without a measurement of this fleet: {ASSUMED_BYTES_PER_S / 1e9:g} GB/s assumed"
+        f"estimate without measurements from this fleet: {ASSUMED_BYTES_PER_S / 1e9:g} GB/s assumed"
     )
 
 

@@ -89,12 +89,12 @@ def located(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
         return replace(request, job=job.name), job
     live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in GOING for rank in job.ranks)}
     if request.job not in live:
-        raise Refused("unknown-job", f"no job {request.job} is live; there is: {several(live) or 'none'}")
+        raise Refused("unknown-job", f"no live job {request.job}; live jobs: {several(live) or 'none'}")
     job = live[request.job]
     ranks = [rank for rank in job.ranks if request.rank in (-1, rank.rank)]
     if not ranks:
         raise Refused(
-            "nothing-to-move", f"{job.name} has no rank {request.rank}: its world has {job.world_size}"
+            "nothing-to-move", f"{job.name} has no rank {request.rank}: its world size is {job.world_size}"
         )
     return replace(request, node=min(ranks, key=lambda rank: rank.state in GOING).node), job
 
@@ -190,22 +190,22 @@ def _of_job(
     if request.runbook.startswith("recover-") and job.state != "standing":
         yield fatal(
             "not-now",
-            f"{job.name} does not stand. `gridctl swap plan NODE` moves ranks that train, `gridctl recover"
-            " fence NODE` ends a wait for ranks that hang",
+            f"{job.name} is not stalled. Use `gridctl swap plan NODE` to move training ranks, or `gridctl"
+            " recover fence NODE` to stop waiting for hung ranks",
         )
     if not staying:
         yield fatal(
             "no-survivor",
-            f"all ranks of {job.name} would leave {request.node}: at least one must stay to arbitrate;"
+            f"all ranks of {job.name} would leave {request.node}: at least one must stay as coordinator;"
             " evacuate single devices instead",
         )
     yield from launcher_blockers(request, job, status_of(nodes[request.node]))
     if request.shrink and not any(rank.state == "lost" for rank in job.ranks):
-        yield fatal("not-now", f"no rank of {job.name} has died: leave --shrink out")
+        yield fatal("not-now", f"no rank of {job.name} has died: omit --shrink")
     if request.shrink and not all(rank.protection.shrinks for rank in staying):
         yield fatal(
             "not-possible",
-            f"{job.name} cannot shrink: that takes DDP, one loader, one process group, no collectives but"
+            f"{job.name} cannot shrink: that requires DDP, one loader, one process group, no collectives but"
             " all_reduce, broadcast and barrier, and a script that calls session.shares()",
         )
     if request.runbook == "standby-add":
@@ -220,16 +220,16 @@ def _of_job(
 
 def _or_shrink(job: Job) -> Iterator[Blocker]:
     if job.state == "standing" and all(r.protection.shrinks for r in job.ranks if r.state == "standing"):
-        yield fatal("job-stands", f"`gridctl recover rank {job.name} --shrink` goes on without a spare")
+        yield fatal("job-stands", f"to continue without a spare: `gridctl recover rank {job.name} --shrink`")
 
 
 def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
     return Blocker(
         code="shrunk",
-        text=f"{job.name} goes on without rank {', '.join(str(rank.rank) for rank in dead)}: the same global"
-        " batch and schedule, summed in another order. Steps take up to twice as long; what that rank alone"
-        " did (logs, checkpoints) is done only if the script asks session.ranks; and the job can neither be"
-        " handed over nor lose another rank until it is requeued",
+        text=f"{job.name} continues without rank {', '.join(str(rank.rank) for rank in dead)}: same global"
+        " batch and schedule, summed in a different order. Steps take up to twice as long; work that only"
+        " that rank did (logs, checkpoints) continues only if the script checks session.ranks; and until it"
+        " is requeued, the job can neither be handed over nor survive the loss of another rank",
         fatal=False,
     )
 
@@ -244,16 +244,16 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
     source = nodes[request.node]
     if source.reachable or source.status is None:
         why = (
-            "answers"
+            "is reachable"
             if source.reachable
-            else "has told this controller nothing yet: what was on it is unknown"
+            else "has not reported to this controller yet: what ran on it is unknown"
         )
-        raise Refused("bad-request", f"{source.name} {why}; --assume-dead is for a node that fell silent")
+        raise Refused("bad-request", f"{source.name} {why}; --assume-dead is for nodes that stop responding")
     if not _stand_for(source, nodes):
         raise Refused(
             "not-now",
-            f"no job stands for want of a rank on {source.name}: as long as the others train, or may, what is"
-            " on a silent node is not taken for dead",
+            f"no job is stalled waiting for a rank on {source.name}: ranks on an unreachable node are not"
+            " assumed dead while the other ranks are, or may be, training",
         )
     ranks = [replace(r, state="lost") for r in (*source.status.ranks, *source.missed)]
     status = replace(source.status, ranks=ranks, spares=[])
@@ -271,9 +271,9 @@ def _offer(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
     """Return a blocker that suggests --assume-dead if a job is stalled on this unreachable node."""
     if source.reachable or not (stalled := _stand_for(source, nodes)):
         return []
-    text = f"{', '.join(stalled)} stands meanwhile. Where you know that {source.name} is dead:"
+    text = f"stalled meanwhile: {', '.join(stalled)}. If you know that {source.name} is dead, run"
     return [
-        fatal("job-stands", f"{text} `gridctl swap plan {source.name} --assume-dead`, which says its risk")
+        fatal("job-stands", f"{text} `gridctl swap plan {source.name} --assume-dead`, which lists the risks")
     ]
 
 
@@ -285,7 +285,7 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
     if request.job and request.job not in live:
         raise Refused(
             "unknown-job",
-            f"no rank of job {request.job} is live on {source.name}; there: {', '.join(live) or 'none'}",
+            f"job {request.job} has no live rank on {source.name}; jobs there: {', '.join(live) or 'none'}",
         )
     # On a silent node the ranks of long-gone jobs are unknown too.
     live = [name for name in live if any(r.state in GOING for r in found[name].ranks)] or live
@@ -324,8 +324,8 @@ def _of_standing(source: Node, job: Job) -> list[Rank]:
         where = ", ".join(f"rank {rank.rank} on {rank.node}" for rank in dead)
         raise Refused(
             "job-stands",
-            f"{job.name} stands in step {job.step} because a process died ({where}): first bring a new one"
-            f" in, `gridctl swap plan {dead[0].node}`",
+            f"{job.name} is stalled at step {job.step} because a process died ({where}): replace it first"
+            f" with `gridctl swap plan {dead[0].node}`",
         )
     return dead or [rank for rank in job.ranks if rank.node == source.name]
 
@@ -339,15 +339,13 @@ def _is_known(rank: Rank, job: Job, spare: Spare, way: Way) -> bool:
 
 def _unproven(rank: Rank, job: Job) -> Blocker:
     known = rank.mark.partition(" ")[0]
-    why = (
-        f"the last that it wrote down is of step {known}" if known else "nothing that it wrote down is known"
-    )
-    why = "its shard has no replica to be compared with" if known == str(job.step) else why
+    why = f"its last record is from step {known}" if known else "no record from it is known"
+    why = "its shard has no replica to compare with" if known == str(job.step) else why
     return Blocker(
         code="not-proven",
-        text=f"rank {rank.rank} died before it wrote down what its state was at the start of step {job.step}"
-        f" ({why}): it is put together from its last vote, and what the script changed after that on this"
-        " rank alone, for the first time, is not in it",
+        text=f"rank {rank.rank} died before recording its state at the start of step {job.step}"
+        f" ({why}): the state is rebuilt from its last vote, and lacks anything that the script changed for"
+        " the first time after that, on this rank only",
         fatal=False,
     )
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.wire import TIERS, Snapshot
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Rank, Spare
@@ -53,7 +54,7 @@ def has_all(standby: Spare | None, job: Job) -> bool:
 def without_loss(request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]) -> Way:
     """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
     if request.runbook == ROLLBACK or request.source in TIERS or request.step >= 0:
-        raise Refused("state-lost", "a snapshot is asked for")
+        raise Refused("state-lost", "a snapshot was requested")
     live, sources = {}, []
     for rank in dead:
         hindrances = {
@@ -66,7 +67,7 @@ def without_loss(request: Request, job: Job, dead: Sequence[Rank], standbys: Map
             raise Refused("state-lost", f"rank {rank.rank} of {job.name} died: {why}")
         live[rank.rank] = usable[0]
         sources += [
-            Source(name, name == usable[0], None if why else 0, f"rank {rank.rank}: {why or 'it is there'}")
+            Source(name, name == usable[0], None if why else 0, f"rank {rank.rank}: {why or 'available'}")
             for name, why in hindrances.items()
         ]
     return Way(live=live, sources=[*sources, *_not_needed(job)] if dead else [])
@@ -96,7 +97,7 @@ def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelve
     sources = [Source(" or ".join(LIVE), False, None, shelves.because)]
     for tier, sets in by_tier.items():
         best = back if tier in used else next(iter(sets), None)
-        text = f"has steps {_steps(sets)}" if sets else "has no step of all ranks"
+        text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
     return Way(back=back, steps_lost=_lost(job, back), sources=sources)
 
@@ -120,15 +121,15 @@ def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:
         and (following.tail or not buddy.protection.sharded)
     ):
         return ""
-    return f"its standby on {standby.node} has step {following.step} and cannot come to step {job.step}"
+    return f"its standby on {standby.node} is at step {following.step} and cannot reach step {job.step}"
 
 
 def _no_replica(rank: Rank, job: Job) -> str:
     buddy = keeper(rank, job)
     if buddy is None:
         return (
-            "no living rank keeps its loader's position, random state and buffers (its keeper died too, or no"
-            " step was finished since one of them came)"
+            "no live rank holds its loader position, random state and buffers (its buddy died too, or no"
+            " step has finished since one of the two joined)"
         )
     return "no other rank has its shard" if buddy.protection.sharded else ""
 
@@ -137,7 +138,10 @@ def _not_needed(job: Job) -> Iterator[Source]:
     for tier in TIERS:
         steps = getattr(job.replication.cadence, f"{tier}_steps") if job.replication else 0
         yield Source(
-            tier, False, None, f"not looked at: one every {steps} steps" if steps else "no snapshots go there"
+            tier,
+            False,
+            None,
+            f"not checked: one every {plural(steps, 'step')}" if steps else "no snapshots are stored there",
         )
 
 
@@ -164,8 +168,8 @@ def _steps(sets: Sequence[Mapping[int, Copy]]) -> str:
 
 def _none(request: Request, job: Job, offered: Sequence[Mapping[int, Copy]]) -> str:
     if offered:
-        return f"there is none of step {request.step}, but of {_steps(offered)}"
+        return f"no snapshot of step {request.step}; available steps: {_steps(offered)}"
     if request.source:
-        return f"nothing is to be had from {request.source}: leave --from out"
+        return f"no state is available from {request.source}: omit --from"
     what = "no step has a snapshot of every rank" if job.replication else "`gridctl replicate` was not set up"
-    return f"{what}: requeue the job, it starts from its checkpoint"
+    return f"{what}: requeue the job to restart it from its checkpoint"

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import Blocker
 from gridctl.assess.spares import Candidate, rank
 from gridctl.model.fleet import WAITING, Node, Rank, Spare, several, spares
@@ -66,7 +67,7 @@ def choose(
             and not to
             and ranks[0].state == "training"
         ):
-            found.append(fatal("spare-barred", f"{why}; --to {spare.node} takes it all the same"))
+            found.append(fatal("spare-barred", f"{why}; pass --to {spare.node} to use it anyway"))
         apart = beside and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
         return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
 
@@ -102,7 +103,7 @@ def _parked(
     if not free:
         return Chosen([], [blocker for spare in parked for blocker in objections[spare.session]])
     if len(free) < len(ranks):
-        text = f"{len(ranks)} ranks would move, but only {len(free)} usable spares are parked: park more"
+        text = f"needs {plural(len(ranks), 'spare')}, only {len(free)} parked and usable: park more"
         return Chosen([], [fatal("no-spare", text)])
     unwanted = [spare for spare in free if not claims.wanted(spare, ranks[0].job)]
     by_node: dict[str, list[Spare]] = {}
@@ -133,7 +134,7 @@ def candidate(node: Node) -> Candidate:
 def _claimed(spare: Spare, claims: Claims) -> Iterator[Blocker]:
     if run := claims.taken(spare):
         yield fatal(
-            "no-spare", f"the spare on {spare.node} is taken by {run}: wait for its end, or park more"
+            "no-spare", f"the spare on {spare.node} is taken by {run}: wait for it to finish, or park more"
         )
 
 
@@ -154,8 +155,8 @@ def _none(nodes: Mapping[str, Node], to: str) -> Blocker:
     for spare in spares(nodes.values()):
         if spare.state in ("specialising", "warm") and to in ("", spare.node):
             status = nodes[spare.node].status
-            lease = f", {status.lease_holder} steers there" if status and status.lease_holder else ""
+            lease = f", {status.lease_holder} holds the lease there" if status and status.lease_holder else ""
             text += f"; the one on {spare.node} is {spare.state}{lease}"
     if silent:
-        text += f"; {several(silent)} could not be asked"
+        text += f"; could not reach {several(silent)}"
     return fatal("no-spare", text)

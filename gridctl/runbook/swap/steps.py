@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import (
     ChairOffer,
     HandoverCut,
@@ -101,7 +102,7 @@ class Steps:
             return None
         return Step(
             name="preflight",
-            text="ask the sessions that leave once more, compare with the plan",
+            text="query the source sessions again and compare with the plan",
             calls=[self._call(move.source, "job.describe", {}) for move in self.selection.moves],
             verify="reports-hold",
             deadline_s=45.0,
@@ -118,7 +119,7 @@ class Steps:
 
     def _engage(self) -> Step:
         """Return a step with only an inverse, which releases the nodes after everything else is undone."""
-        return Step(name="engage", text="the run takes its nodes", inverse=self._run_ends())
+        return Step(name="engage", text="reserve the nodes for this run", inverse=self._run_ends())
 
     def _cordon(self) -> Step | None:
         """Return None if the node is already cordoned (not ours to lift), unreachable, or not vacated."""
@@ -128,10 +129,10 @@ class Steps:
             return None
         if request.runbook in ("recover-rank", ROLLBACK, "standby-add"):  # no node is vacated
             return None
-        reason = f"gridctl hand-over {self.handover}"
+        reason = f"gridctl handover {self.handover}"
         return Step(
             name="cordon",
-            text=f"cordon {name}: nothing new is placed on it; it stays so after the swap",
+            text=f"cordon {name}: no new ranks are placed on it; it stays cordoned after the swap",
             calls=[Call(node=name, url=url, kind="node.cordon", args={"reason": reason}, deadline_s=BUSY_S)],
             verify="cordoned",
             inverse=[Call(node=name, url=url, kind="node.uncordon", deadline_s=15.0)],
@@ -144,16 +145,14 @@ class Steps:
         for move in (self.selection.moves[at] for at in self.parked if self.reports[at].startup_bytes):
             order = Startup(self.handover, self.selection.job.name, (move.source, move.target))
             calls += [self._call(member, "handover.startup", plain(order)) for member in order.members]
-        text = (
-            "the spare(s) receive what the rank's collectives returned at start-up, from process to process"
-        )
+        text = "send each spare the results of its rank's start-up collectives, process to process"
         return Step(name="startup", text=text, calls=calls, deadline_s=45.0, hasty=True) if calls else None
 
     def _reserve(self) -> Step:
         """Return a step with only an inverse: park a spare for each one that undoing `specialise` ended."""
         return Step(
             name="reserve",
-            text=f"take {len(self.parked)} spare(s) out of the pool",
+            text=f"take {plural(len(self.parked), 'spare')} out of the pool",
             inverse=[
                 Call(
                     node=move.target.node,
@@ -186,13 +185,13 @@ class Steps:
             )
             order["launch"] = _launch(self.selection, move, launch)
             calls.append(self._call(move.target, "handover.specialise", order, self.warm_s))
-            ended = {"handover": self.handover, "reason": f"hand-over {self.handover} ended"}
+            ended = {"handover": self.handover, "reason": f"handover {self.handover} ended"}
             retire = self._call(move.target, "handover.retire", ended)
             inverse.append(msgspec.structs.replace(retire, tolerate=[*ENDING, NOT_TAKEN]))
         ranks = ", ".join(str(self.selection.moves[at].rank) for at in self.parked)
         return Step(
             name="specialise",
-            text=f"the spare(s) run the script as rank {ranks} against stand-ins and warm up",
+            text=f"warm up: run the script as rank {ranks} with fake process groups",
             calls=calls,
             verify="warm",
             inverse=inverse,
@@ -212,7 +211,7 @@ class Steps:
                 calls += [
                     self._call(member, "handover.shadow", plain(order), ttl_s) for member in order.members
                 ]
-        text = "the state is copied between steps, and kept equal by each step's gradients; training goes on"
+        text = "copy the state between steps and sync it with each step's gradients; training continues"
         return (
             Step(name="shadow", verify="hot", text=text, calls=calls, deadline_s=ttl_s + 15.0, hasty=True)
             if calls
@@ -237,9 +236,9 @@ class Steps:
             to_node(self.nodes[name], "snapshot.expect", job, {"series": series, "senders": sorted(names)})
             for name, names in sorted(senders.items())
         ]
-        text = f"the snapshots of step {step} come to the ranks, which verify them as they join"
+        text = f"send the snapshots of step {step} to the ranks, which verify them as they join"
         return [
-            Step(name="expect", text="nodes are told whose snapshots come", calls=expect),
+            Step(name="expect", text="notify the nodes of incoming snapshots", calls=expect),
             Step(name="fetch", text=text, calls=fetch, deadline_s=deadline_s + 15.0),
         ]
 
@@ -276,12 +275,12 @@ class Steps:
         )
         return Step(
             name="open",
-            text=f"rank {chair.rank} on {chair.node} takes the chair and hosts the new epoch's store",
+            text=f"rank {chair.rank} on {chair.node} coordinates and hosts the new generation's store",
             calls=[self._call(chair, "handover.open", plain(order))],
             inverse=[
                 msgspec.structs.replace(
                     self._call(
-                        member, "handover.abort", {"handover": self.handover, "reason": "the run turned back"}
+                        member, "handover.abort", {"handover": self.handover, "reason": "run rolled back"}
                     ),
                     tolerate=[
                         *ENDING,
@@ -319,8 +318,8 @@ class Steps:
             calls.append(self._call(member, "handover.join", order, self.join_s))
         return Step(
             name="join",
-            text="all members meet the chair and build the groups of the new epoch; "
-            + ("the others come to stand before one step" if selection.standing else "training goes on"),
+            text="all members connect to the coordinator and build the new generation's groups; "
+            + ("the other ranks align at the same step" if selection.standing else "training continues"),
             calls=calls,
             verify="joined",
             deadline_s=self.join_s + 15.0,
@@ -330,10 +329,10 @@ class Steps:
     def _cut(self) -> Step:
         how = "move the state" if self.selection.standing else "stop at one boundary, move the state"
         if self.selection.way.back:
-            how = f"stop, all go back to step {self.selection.way.back[0].snapshot.step}"
+            how = f"stop, roll all ranks back to step {self.selection.way.back[0].snapshot.step}"
         return Step(
             name="cut",
-            text=f"arm, {how}, verify, commit: epoch {self.epoch + 1}",
+            text=f"arm, {how}, verify, commit: generation {self.epoch + 1}",
             calls=[self._call(self.selection.chair, "handover.cut", plain(self.cut), self.cut_s)],
             precheck="" if self.selection.standing else "all-training",  # the join saw all ranks blocked
             verify="committed",
@@ -345,7 +344,7 @@ class Steps:
         steps = self.policy.watch_steps
         return Step(
             name="watch",
-            text=f"{steps} steps against the band of the last {self.policy.band_steps}",
+            text=f"compare {plural(steps, 'step')} with the last {self.policy.band_steps}",
             watch_steps=steps,
             deadline_s=self.watch_s,
         )
@@ -361,7 +360,7 @@ class Steps:
             return None
         return Step(
             name="release",
-            text="the frozen process(es) on the old node end",
+            text=f"stop {plural(len(holders), 'frozen process', 'frozen processes')} on the old node",
             calls=[
                 msgspec.structs.replace(
                     self._call(holder, "handover.release", {"handover": self.handover}), tolerate=LEFT
@@ -373,7 +372,7 @@ class Steps:
         )
 
     def _end(self) -> Step:
-        return Step(name="end", text="the run lets go of its nodes", calls=self._run_ends(), deadline_s=30.0)
+        return Step(name="end", text="release the nodes", calls=self._run_ends(), deadline_s=30.0)
 
     def _ttl_s(self) -> float:
         """Return the lifetime of prepared state, which must outlast the join and the whole cutover."""
