@@ -88,21 +88,21 @@ class Controller:
         await self.fleet.poll.first()
         self.keeper.start()
         services = (
-            ("following the nodes", self._follow),
-            ("tending the fleet's trust", self._tend_trust),
+            ("following node streams", self._follow),
+            ("maintaining certificates", self._tend_trust),
             (
-                "passing a freeze on",
+                "relaying freezes",
                 lambda: relay_missed(self.fleet.agents, self.fleet.ledger, self.fleet.nodes),
             ),
-            ("taking up what was interrupted", self.autopilot.take_up),
-            ("watching the time", self._let_time_pass),
-            ("telling people", self.notifier.turn),
+            ("resuming interrupted runs", self.autopilot.take_up),
+            ("running periodic checks", self._let_time_pass),
+            ("sending notifications", self.notifier.turn),
             ("signing the journal", self.signer.turn),
-            ("looking after checkpoints", self.checkpoint_manager.turn),
-            ("telling Slurm of cordons", self.scheduler.turn),
-            ("walking maintenances", self.maintenance_manager.turn),
-            ("keeping quarantines", self.quarantine_manager.turn),
-            ("keeping the history", self.keeper.turn),
+            ("managing checkpoints", self.checkpoint_manager.turn),
+            ("mirroring cordons to Slurm", self.scheduler.turn),
+            ("running maintenances", self.maintenance_manager.turn),
+            ("managing quarantines", self.quarantine_manager.turn),
+            ("archiving the history", self.keeper.turn),
         )
         self._turning = asyncio.create_task(turn_for_ever(services, POLL_S))
 
@@ -113,7 +113,9 @@ class Controller:
         await asyncio.wait([stopped, self._turning], return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         if not stop.is_set():
-            raise GridctlError(f"the controller's loop has ended, please report it: {self._turning!r}")
+            raise GridctlError(
+                f"the controller's main loop exited; please report this bug: {self._turning!r}"
+            )
 
     async def close(self) -> None:
         """Stop all services. Runs in progress stay unfinished in the journal, i.e. interrupted."""
@@ -164,4 +166,4 @@ class Controller:
         self.monitor.tick()
         self.assessor.turn()
         for incident in self.fleet.ledger.incidents.forgotten(time.time(), self.fleet.ledger.plans):
-            close_incident(self.fleet.ledger, incident.id, "no plan of it was applied, and all have expired")
+            close_incident(self.fleet.ledger, incident.id, "all its plans expired without being applied")

@@ -66,7 +66,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
             await web.UnixSite(runner, home.socket).start()
         finally:
             os.umask(before)
-        logging.getLogger("gridctl.control").info("controller %s serves %s", os.getpid(), home.socket)
+        logging.getLogger("gridctl.control").info("controller %s listening on %s", os.getpid(), home.socket)
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         watching = asyncio.create_task(_until_homeless(home, lock, stop))
         await controller.until(stop)
@@ -88,7 +88,7 @@ async def _until_homeless(home: Home, lock: int, stop: asyncio.Event) -> None:
         except FileNotFoundError:
             mine = False
         if not mine:
-            logging.getLogger("gridctl.control").warning("%s is gone: the controller ends", home.lock)
+            logging.getLogger("gridctl.control").warning("%s is gone: stopping the controller", home.lock)
             stop.set()
             return
         await asyncio.sleep(LOOK_S)
@@ -100,7 +100,7 @@ async def _let_join(controller: "Controller", listen: str) -> Callable[[], Await
 
     host, _, port = listen.rpartition(":")
     if not host or not port.isdecimal() or int(port[:6]) > 65535:
-        raise ConfigError(f"--listen {listen}: HOST:PORT is needed, with a port up to 65535")
+        raise ConfigError(f"--listen {listen}: expected HOST:PORT, with a port up to 65535")
 
     def audit(data: dict[str, Any]) -> None:
         controller.fleet.ledger.append("audit", {"what": "join", **data})

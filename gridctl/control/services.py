@@ -21,5 +21,5 @@ async def turn_for_ever(parts: Sequence[tuple[str, Callable[[], Awaitable[None]]
                 last_errors[name] = repr(error)
                 if last_errors[name] != before:
                     unexpected = not isinstance(error, GridctlError)
-                    log.warning("%s failed and is tried again: %s", name, error, exc_info=unexpected)
+                    log.warning("%s failed, will retry: %s", name, error, exc_info=unexpected)
         await asyncio.sleep(pause_s)

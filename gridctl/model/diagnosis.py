@@ -84,4 +84,4 @@ class Diagnosis(msgspec.Struct, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES:
-            raise ValueError(f"{self.severity} is no severity")
+            raise ValueError(f"invalid severity {self.severity}")

@@ -233,7 +233,7 @@ def spares(nodes: Iterable[Node]) -> list[Spare]:
         return found
     ranks = (rank for node in nodes if node.status for rank in node.status.ranks)
     stale = hot.intersection(session for rank in ranks for session in rank.protection.given_up)
-    why = "it did not answer its rank, which has given it up"
+    why = "dropped by its rank because it did not answer"
     return [msgspec.structs.replace(s, state="lost", why=why) if s.session in stale else s for s in found]
 
 
@@ -312,7 +312,7 @@ def _spare(node: Node, spare: SpareStatus) -> Spare:
         state = "standby"
     elif state == "parked" and node.status and (node.status.quarantined or node.status.cordoned):
         state = "quarantined" if node.status.quarantined else "cordoned"
-        why = f"by {node.status.cordon_owner or 'somebody'}: {node.status.cordon_reason or 'no reason given'}"
+        why = f"by {node.status.cordon_owner or 'unknown'}: {node.status.cordon_reason or 'no reason given'}"
     return Spare(
         node=node.name,
         session=spare.session,

@@ -16,7 +16,7 @@ def expand(text: str) -> list[str]:
     """Return the names in a hostlist, in order and without duplicates. Raises `ValueError`."""
     patterns = _PATTERN.findall(text)
     if ",".join(patterns) != text:
-        raise ValueError(f"{text[:80]!a} is no list of nodes, as gpu[001-032],login1 is")
+        raise ValueError(f"invalid hostlist {text[:80]!a}; example: gpu[001-032],login1")
     names: list[str] = []
     for pattern in patterns:
         parts = [_numbers(part) if at % 2 else [part] for at, part in enumerate(re.split(r"[\[\]]", pattern))]
@@ -53,7 +53,7 @@ def _numbers(ranges: str) -> list[str]:
 
 def _check_count(count: int) -> None:
     if count > NAMES_MAX:
-        raise ValueError(f"a list may have {NAMES_MAX} nodes")
+        raise ValueError(f"a hostlist may have at most {NAMES_MAX} nodes")
 
 
 def _ranges(numbers: list[str]) -> str:

@@ -64,7 +64,7 @@ class Slo(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
         targets = (self.recover_target, self.pause_target, self.swap_target, self.preemption_target)
         limits = (self.recover_s, self.pause_ms, self.rack_latency_us, self.cross_latency_us)
         if not all(0 < target < 1 for target in targets) or min(limits) <= 0:
-            raise ValueError("slo: targets are between 0 and 1, and limits above 0")
+            raise ValueError("slo: targets must be between 0 and 1, and limits above 0")
 
 
 class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -76,7 +76,7 @@ class Quarantine(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def __post_init__(self) -> None:
         if min(self.faults_30d, self.attempts_max) < 1 or not 0 < self.repair_h <= 24 * 365:
-            raise ValueError("quarantine: counts are 1 or more, repair_h is above 0 and at most a year")
+            raise ValueError("quarantine: counts must be 1 or more, and repair_h above 0 and at most a year")
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -103,4 +103,4 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     def __post_init__(self) -> None:
         if not 0 <= self.window_h <= 24 * 30 or not 0 <= self.recovery_h <= 24 * 30:
-            raise ValueError("window_h and recovery_h are hours, from 0 to 720")
+            raise ValueError("window_h and recovery_h must be from 0 to 720 hours")

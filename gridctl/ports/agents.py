@@ -169,7 +169,7 @@ class Agents:
         try:
             return msgspec.json.decode(response.content, type=answer)
         except msgspec.MsgspecError as error:
-            raise AgentRefused("version-skew", f"{url} answered something else: {error}") from error
+            raise AgentRefused("version-skew", f"unexpected response from {url}: {error}") from error
 
     async def _ask(
         self,
@@ -220,8 +220,8 @@ class Agents:
         if flaw := self._flaw():
             what = f"{flaw} ({what})"
         elif "CERTIFICATE_VERIFY_FAILED" in what:
-            what = f"what answers there shows no certificate that this home's CA vouches for ({what})"
-        return AgentUnreachable(f"{url} gave no answer: {what}")
+            what = f"the peer has no certificate that verifies against this home's CA ({what})"
+        return AgentUnreachable(f"no answer from {url}: {what}")
 
 
 def _refusal(response: "httpx.Response") -> AgentRefused:

@@ -30,7 +30,7 @@ class ArchiveFile:
 
     def __init__(self, path: Path, told: Evidence) -> None:
         if not 0 <= told.bytes <= BYTES_MAX:
-            raise NotAsTold(f"an archive of {told.bytes} bytes is taken from nobody")
+            raise NotAsTold(f"the declared archive size of {told.bytes} bytes is out of range")
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._path, self._told = path, told
         self._part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")  # fetches may overlap
@@ -44,7 +44,7 @@ class ArchiveFile:
         self._file.write(data)
         self.size += len(data)
         if self.size > self._told.bytes:
-            raise NotAsTold(f"more than the {self._told.bytes} bytes came that the node spoke of")
+            raise NotAsTold(f"received more than the {self._told.bytes} bytes that the node declared")
 
     def keep(self) -> None:
         """Verify all digests and rename the file to its final name."""
@@ -54,8 +54,8 @@ class ArchiveFile:
         digest = _digest(self._file)
         if (self.size, digest) != (self._told.bytes, self._told.sha256):
             raise NotAsTold(
-                f"{self.size} bytes with digest {digest[:12]} came, the node spoke of {self._told.bytes} with"
-                f" {self._told.sha256[:12]}"
+                f"received {self.size} bytes with digest {digest[:12]}, but the node declared"
+                f" {self._told.bytes} with {self._told.sha256[:12]}"
             )
         self._file.seek(0)
         _check_items(self._file, self._told)
@@ -79,11 +79,11 @@ def _check_items(file: BinaryIO, told: Evidence) -> None:
                 if item is None or content is None:
                     continue
                 if member.size != item.bytes or _digest(content) != item.sha256:
-                    raise NotAsTold(f"{item.name} in it is another than the node spoke of")
+                    raise NotAsTold(f"{item.name} in the archive differs from what the node declared")
     except (tarfile.TarError, OSError, EOFError) as error:
-        raise NotAsTold(f"it is no archive: {error}") from None
+        raise NotAsTold(f"invalid archive: {error}") from None
     if wanted:
-        raise NotAsTold(f"{', '.join(sorted(wanted))} is not in it")
+        raise NotAsTold(f"missing from the archive: {', '.join(sorted(wanted))}")
 
 
 def _digest(content: IO[bytes]) -> str:
@@ -104,7 +104,7 @@ def spooled(path: Path, sha256: str) -> list[StreamRecord]:
     """
     with path.open("rb") as file:
         if (digest := _digest(file)) != sha256:
-            raise NotAsTold(f"{path} has digest {digest[:12]}, the journal says {sha256[:12]}")
+            raise NotAsTold(f"{path} has digest {digest[:12]}, but the journal records {sha256[:12]}")
         file.seek(0)
         try:
             with tarfile.open(fileobj=file, mode="r:gz") as archive:
@@ -112,7 +112,7 @@ def spooled(path: Path, sha256: str) -> list[StreamRecord]:
                 content = archive.extractfile(found[0]) if found else None
                 return [*_records(content)] if content else []
         except (tarfile.TarError, EOFError) as error:
-            raise NotAsTold(f"{path} is no archive: {error}") from None
+            raise NotAsTold(f"{path} is not a valid archive: {error}") from None
 
 
 def _records(lines: IO[bytes]) -> Iterator[StreamRecord]:

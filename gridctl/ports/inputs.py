@@ -70,8 +70,9 @@ class _Shelf:
             copy.flush()
         except OSError as error:
             raise ConfigError(
-                f"{name} is a pipe of more than {HELD_BYTES >> 20} MiB, and {tempfile.gettempdir()} cannot "
-                f"take it ({error.strerror}): name a folder with room in TMPDIR, or save it and give the file"
+                f"{name} is a pipe of more than {HELD_BYTES >> 20} MiB and cannot be buffered in "
+                f"{tempfile.gettempdir()} ({error.strerror}): set TMPDIR to a folder with enough space, "
+                "or save the input and pass the file"
             ) from None
         return cast(BinaryIO, copy)
 

@@ -138,7 +138,7 @@ class Service:
         }
         view = views.get(request.match_info["what"])
         if view is None:
-            raise Refused("bad-request", f"there is no view {request.match_info['what']!a}")
+            raise Refused("bad-request", f"unknown view {request.match_info['what']!a}")
         if request.match_info["what"] == "places" and not controller.fleet.slurm.nodes:
             with suppress(GridctlError, TimeoutError):  # just started: Slurm was not queried yet
                 await asyncio.wait_for(controller.scheduler.look(), SLURM_S)
@@ -210,7 +210,7 @@ class Service:
         for job in jobs((await self._controller.fleet.survey(set())).values()):
             if job.name == name:
                 return _json(job)
-        raise Refused("unknown-job", f"no job {name!r} trains; `gridctl jobs` lists them")
+        raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
 
     async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
@@ -245,7 +245,9 @@ class Service:
         if body.dry_run:
             return _json(self._controller.runs.dry_run(body.plan))
         if body.gate is None:
-            raise Refused("not-confirmed", f"plan {body.plan} needs a gate: a name or --yes, and a reason")
+            raise Refused(
+                "not-confirmed", f"plan {body.plan} needs confirmation: a name or --yes, and a reason"
+            )
         return _json(await _to_the_end(self._controller.runs.apply(body.plan, body.gate)))
 
     async def _steer(self, request: web.Request) -> web.StreamResponse:
@@ -263,7 +265,7 @@ class Service:
     async def _act(self, request: web.Request) -> web.StreamResponse:
         controller, route = self._controller, request.match_info
         if why := controller.fleet.read_only:
-            raise Refused("read-only", f"this controller changes nothing: {why}")
+            raise Refused("read-only", f"this controller cannot make changes: {why}")
         return _json(
             actions.act(controller.fleet.ledger, route["id"], route["verb"], await _body(request, Act))
         )

@@ -19,6 +19,6 @@ if __name__ == "__main__":
         found = compact(Place.of(home, kept), kept)
     except GridctlError as error:
         sys.exit(f"gridctl: the history was not compacted: {error}")
-    for text in (found.problem, *(f"{path} was damaged and is made anew" for path in found.damaged)):
+    for text in (found.problem, *(f"{path} was damaged and is being rebuilt" for path in found.damaged)):
         if text:
             logging.getLogger("gridctl.history").warning("%s", text)

@@ -42,7 +42,7 @@ class JournalSigner:
             self._asked_s = self._clock()
             self._due_s = self._asked_s + EVERY_S
             if self._ledger.damage:
-                self._complain("a chain that is broken is not signed: see `gridctl audit verify`")
+                self._complain("its hash chain is broken; see `gridctl audit verify`")
                 return
             home = self._home
             self._asked = _look_up(account(home.trust, home.journal))
@@ -54,7 +54,7 @@ class JournalSigner:
         try:
             key = answer.result()
             if key is None:
-                self._complain("there is no audit key yet: `gridctl audit checkpoint` makes one")
+                self._complain("there is no audit key yet; create one with `gridctl audit checkpoint`")
                 return
             self._sign(key)
         except TrustError as error:
@@ -66,7 +66,7 @@ class JournalSigner:
         ledger = self._ledger
         checkpoint = key.sign(ledger.seq, ledger.head, time.time())
         append(self._home.checkpoints, checkpoint)
-        text = f"checkpoint of record {checkpoint.seq}, signed with {key.id}"
+        text = f"journal signed at record {checkpoint.seq} with key {key.id}"
         record = ledger.append(
             "audit", {"what": "checkpoint", "text": text, **msgspec.to_builtins(checkpoint)}
         )

@@ -49,7 +49,7 @@ class TelemetryArchiver:
             if self.child.returncode is None:
                 return
             if self.child.returncode:
-                log.warning("compacting the history ended with %s; the journal has everything", self.child)
+                log.warning("history compaction failed (%s); the journal is not affected", self.child)
             self.child = None
         if self._clock() < self._due_s:
             return
@@ -88,7 +88,7 @@ class TelemetryArchiver:
         why = self._spool.why
         if bool(why) != bool(self._said):
             if why:
-                log.warning("telemetry is lost, nothing else: %s", why)
+                log.warning("dropping telemetry (no other data is affected): %s", why)
             else:
-                log.warning("telemetry is kept again; %s lines were lost so far", self._spool.lost)
+                log.warning("storing telemetry again; lines lost so far: %s", self._spool.lost)
         self._said = why

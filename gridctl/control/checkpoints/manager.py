@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import Item
 from gridctl.assess.checkpoints import differences, named, objection, removals
 from gridctl.control.checkpoints import restore
@@ -115,7 +116,7 @@ class CheckpointManager:
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
         if old.shards[0].order.hash != new.shards[0].order.hash:
-            raise Refused("not-possible", "their series have different hashes, so digests say nothing")
+            raise Refused("not-possible", "cannot compare: the two series use different hash functions")
         was, now = ({**c.shards[0].facts, "world_size": str(c.world_size)} for c in (old, new))
         changed = sorted({name for name, _ in was.items() ^ now.items()})
         facts = [
@@ -144,20 +145,20 @@ class CheckpointManager:
         checkpoint = await self._one(wish.name)
         self._check_ours(checkpoint)
         if verb == "pin" and all(copy.tier == "memory" for copy in checkpoint.copies):
-            raise Refused("not-now", f"{checkpoint.id} is in memory alone, where newer ones push it out")
+            raise Refused(
+                "not-now", f"cannot pin {checkpoint.id}: it is only in memory, where newer ones evict it"
+            )
         self._audit(f"checkpoint-{verb}", checkpoint.id, wish.gate, checkpoint.id)
         return await self._one(checkpoint.id)
 
     def _check_ours(self, its: Checkpoint) -> None:
         if its.shards[0].order.escrow not in Escrow(self._fleet.home.trust, its.tenant).generations:
-            text = "the home that has started its checkpoints: pins and verdicts are in that one's journal"
-            raise Refused("no-key", f"{its.id} is kept by {text}")
+            text = "the home that started these checkpoints; its journal holds the pins and verdicts"
+            raise Refused("no-key", f"{its.id} is managed by {text}")
 
     async def _gc(self, wish: Wish) -> list[Removal]:
         if "@" in wish.name:
-            raise Refused(
-                "bad-request", "gc is of a job, not of one checkpoint: leave out what follows the @"
-            )
+            raise Refused("bad-request", "gc takes a job, not a checkpoint: omit the @ and what follows it")
         catalog = await catalog_of(self._fleet, wish.name)
         named(catalog, wish.name)
         for checkpoint in catalog.checkpoints:
@@ -165,7 +166,8 @@ class CheckpointManager:
         found = removals(catalog, wish.keep)
         if wish.gate is not None:
             self._fleet.may_begin(wish.name)
-            self._audit("checkpoint-gc", wish.name, wish.gate, f"{len(found)} copies of {wish.name}")
+            text = f"{plural(len(found), 'copy', 'copies')} of {wish.name}"
+            self._audit("checkpoint-gc", wish.name, wish.gate, text)
             await self._remove(catalog, found, wish.gate.who)
         return found
 
@@ -196,7 +198,7 @@ class CheckpointManager:
         nodes, catalog = await fleet.survey(set()), await catalog_of(fleet, "")
         escrow = Escrow(fleet.home.trust, tenant)
         if not escrow.generations:
-            raise Refused("unknown-tenant", f"there is no {escrow.path}: `gridctl checkpoint start` makes it")
+            raise Refused("unknown-tenant", f"{escrow.path} not found; `gridctl checkpoint start` creates it")
         old = [
             key
             for key in list(escrow.generations)[: None if verb == "rotate" else -1]
@@ -209,14 +211,16 @@ class CheckpointManager:
         if verb == "retire" and writing:
             raise Refused(
                 "not-now",
-                f"{several(writing)} still writes under an older key: `gridctl checkpoint start JOB`",
+                f"an older key is still in use by {several(writing)}; run `gridctl checkpoint start JOB`",
             )
         if wish.gate is not None:
             fleet.may_begin("fleet")
             self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
             if verb == "retire":  # only now: the keys still work until the file is written
-                self._audit("key-retired", tenant, wish.gate, f"{len(old)} keys are destroyed", keys=old)
+                self._audit(
+                    "key-retired", tenant, wish.gate, f"{plural(len(old), 'key')} destroyed", keys=old
+                )
         under = [c for c in catalog.checkpoints if any(shard.order.escrow in old for shard in c.shards)]
         closed = [f"{c.id} ({c.kept or c.state})" for c in under]
-        return writing if verb == "rotate" else [*closed, *(f"perhaps more: {why}" for why in catalog.blind)]
+        return writing if verb == "rotate" else [*closed, *(f"possibly more: {why}" for why in catalog.blind)]

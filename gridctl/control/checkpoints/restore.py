@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
 from gridctl.assess.checkpoints import magnitude, may_retry, named, nonsense, objection, schedule_of
 from gridctl.control.checkpoints.listing import catalog_of, note
@@ -45,11 +46,11 @@ async def verify(fleet: FleetState, wish: Wish) -> list[Trial]:
     if why := objection(checkpoint, wish.name, force=may_retry(checkpoint, marks)):
         return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
     if wish.gate is None:
-        raise Refused("not-confirmed", "keys are released in somebody's name")
+        raise Refused("not-confirmed", "releasing keys needs a confirmation that names the operator")
     node = _sandbox(checkpoint, wish.other, nodes)
     _check(fleet, [node], checkpoint.job)
     if checkpoint.job in marks.reading:
-        raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified: wait for that")
+        raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified; wait until that finishes")
     marks.reading[checkpoint.job] = checkpoint.id
     try:
         call = await _released(fleet, checkpoint, node, checkpoint.tenant, wish.gate, "verify")
@@ -86,7 +87,7 @@ async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
     catalog = await catalog_of(fleet, wish.name)
     found = named(catalog, wish.name)
     if wish.force and "@" not in wish.name:
-        raise Refused("bad-request", "--force is for one checkpoint: name it, as JOB@STEP")
+        raise Refused("bad-request", "--force needs a specific checkpoint: name it as JOB@STEP")
     job = _waiting(wish.other or found[0].job, nodes)
     objections = {c.id: objection(c, wish.name, force=wish.force) for c in found}
     candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
@@ -110,7 +111,9 @@ async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
         for checkpoint in found:
             if checkpoint not in candidates:
                 trials.append(
-                    Trial(checkpoint.id, "passed over", objections[checkpoint.id] or "too many have failed")
+                    Trial(
+                        checkpoint.id, "passed over", objections[checkpoint.id] or "too many failed attempts"
+                    )
                 )
                 continue
             trials.append(await run.attempt(checkpoint, force=wish.force))
@@ -131,8 +134,8 @@ def _check_nothing_is_hidden(
     if len(hidden) > 1 or (hidden and hidden[0].id in fleet.ledger.marks.seen):
         raise Refused(
             "node-unreachable",
-            f"{hidden[0].id} may be whole, but {several(blind)}. Bring that back, or give up"
-            f" {hidden[0].step - turns[0].step} steps by naming {turns[0].id}",
+            f"{hidden[0].id} may be complete, but {several(blind)}. Restore access, or name {turns[0].id}"
+            f" and lose {plural(hidden[0].step - turns[0].step, 'step')}",
         )
 
 
@@ -142,11 +145,13 @@ def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
     for rank, node in ranks:
         if not rank.protection.resuming:
             text = f"rank {rank.rank} of {name} is {rank.state} on {node.name}"
-            raise Refused("not-now", f"{text}: only a job that waits is restored (`gridagent exec --resume`)")
+            raise Refused(
+                "not-now", f"{text}: only a waiting job can be restored (`gridagent exec --resume`)"
+            )
     if job is None or job.state != "resuming" or len(ranks) != job.world_size:
-        text = f"{len(ranks)} ranks of {name} wait for a checkpoint"
+        text = f"{name} has {plural(len(ranks), 'rank')} waiting for a checkpoint"
         raise Refused(
-            "not-now", f"{text}: start each once, with `gridagent exec --job {name} --resume -- ...`"
+            "not-now", f"{text}: start every rank once with `gridagent exec --job {name} --resume -- ...`"
         )
     return job
 
@@ -223,8 +228,8 @@ class _Restore:
         try:
             await self._all(resumes)
         except Refused as error:
-            text = f"not all ranks have said that they train ({error.text}); unless `gridctl jobs` shows it,"
-            raise Refused("outcome-unknown", f"{text} end the job and start it anew") from None
+            text = f"not all ranks confirmed that they resumed ({error.text}); check `gridctl jobs`"
+            raise Refused("outcome-unknown", f"{text} and restart the job if it is not training") from None
         await self._fleet.look(set(self._names))
 
     async def _all(self, calls: list[Call]) -> list[Any]:
@@ -280,12 +285,12 @@ def _judged(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> Trial:
     why, notes = _nonsense(fleet, its, vitals), sorted({text for v in vitals for text in v.notes})
     loss, last = next((v.probe_loss for v in vitals if v.probe_loss), ""), its.shards[0].loss
     if not (loss or why):
-        notes.append("no loss was probed: the script tells none, or has no step left")
+        notes.append("no loss was probed: the script reports none, or has no steps left")
     elif loss and last and float(loss) > limits().resume["loss_ratio_max"] * float(last) > 0:
         notes.append(f"the probe's loss is {float(loss):.4g}; the step before had {float(last):.4g}")
     if not why and not all(math.isfinite(float(v.probe_loss or 0)) for v in vitals):
         # The script may be at fault, so the checkpoint is not rejected.
-        return Trial(its.id, "failed", "the loss of a step from there is no finite number", loss, notes)
+        return Trial(its.id, "failed", "the loss of the probe step is not finite", loss, notes)
     return Trial(its.id, "rejected" if why else "verified", why, loss, notes)
 
 

@@ -107,9 +107,9 @@ class FleetLease:
             if isinstance(reply, LeaseReply) and not reply.granted and reply.holder:
                 return Refused(
                     "fenced",
-                    f"{reply.holder} acts on {node} with fence {reply.fence} and holds the lease for"
-                    f" {reply.left_s:.0f} s more, or as long as it renews it: wait for the end of its run, or"
-                    " act there",
+                    f"{reply.holder} holds the lease on {node} (fence {reply.fence}) for another"
+                    f" {reply.left_s:.0f} s, longer if it renews it: wait for its run to finish, or use that"
+                    " controller",
                 )
         silent = [node for node, reply in replies.items() if isinstance(reply, AgentError)]
         return Refused(
@@ -126,11 +126,12 @@ class FleetLease:
             newer = [r for r in replies.values() if isinstance(r, LeaseReply) and r.fence > self.fence]
             if newer:
                 self._lose(
-                    "fenced", f"{newer[0].holder or 'another controller'} acts with fence {newer[0].fence}"
+                    "fenced",
+                    f"{newer[0].holder or 'another controller'} took the lease with fence {newer[0].fence}",
                 )
                 return
             if not self._count(replies, sent_s) and time.monotonic() > self._held_until_s:
-                self._lose("no-lease", "no majority of the fleet's agents renewed the lease in time")
+                self._lose("no-lease", "the lease was not renewed in time by a majority of the agents")
                 return
 
     def _lose(self, code: str, text: str) -> None:
@@ -158,5 +159,5 @@ def _why(reply: LeaseReply | AgentError) -> str:
     if isinstance(reply, AgentError):
         return str(reply)
     if reply.holder:
-        return f"{reply.holder} acts there with fence {reply.fence}"
-    return f"it has seen fence {reply.fence}, which is newer: try again in a moment"
+        return f"{reply.holder} holds it with fence {reply.fence}"
+    return f"it has seen a newer fence ({reply.fence}); try again in a moment"

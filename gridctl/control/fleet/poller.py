@@ -109,9 +109,9 @@ class Poll:
         except AgentError as error:
             node = self._silent(member, str(error))
         except Exception as error:
-            known, node = self.nodes.get(member.name), self._silent(member, f"it cannot be asked: {error!r}")
+            known, node = self.nodes.get(member.name), self._silent(member, f"poll failed: {error!r}")
             if known and known.error != node.error:  # otherwise already logged
-                log.exception("%s at %s cannot be asked", member.name, member.url)
+                log.exception("cannot poll %s at %s", member.name, member.url)
         if node.reachable and (before := self.nodes.get(member.name)):
             node = msgspec.structs.replace(node, missed=missed(before, node, self.nodes.values()))
         if self._members.get(member.name) == member:

@@ -93,7 +93,7 @@ class FleetState:
     def may_act(self) -> None:
         """Raise `Refused` if this controller is read-only."""
         if why := self.read_only:
-            raise Refused("read-only", f"this controller changes nothing: {why}")
+            raise Refused("read-only", f"this controller cannot make changes: {why}")
 
     def may_begin(self, job: str) -> None:
         """Raise `Refused` or `ConfigError` if no action may start on this job."""
@@ -104,7 +104,7 @@ class FleetState:
     def refuse_unsound(self) -> None:
         """Raise if the config files cannot be read or the journal was altered."""
         if self._misread:
-            raise ConfigError(f"{self._misread}: nothing is planned or begun until that is corrected")
+            raise ConfigError(f"{self._misread}; nothing can be planned or started until this is fixed")
         if self.ledger.damage:
             raise Refused("journal", self.ledger.damage)
 
@@ -113,8 +113,8 @@ class FleetState:
             if (freeze := self.ledger.freezes.get(scope)) and freeze["what"] == "freeze":
                 raise Refused(
                     "frozen",
-                    f"{scope} was frozen by {freeze['who']} ({freeze['reason']}) from this home, and not"
-                    " thawed from it: `gridctl thaw` ends that",
+                    f"{scope} was frozen from this home by {freeze['who']} ({freeze['reason']}) and not"
+                    " thawed from it; lift the freeze with `gridctl thaw`",
                 )
 
     async def take_lease(self, user: str) -> None:
@@ -143,7 +143,7 @@ class FleetState:
             self._misread = f"{self.home.trust / 'operator.crt'} and its key: {error}"
         self._files = [] if self._misread else stamps
         if self._misread not in ("", before):
-            log.warning("%s; what was read before stays in force", self._misread)
+            log.warning("%s; keeping the previous configuration", self._misread)
 
 
 def _holder(home: Home) -> str:

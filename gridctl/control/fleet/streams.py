@@ -60,7 +60,7 @@ class NodeStreams:
                     # Trust the connection for the node's name, not the record.
                     self._feed(msgspec.structs.replace(record, node=name))
                 except Refused as error:
-                    log.warning("what %s tells is not written down: %s", name, error)
+                    log.warning("cannot journal a record from %s: %s", name, error)
                 except Exception:
-                    log.exception("a record of %s was not understood", name)
+                    log.exception("cannot process a record from %s", name)
                 self.seqs[name] = record.seq

@@ -46,7 +46,7 @@ class TlsIdentity:
         except IdentityError as error:
             raise AgentRefused("forbidden", str(error)) from None
         if peer.role != "node":
-            raise AgentRefused("forbidden", f"{peer} answered, which is no node")
+            raise AgentRefused("forbidden", f"{peer} answered, but is not a node")
 
     def flaw(self) -> str:
         """Return why agents may reject this home's certificate, or "". They give no reason themselves."""
@@ -55,9 +55,9 @@ class TlsIdentity:
         except IdentityError as error:
             return str(error)
         if now > own.not_after_unix_s:
-            return f"the certificate in {self._trust} has expired, a new one comes from `gridctl grant`"
+            return f"the certificate in {self._trust} has expired; get a new one with `gridctl grant`"
         if now < own.not_before_unix_s:
-            return f"the certificate in {self._trust} is not valid yet, or the clock is wrong here"
+            return f"the certificate in {self._trust} is not valid yet, or the local clock is wrong"
         return ""
 
     def acts(self) -> Iterator[dict[str, Any]]:
@@ -85,7 +85,7 @@ class TlsIdentity:
 
     def _may_only_look(self) -> str:
         own = own_identity(self._trust)
-        return "" if own.role == "operator" else f"the certificate in {self._trust} is that of {own}"
+        return "" if own.role == "operator" else f"the certificate in {self._trust} belongs to {own}"
 
     async def turn(self, agents: Agents, nodes: Iterable[Node], *, read_only: bool) -> None:
         """Renew the certificate if due and distribute the revocation list. Call periodically."""
@@ -122,7 +122,7 @@ class TlsIdentity:
         try:
             await agents.put_crl(node.url, pem)
         except AgentRefused as error:
-            log.warning("%s did not take the revocation list: %s", node.name, error.text)
+            log.warning("%s rejected the revocation list: %s", node.name, error.text)
         except AgentUnreachable:
             return  # retried at the next tick
         self._given[node.name] = digest

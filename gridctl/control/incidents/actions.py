@@ -31,15 +31,15 @@ def act(ledger: JournalState, name: str, verb: str, its: Act) -> Incident:
 
 def _check(verb: str, its: Act) -> None:
     if not its.who.strip():
-        raise Refused("bad-request", f"{verb}: who does it must be said")
+        raise Refused("bad-request", f"{verb}: the operator's name is required")
     if not its.reason.strip():
-        lacks = "a note has words" if verb == "note" else "a reason is needed (--reason)"
-        raise Refused("not-confirmed", f"{lacks}: it stands in the journal")
+        lacks = "a note needs text" if verb == "note" else "a reason is needed (--reason)"
+        raise Refused("not-confirmed", f"{lacks}; it is recorded in the journal")
     if len(its.reason.encode()) > REASON_BYTES_MAX:
-        text = f"more than {REASON_BYTES_MAX} bytes are too much for the journal: link a file instead"
+        text = f"the text exceeds the journal's limit of {REASON_BYTES_MAX} bytes: link a file instead"
         raise Refused("bad-request", text)
     if max(len(its.value), len(its.who)) > VALUE_CHARS_MAX:
-        raise Refused("bad-request", f"{verb}: a name or an address has at most {VALUE_CHARS_MAX} characters")
+        raise Refused("bad-request", f"{verb}: a name or URL may have at most {VALUE_CHARS_MAX} characters")
 
 
 def _audit(verb: str, incident: Incident, its: Act) -> _Record:
@@ -61,27 +61,27 @@ def _note(_: JournalState, incident: Incident, its: Act) -> _Record | None:
 def _link(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     web = its.value.startswith(("https://", "http://"))
     if not web or not its.value.isprintable() or " " in its.value:
-        raise Refused("bad-request", f"{its.value[:80]!a} is no address: write https://...")
+        raise Refused("bad-request", f"invalid URL {its.value[:80]!a}; expected https://...")
     known = any(link["value"] == its.value for link in incident.links)
     return None if known else _audit("link", incident, its)
 
 
 def _ack(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     if incident.state != "open":
-        raise Refused("not-now", f"{incident.id} is closed: there is nothing to take in hand")
+        raise Refused("not-now", f"{incident.id} is closed: there is nothing to acknowledge")
     return None if incident.acked_by == its.who else _audit("ack", incident, its)
 
 
 def _assign(_: JournalState, incident: Incident, its: Act) -> _Record | None:
     if not its.value.strip():
-        raise Refused("bad-request", "assign: to whom must be said")
+        raise Refused("bad-request", "assign: an assignee is required")
     return None if incident.assigned_to == its.value else _audit("assign", incident, its)
 
 
 def _close(ledger: JournalState, incident: Incident, its: Act) -> _Record | None:
     """Close with a verdict. Works on a closed incident too, since the verdict is often known only later."""
     if its.value not in VERDICTS:
-        raise Refused("bad-request", f"{its.value[:40]!a} is no verdict: {', '.join(VERDICTS)}")
+        raise Refused("bad-request", f"invalid verdict {its.value[:40]!a}; choose from {', '.join(VERDICTS)}")
     _refuse_unended(ledger, incident)
     same = incident.state == "closed" and incident.verdict == its.value
     return None if same else _changed(incident, its, "closed", verdict=its.value)
@@ -96,13 +96,13 @@ def _merge(ledger: JournalState, incident: Incident, its: Act) -> _Record | None
     if incident.merged_into == into.id:
         return None
     if incident.merged_into:
-        where = f"{incident.id} is a part of {incident.merged_into}"
-        raise Refused("not-now", f"{where}: `gridctl incident reopen {incident.id}` ends that")
+        where = f"{incident.id} is already merged into {incident.merged_into}"
+        raise Refused("not-now", f"{where}; undo that with `gridctl incident reopen {incident.id}`")
     ancestor: Incident | None = into
     while ancestor is not None:
         if ancestor.id == incident.id:
             raise Refused(
-                "bad-request", f"{into.id} is {incident.id} or a part of it: nothing is merged into itself"
+                "bad-request", f"cannot merge into itself: {into.id} is {incident.id} or was merged into it"
             )
         ancestor = ledger.incidents.get(ancestor.merged_into)
     _refuse_unended(ledger, incident)

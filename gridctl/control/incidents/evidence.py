@@ -24,12 +24,12 @@ async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
     Raises `Refused`, e.g. for an unreachable node, which is not retried later.
     """
     if why := fleet.read_only:
-        raise Refused("read-only", f"this controller collects nothing: {why}")
+        raise Refused("read-only", f"this controller cannot collect evidence: {why}")
     incident = fleet.ledger.incidents.get(wanted.target)
     node = incident.node if incident else wanted.target
     if node not in fleet.urls:
-        what = f"{wanted.target}, on {node!a}, is of" if incident else f"{node!a} is"
-        raise Refused("unknown-node", f"{what} no node of this fleet; `gridctl nodes` lists them")
+        what = f"{wanted.target} is on {node!a}, which is" if incident else f"{node!a} is"
+        raise Refused("unknown-node", f"{what} not a node of this fleet; `gridctl nodes` lists them")
     about = incident or fleet.ledger.incidents.open_on(node)
     known = [found["id"] for found in incident.evidence if found["node"] == node] if incident else []
     for name in (*known[-1:], f"ev-{secrets.token_hex(6)}"):
@@ -44,14 +44,14 @@ async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
 async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, incident: str) -> Collected:
     """Run one collection, journaling it before and after. Raises `Refused`."""
     record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": wanted.who}
-    text = f"{wanted.who} asks {node} for evidence"
+    text = f"{wanted.who} requested evidence from {node}"
     fleet.ledger.append("audit", {**record, "state": "asked", "text": text})
     file = Path(wanted.folder) / f"{node}-{name}.tar.gz"
     try:
         evidence = await _asked(fleet, node, name, incident, wanted.who)
         await _fetch(fleet, node, evidence, file)
     except Refused as refused:
-        text = f"no evidence of {node}: {refused.text}"
+        text = f"no evidence from {node}: {refused.text}"
         fleet.ledger.append("audit", {**record, "state": "failed", "code": refused.code, "text": text})
         raise
     collected = Collected(
@@ -66,7 +66,7 @@ async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, inciden
         items=evidence.items,
     )
     facts = {name: getattr(collected, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
-    text = f"{wanted.who} took evidence of {node}: {file}, SHA-256 {evidence.sha256}"
+    text = f"{wanted.who} collected evidence from {node}: {file}, SHA-256 {evidence.sha256}"
     fleet.ledger.append("audit", {**record, **facts, "state": "collected", "text": text})
     return collected
 
@@ -77,8 +77,8 @@ async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: st
     if not polled.reachable:
         raise Refused(
             "node-unreachable",
-            f"{node} does not answer ({polled.error}): nothing was collected, and nobody tries again later;"
-            f" `gridctl collect {node}` once it answers",
+            f"{node} does not answer ({polled.error}): nothing was collected, and there is no automatic"
+            f" retry; run `gridctl collect {node}` once it answers",
         )
     request = OpRequest(
         id=name,
@@ -99,17 +99,19 @@ async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: st
             ) from None
         raise Refused(error.code, f"{node}: {error.text}") from None
     except AgentUnreachable as error:
-        text = f"{error}: it may have collected all the same; the same command asks again"
+        text = f"{error}: the evidence may still have been collected; repeat the command to retry"
         raise Refused("outcome-unknown", text) from None
 
 
 def _told(node: str, status: OpStatus) -> Evidence:
     if status.state != "done":
-        raise Refused("evidence-failed", f"{node} could not collect: {status.error or status.state}")
+        raise Refused("evidence-failed", f"{node} could not collect evidence: {status.error or status.state}")
     try:
         return msgspec.convert(status.value, Evidence)
     except msgspec.ValidationError as error:
-        raise Refused("version-skew", f"{node} says something else of its evidence: {error}") from None
+        raise Refused(
+            "version-skew", f"{node} sent an invalid description of its evidence: {error}"
+        ) from None
 
 
 async def _fetch(fleet: FleetState, node: str, told: Evidence, file: Path) -> None:
@@ -123,12 +125,14 @@ async def _fetch(fleet: FleetState, node: str, told: Evidence, file: Path) -> No
         finally:
             archive.drop()
     except NotAsTold as error:
-        text = f"the evidence of {node} is not what it said: {error}. Nothing was kept; ask again"
+        text = f"the evidence from {node} failed verification: {error}. It was discarded; try again"
         raise Refused("evidence-failed", text) from None
     except AgentRefused as error:
-        raise Refused("evidence-failed", f"{node} does not give its evidence: {error.text}") from None
+        raise Refused("evidence-failed", f"{node} refused to send its evidence: {error.text}") from None
     except AgentUnreachable as error:
-        text = f"the evidence of {node} was not fetched: {error}; the same command for the incident goes on"
+        text = (
+            f"cannot fetch the evidence from {node}: {error}; repeat the command for the incident to resume"
+        )
         raise Refused("outcome-unknown", text) from None
     except OSError as error:
         code = "disk-full" if error.errno in (errno.ENOSPC, errno.EDQUOT) else "bad-request"

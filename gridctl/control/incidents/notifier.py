@@ -85,13 +85,17 @@ class Notifier:
         """Silence matching notifications until the given time. Raises `Refused`."""
         now_unix_s = time.time()
         if unknown := sorted(set(wanted.match) - set(LABELS)):
-            raise Refused("bad-request", f"no label {', '.join(unknown)}; there are {', '.join(LABELS)}")
+            raise Refused(
+                "bad-request", f"unknown label {', '.join(unknown)}; choose from {', '.join(LABELS)}"
+            )
         if not wanted.match or not any(pattern.strip("* ") for pattern in wanted.match.values()):
-            raise Refused("bad-request", "that would silence everything: say of what, e.g. node=n3")
+            raise Refused("bad-request", "that would silence everything: give a matcher, e.g. node=n3")
         if not wanted.reason.strip():
-            raise Refused("not-confirmed", "a silence needs a reason; the journal keeps it")
+            raise Refused("not-confirmed", "a silence needs a reason; it is recorded in the journal")
         if not 0 < wanted.until_unix_s - now_unix_s <= SILENCE_MAX_S:
-            raise Refused("bad-request", f"a silence ends, within {SILENCE_MAX_S / 86400:.0f} days")
+            raise Refused(
+                "bad-request", f"a silence must end within the next {SILENCE_MAX_S / 86400:.0f} days"
+            )
         silence = Silence(
             id=f"s-{secrets.token_hex(4)}",
             match=wanted.match,
@@ -99,7 +103,7 @@ class Notifier:
             who=wanted.who,
             reason=wanted.reason,
         )
-        text = f"{wanted.who} silences {in_words(wanted.match)}: {wanted.reason}"
+        text = f"{wanted.who} silenced {in_words(wanted.match)}: {wanted.reason}"
         self._fleet.ledger.append("audit", {"what": "silence", "text": text, **msgspec.to_builtins(silence)})
         return silence
 
@@ -110,7 +114,7 @@ class Notifier:
             raise Refused(
                 "unknown-silence", f"there is no silence {name}: `gridctl notify status` lists them"
             )
-        text = f"{who} ends the silence of {in_words(silence.match)}: {reason}"
+        text = f"{who} ended the silence for {in_words(silence.match)}: {reason}"
         about = {"what": "unsilence", "id": name, "who": who, "reason": reason, "text": text}
         self._fleet.ledger.append("audit", about)
         return silence
@@ -170,9 +174,9 @@ class Notifier:
         trial.next_unix_s, trial.text = now_unix_s + wait_s, str(error)
         if now_unix_s + wait_s - trial.since_unix_s > GIVE_UP_S:
             del self.trials[notice.key]
-            self._write(notice, "given-up", f"{notice.receiver} was never told: {error}")
+            self._write(notice, "given-up", f"gave up notifying {notice.receiver}: {error}")
         elif first:
-            self._write(notice, "failed", f"{notice.receiver} is told again and again: {error}")
+            self._write(notice, "failed", f"cannot notify {notice.receiver}, retrying: {error}")
 
     def _write(self, notice: Notice, state: str, text: str) -> None:
         record: dict[str, Any] = msgspec.to_builtins(notice)
@@ -242,4 +246,4 @@ class Notifier:
             self._config, self.misread = load(path), ""
         except ConfigError as error:
             self.misread = str(error)
-            log.warning("%s; what was read before stays in force", error)
+            log.warning("%s; keeping the previous configuration", error)

@@ -274,7 +274,7 @@ def _held(node: Node, job: str) -> str:
     if status is None:
         return ""
     if status.cordoned and status.cordon_owner != OURS:
-        return f"cordoned by {status.cordon_owner or 'somebody'}: {status.cordon_reason or 'no reason given'}"
+        return f"cordoned by {status.cordon_owner or 'unknown'}: {status.cordon_reason or 'no reason given'}"
     frozen: Sequence[str] = [scope for scope in status.frozen if scope in ("fleet", job)]
     return f"frozen: {', '.join(frozen)}" if frozen else ""
 

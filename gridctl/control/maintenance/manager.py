@@ -50,7 +50,7 @@ class MaintenanceManager:
             return list(self._all.values())
         if verb != "plan" and wish.id not in self._all:
             raise Refused(
-                "unknown-maintenance", f"there is no maintenance {wish.id}: `gridctl maintain list`"
+                "unknown-maintenance", f"there is no maintenance {wish.id}; see `gridctl maintain list`"
             )
         if verb in ("plan", "replan"):
             await fleet.survey(set())
@@ -62,7 +62,9 @@ class MaintenanceManager:
             gates.check_meant(wish.node or current.id, gate)
         if verb == "apply":
             if gate.digest != current.digest:
-                raise Refused("wrong-digest", f"what was confirmed is not {current.id}: look at it again")
+                raise Refused(
+                    "wrong-digest", f"the confirmation does not match {current.id}: review it again"
+                )
             self._plans.confirm(current, gate)
         elif verb == "done":
             await self._done(current, wish)
@@ -95,23 +97,23 @@ class MaintenanceManager:
 
     def _rest(self, its: Maintenance, terms: Terms) -> Terms:
         if not (left := untouched(its)):
-            raise Refused("nothing-to-move", f"no node of {its.id} is left to do")
+            raise Refused("nothing-to-move", f"{its.id} has no nodes left to service")
         return replace(terms, nodes=compress(left.intersection(expand(its.terms.nodes))))
 
     async def _done(self, its: Maintenance, wish: UpkeepWish) -> None:
         await self._fleet.look({wish.node})
         visit = next((v for v in self._all[its.id].visits if v.node == wish.node), None)
         if visit is None or visit.phase != "working" or visit.work not in ("repair", "replace"):
-            raise Refused("not-now", f"{its.id} does not wait for anybody's work on {wish.node}")
+            raise Refused("not-now", f"{its.id} is not waiting for manual work on {wish.node}")
         if visit.work == "replace":
             self._quarantine.check_replaced(visit.node, visit.hardware)
-        self._visitor(its, visit).go("testing", f"{wish.gate.who} has done the work: {wish.gate.reason}")
+        self._visitor(its, visit).go("testing", f"{wish.gate.who} completed the work: {wish.gate.reason}")
 
     def _by_the_clock(self, its: Maintenance) -> None:
         fleet, now_unix_s = self._fleet, time.time()
         if its.state != "ending" and now_unix_s + its.terms.visit_s > its.end_unix_s:
             if now_unix_s > its.end_unix_s or not any(visit.phase in OUT for visit in its.visits):
-                self._plans.note(its, "ending", "the window has no time left")
+                self._plans.note(its, "ending", "not enough time left in the window")
         elif its.state == "scheduled" and now_unix_s >= its.start_unix_s:
             scene = Scene(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.ledger.incidents.open())
             known = maintenance.pending(self._all.values()) | {visit.node for visit in its.visits}
@@ -156,7 +158,7 @@ class MaintenanceManager:
         complete = all(
             visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in its.visits
         )
-        why = f"{phases['renewed']} of {len(its.visits)} renewed" + f"; {its.why}" * (its.state != "running")
+        why = f"{phases['renewed']} of {len(its.visits)} serviced" + f"; {its.why}" * (its.state != "running")
         self._plans.note(its, "done" if complete else "ended", why)
 
     def _begin(self, its: Maintenance, visit: Visit) -> bool:

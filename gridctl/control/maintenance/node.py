@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridagent.wire import LoadReport, NodeStatus, ResetReport
 from gridctl.assess import acceptance
 from gridctl.control.fleet.state import FleetState
@@ -110,7 +111,7 @@ class NodeMaintenance:
                     self.go(*following)
         except Exception as error:
             if not isinstance(error, GridctlError) and str(error) != self.why:
-                log.exception("the visit of %s has failed and is tried again", self._name)
+                log.exception("maintenance of %s failed; retrying", self._name)
             self.why, self.tries = str(error), self.tries + 1
             frozen = isinstance(error, Refused) and error.code == "frozen"  # not the node's fault
             self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
@@ -145,14 +146,14 @@ class NodeMaintenance:
         fleet, status = self._fleet, status_of(scene.nodes[self._name])
         gates.check_alone(self._name, "", map(fleet.ledger.run, fleet.ledger.unended()))
         if stalled := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
-            raise _not_yet(f"{stalled[0]} stands: spares are for that first")
+            raise _not_yet(f"{stalled[0]} is stalled and has priority for spares")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
-            raise _not_yet("a standby, or a spare that is being taken, is on it")
+            raise _not_yet("it hosts a standby, or a spare that is being claimed")
         for job in self._jobs():
             select(
                 Request(node=self._name, job=job), scene.nodes, fleet.policy, fleet.ledger.claims(time.time())
             )
-        return "leaving", "its turn has come"
+        return "leaving", "next in the queue"
 
     async def _leave(self) -> Next:
         while not (failure := await self._follow(self._runs(reset=False))):
@@ -163,7 +164,7 @@ class NodeMaintenance:
             if not self._jobs():
                 if not (await self._status()).cordoned:
                     await self._order("node.cordon", {"reason": f"maintenance {self._id}"})
-                return "draining", "no rank is on it"
+                return "draining", "no ranks left on it"
             await self._run(Request(node=self._name, job=self._jobs()[0]))
         return "reopening", failure
 
@@ -173,14 +174,14 @@ class NodeMaintenance:
             return "reopening", why
         status, slurm_node = await self._status(), scene.slurm.nodes.get(self._name)
         if not status.cordoned:
-            return "left", "somebody has lifted its cordon"
+            return "left", "its cordon was lifted"
         if self._jobs():
-            return "leaving", "a rank has come to it"
+            return "leaving", "a new rank appeared on it"
         if visit.work == "evict":
             return "quarantined", f"{fleet.ledger.incident(visit.incident).title} ({visit.incident})"
         self._check_may_go_on(scene, self._its.terms.soak_s)
         if slurm_node and not drains.is_out(slurm_node):
-            raise _not_yet("Slurm does not show it drained; where somebody has resumed it, that stands")
+            raise _not_yet("Slurm does not show it as drained; a manual resume in Slurm is not overridden")
         for job, why in staying(scene, visit):
             raise _not_yet(f"it drains at job end: job {job.id}, {why}")
         for spare in status.spares:
@@ -192,23 +193,24 @@ class NodeMaintenance:
         ):
             await self._slurm("shrink")
         await self._order("node.clear", {})
-        return ("testing" if visit.work == "none" else "working"), "nobody uses it"
+        return ("testing" if visit.work == "none" else "working"), "no longer in use"
 
     async def _work(self) -> Next:
         work = self._visit.work
         if work in ("repair", "replace"):
             if time.time() > self._its.end_unix_s:
-                return "quarantined", "the window is over, and nobody has said that the work on it is done"
+                return "quarantined", "the window ended before the work was marked as done"
             raise Refused(
-                "not-confirmed", f"it is yours; afterwards `gridctl maintain done {self._id} {self._name}`"
+                "not-confirmed",
+                f"ready for manual work; then run `gridctl maintain done {self._id} {self._name}`",
             )
         if not self._runs(reset=True):
             stale = self.tries or time.time() - self._visit.at_unix_s > _AGAIN_S_MAX
             if (stale or self._its.state != "running") and not await self._was_ordered("renew"):
-                return "draining", "the work has not begun: all is looked at again"
+                return "draining", "the work has not started: repeating the checks"
             if work == "command" or self._visit.renews:
                 ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
-                outcome = f"renew ended with {ran.status}: {ran.text[-300:] or 'it said nothing'}"
+                outcome = f"renew exited with status {ran.status}: {ran.text[-300:] or 'no output'}"
                 if ran.status or work == "command":
                     return ("quarantined" if ran.status else "testing"), outcome
             await self._run(Request(runbook="reset", node=self._name))
@@ -218,23 +220,23 @@ class NodeMaintenance:
     async def _test(self) -> Next:
         status, soak_s = await self._status(), self._its.terms.soak_s
         if not status.cordoned:
-            return "left", "somebody has lifted its cordon before its test was over"
+            return "left", "its cordon was lifted before its test finished"
         for tier, seconds in acceptance.tiers(soak_s):
             self.why = f"tier {tier}, {seconds:.0f} s"
             result = await self._order("node.load", {"seconds": seconds}, tier, seconds + _BESIDE_A_LOAD_S)
             if faults := list(acceptance.faults(report := msgspec.convert(result, LoadReport), status.gpus)):
-                return "quarantined", f"it has failed its test ({tier}): {'; '.join(faults[:8])}"
+                return "quarantined", f"it failed its test ({tier}): {'; '.join(faults[:8])}"
         seq, until_s = (await self._status()).stream_seq, time.monotonic() + _AGAIN_S_MAX
         while self._followers.seqs.get(self._name, 0) < seq:
             if time.monotonic() > until_s:
-                raise _not_yet("the watchdog has not heard all that it has told")
+                raise _not_yet("the watchdog has not received all of its records yet")
             await asyncio.sleep(_LOOK_S)
         if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
             found = [line for finding in self._monitor.findings(self._name) for line in finding.why[:1]]
-            return "quarantined", f"the watchdog finds it {verdict} in its test: {'; '.join(found[:8])}"
+            return "quarantined", f"the watchdog rated it {verdict} during its test: {'; '.join(found[:8])}"
         return (
             "returning",
-            f"passed: {soak_s:g} s of load, {acceptance.counters(report)} error counters compared",
+            f"passed: {soak_s:g} s of load, {plural(acceptance.counters(report), 'error counter')} compared",
         )
 
     async def _return(self) -> Next:
@@ -242,14 +244,14 @@ class NodeMaintenance:
         if (case := fleet.ledger.upkeep.cases.get(self._name)) and case.test != self._id:
             return "left", f"{visit.why}, but it is in quarantine: {case.reason}"
         self._quarantine.release(self._name, visit.why, self._gate.who)
-        close_incident(fleet.ledger, visit.incident, f"{self._name} is renewed ({self._id})")
+        close_incident(fleet.ledger, visit.incident, f"{self._name} was serviced ({self._id})")
         return "renewed", visit.why + await self._open()
 
     async def _reopen(self) -> Next:
         fleet, visit = self._fleet, self._visit
         out = visit.cordoned or self._name in fleet.ledger.upkeep.cases
         if out or self._monitor.verdict(self._name) == "faulty":
-            return "left", f"{visit.why}; its cordon stays as it is"
+            return "left", f"{visit.why}; its cordon is unchanged"
         return "left", visit.why + await self._open()
 
     def _given_up(self, phase: str, error: GridctlError) -> Next | None:
@@ -267,8 +269,8 @@ class NodeMaintenance:
         stuck = stuck_s > _STUCK_S or (stuck_s > _AGAIN_S_MAX and maintenance.state == "ending")
         if phase in ("working", "testing"):
             over = code == "step-failed" or (stuck and code != "not-confirmed")
-            return ("quarantined", f"how {phase} has ended is not known: {error}") if over else None
-        return ("left", f"{self._visit.why}; it is not open yet: {error}") if stuck else None
+            return ("quarantined", f"the outcome of phase {phase} is unknown: {error}") if over else None
+        return ("left", f"{self._visit.why}; not back in service yet: {error}") if stuck else None
 
     # ------------------------------------------------------------------------------------------- parts
 
@@ -281,7 +283,7 @@ class NodeMaintenance:
             )
         scene, status = await self._scene(), await self._status()
         if self._name in fleet.ledger.drains and self._name in scene.slurm.nodes:
-            raise _not_yet("Slurm has not been told yet")
+            raise _not_yet("Slurm has not been updated yet")
         if why := scene.slurm.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
         had = [process.gpus for process in status.spares] + [
@@ -306,7 +308,7 @@ class NodeMaintenance:
         self._fleet.may_begin("fleet")
         if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
             raise _not_yet(
-                "the window has no time left" if maintenance.state == "running" else maintenance.why
+                "not enough time left in the window" if maintenance.state == "running" else maintenance.why
             )
         refuse_if_fatal(list(preflight.of_node(scene.nodes[self._name], "", scene.policy)))
         for why in delays(scene, self._visit, maintenance.terms, time.time(), maintenance.end_unix_s):
@@ -320,11 +322,11 @@ class NodeMaintenance:
         if fleet.ledger.incident(plan.incident).kind == "manual":
             actions.act(fleet.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
         if plan.standing or (plan.cuts and self._its.state != "running"):
-            raise _not_yet(f"{plan.job} stands" if plan.standing else self._its.why)
+            raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._its.why)
         if why := gates.for_a_person(plan):
             if (opened := fleet.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
-                close_incident(fleet.ledger, opened.id, f"{self._id} leaves {self._name} to a person")
-            raise Refused("not-possible", f"its swap is for a person: {'; '.join(why)}")
+                close_incident(fleet.ledger, opened.id, f"{self._id} leaves {self._name} to an operator")
+            raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")
         await self._manager.apply(plan.id, replace(gate, digest=plan.digest))
 
     async def _follow(self, runs: list[Run]) -> str:
@@ -333,7 +335,7 @@ class NodeMaintenance:
             while (run := self._fleet.ledger.run(name)).state not in ENDS:
                 if run.state == "held":
                     self._alarm(run)
-                    raise _not_yet(f"run {name} is held for a person: {run.text}")
+                    raise _not_yet(f"run {name} is held for an operator: {run.text}")
                 if run.state == "interrupted":
                     await self._manager.resume(name, self._gate)
                 await asyncio.sleep(_LOOK_S)

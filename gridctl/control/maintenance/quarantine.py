@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from gridagent.plural import plural
 from gridctl.assess.caps import DAY_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
@@ -80,7 +81,9 @@ class QuarantineManager:
             return ""
         if any(ledger.run(run).node == node.name for run in ledger.unended()):
             return ""
-        return f"{len(faults)} faults in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
+        return (
+            f"{plural(len(faults), 'fault')} in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
+        )
 
     async def _attempt(self, wish: UpkeepWish) -> Maintenance:
         """Start an acceptance test. It is counted first, so that a crash does not grant an extra attempt."""
@@ -93,9 +96,10 @@ class QuarantineManager:
             case = replace(case, hardware=self._records.hardware(name), attempts=0)
         if case.attempts >= fleet.policy.quarantine.attempts_max:
             text = (
-                f"{name} has had its {case.attempts} attempts with this hardware: replace some (--replaced)"
+                f"{name} has used up its {plural(case.attempts, 'attempt')} with this hardware:"
+                " replace a part (--replaced)"
             )
-            raise Refused("not-now", f"{text}, or answer for it (`gridctl quarantine release {name}`)")
+            raise Refused("not-now", f"{text}, or release it untested (`gridctl quarantine release {name}`)")
         self._records.note(
             replace(case, attempts=case.attempts + 1, test=test.id),
             "attempt",

@@ -53,7 +53,7 @@ class MaintenancePlans:
         scene, hours = await self.scene(), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
         test = self.plan(terms, scene)
-        if why := "ranks train on it" if at_work(scene.nodes[name]) else test.visits[0].why:
+        if why := "ranks are training on it" if at_work(scene.nodes[name]) else test.visits[0].why:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
         return test
 
@@ -65,19 +65,21 @@ class MaintenancePlans:
     def confirm(self, its: Maintenance, gate: Gate) -> Maintenance:
         """Confirm and schedule a maintenance, which then runs unattended."""
         if its.state != "planned":
-            raise Refused("used-plan", f"{its.id} is {its.state}: `gridctl maintain replan {its.id}`")
+            raise Refused("used-plan", f"{its.id} is {its.state}; use `gridctl maintain replan {its.id}`")
         if time.time() + its.terms.visit_s > its.end_unix_s:
             raise Refused(
-                "expired-plan", f"its window is over: `gridctl maintain replan {its.id} --window ...`"
+                "expired-plan", f"its window is over; use `gridctl maintain replan {its.id} --window ...`"
             )
         old = self._all.get(its.replaces)
         if old and (
             begun := {visit.node for visit in its.visits} & {v.node for v in old.visits} - untouched(old)
         ):
-            raise Refused("stale-plan", f"{old.id} has come to {compress(begun)} since: pause it, and replan")
+            raise Refused(
+                "stale-plan", f"{old.id} has since started on {compress(begun)}: pause it and replan"
+            )
         maintenance.overlaps(its, [other for other in self._all.values() if other is not old])
         if old and old.state in ACTIVE:
-            self.note(old, "ending", f"{its.id} takes its place", gate.who)
+            self.note(old, "ending", f"replaced by {its.id}", gate.who)
         self.note(its, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate)
         return self._all[its.id]
 

@@ -109,9 +109,9 @@ class Autopilot:
     def _ask(self, plan: Plan, why: list[str]) -> None:
         """Journal once that an operator must apply the plan. Raises `Refused`."""
         text = (
-            f"a person is needed: plan {plan.id} is not applied by itself, although `auto` is armed:"
-            f" {'; '.join(why)}. `gridctl swap apply {plan.id}`; once that has expired, `gridctl swap plan"
-            f" {plan.node} --job {plan.job}` makes another"
+            f"operator needed: plan {plan.id} is not applied automatically, although `auto` is armed:"
+            f" {'; '.join(why)}. Run `gridctl swap apply {plan.id}`; if the plan has expired, make another"
+            f" with `gridctl swap plan {plan.node} --job {plan.job}`"
         )
         blockers = sorted(blocker.code for blocker in plan.blockers)
         key = ["person", plan.incident, plan.job, plan.node, plan.epoch_from, *blockers]
@@ -135,7 +135,7 @@ class Autopilot:
             if run.state != "interrupted":  # ended, held for an operator, or already resumed
                 self._interrupted.discard(name)
             elif not self._own(run):
-                self._wait(run, "person", "a person has begun or steered it, and decides how it goes on")
+                self._wait(run, "person", "an operator started it or intervened, and must decide what to do")
                 self._interrupted.discard(name)
             elif hindrance := self._hindrance(run):
                 self._wait(run, *hindrance)
@@ -143,7 +143,7 @@ class Autopilot:
                 await self._resume(run)
 
     async def _resume(self, run: Run) -> None:
-        reason = f"the controller that drove run {run.id} has ended"
+        reason = f"the controller that was executing run {run.id} exited"
         try:
             await self._runs.resume(run.id, Gate(who=POLICY, reason=reason, yes=True))
         except Refused as error:
@@ -157,8 +157,9 @@ class Autopilot:
         step = next((step.name for step in reversed(run.steps) if step.started_unix_s), "")
         where = f" in step {step}" if step else ""
         text = (
-            f"run {run.id} of {run.who or 'somebody'} was interrupted{where} by the end of its controller and"
-            f" waits: {why}. `gridctl run resume {run.id}` goes on, `gridctl run rollback {run.id}` undoes it"
+            f"run {run.id} by {run.who or 'an unknown user'} was interrupted{where} when its controller"
+            f" exited, and is waiting: {why}. Continue it with `gridctl run resume {run.id}`, or undo it"
+            f" with `gridctl run rollback {run.id}`"
         )
         key = ["interrupted", run.id, step, code]
         self._once({"incident": run.incident, "run": run.id, "text": text, "key": key})

@@ -22,13 +22,13 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     gates.check_meant(name, gate)
     if case := fleet.ledger.upkeep.cases.get(name):
         raise Refused(
-            "not-now", f"{name} is in quarantine ({case.reason}): `gridctl quarantine return {name}`"
+            "not-now", f"{name} is in quarantine ({case.reason}); use `gridctl quarantine return {name}`"
         )
     node = await _cordoned(fleet, name)
     gates.check_alone(name, "", fleet.ledger.all_runs())
     op = node.status.running_op if node.status else ""
     if op.partition(".")[0] in fleet.ledger.upkeep.maintenances:  # like `check_alone`, for maintenances
-        raise Refused("busy", f"{op} runs on {name}: wait for its end")
+        raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     user = f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user)
     try:

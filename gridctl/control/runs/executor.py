@@ -160,7 +160,7 @@ class Driver:
                 return Halted("fenced", f"{call.node}: {error.text}")
             return OpEnded(op, False, code=error.code, text=f"{call.node}: {error.text}", began=False)
         except AgentUnreachable as error:
-            text = f"{call.kind} on {call.node}: {error}. The node is unknown, not failed"
+            text = f"{call.kind} on {call.node}: {error}. The node's state is unknown, not failed"
             return OpEnded(op, False, code="node-unreachable", text=text)
         if status.state == "done":
             return OpEnded(op, True, value=status.value)
@@ -175,8 +175,8 @@ class Driver:
         try:
             found = await collect(self._fleet, wanted)
         except Refused as error:
-            text = f"no evidence could be had, so nothing was reset: {error.text}. `{plan.command}"
-            return OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY` goes without")
+            text = f"cannot collect evidence, so nothing was reset: {error.text}. To skip it: `{plan.command}"
+            return OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY`")
         return OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
 
     async def _until_answered(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
@@ -220,7 +220,7 @@ class Driver:
             if launch_digest(spec) != wanted["sha256"]:
                 raise AgentRefused(
                     "stale-plan",
-                    f"rank {wanted['rank']} of {wanted['job']} was started in another way than the plan says",
+                    f"the launch command of rank {wanted['rank']} of {wanted['job']} does not match the plan",
                 )
             launches[wanted["sha256"]] = msgspec.to_builtins(spec)
         args: dict[str, Any] = resolve(call.args, self.state.progress.done, launches)

@@ -51,7 +51,7 @@ class RunManager:
         """Make a plan, polling only the nodes in `ask` if given. Raises `Refused` with every blocker."""
         self._fleet.refuse_unsound()
         if why := self._fleet.tls_identity.may_only_look:
-            raise Refused("forbidden", f"a plan asks the ranks themselves, which is for operators: {why}")
+            raise Refused("forbidden", f"planning queries the ranks, which needs the operator role: {why}")
         return await self._planner.plan(request, ask)
 
     def dry_run(self, plan_id: str) -> list[DryCall]:
@@ -162,9 +162,9 @@ class RunManager:
             self._ledger.driven.discard(run)
             del self._drivers[run], self._runs[run]
         if problem := driver.halted:
-            log.warning("run %s was let go: %s", run, problem.text)
+            log.warning("run %s was interrupted: %s", run, problem.text)
             with contextlib.suppress(Refused):
-                text = f"run {run} was let go: {problem.text}; `gridctl run resume {run}` goes on"
+                text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
                 self._ledger.append("note", {"incident": plan.incident, "run": run, "text": text})
         ended = self._ledger.runs.get(run)
         if ended and (ended[1].state == "done" or (ended[1].ended and self._manual(plan.incident))):
@@ -229,4 +229,4 @@ class RunManager:
 
 
 def _in_hand(run: str) -> Refused:
-    return Refused("not-now", f"run {run} is in hand: there is nothing to resume")
+    return Refused("not-now", f"run {run} is already running: there is nothing to resume")

@@ -73,8 +73,10 @@ class Planner:
             raise Refused(error.code, error.text) from None
         if self._fleet.ledger.incidents.get(plan.incident) is None:
             what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
-            goal = f"{plan.job} to leave {what}" if plan.asked == "hot-swap" else f"that {plan.purpose}"
-            title = f"{request.who or 'somebody'} wants {goal}"
+            goal = (
+                f"a swap of {plan.job} off {what}" if plan.asked == "hot-swap" else f"a plan: {plan.purpose}"
+            )
+            title = f"{request.who or 'an unknown user'} requested {goal}"
             _open(self._fleet, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
         return _written(self._fleet, plan)
 
@@ -146,7 +148,8 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
         begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
         if job.state != "training" or (job.absent and begins):
             raise Refused(
-                "not-now", f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must train"
+                "not-now",
+                f"{job.name} is {'shrunk' if job.absent else job.state}: all its ranks must be training",
             )
         report = await _describe(fleet, members_of(job, nodes)[0])
         # A checkpoint restarts all ranks, so their own counters agree; and a snapshot is better than none.
@@ -185,14 +188,16 @@ async def _plan_reset(fleet: FleetState, request: Request) -> Plan:
     if request.incident:
         incident = fleet.ledger.incident(request.incident)
         if incident.node != request.node:
-            raise Refused("bad-request", f"incident {incident.id} is of {incident.node or 'several nodes'}")
+            raise Refused(
+                "bad-request", f"incident {incident.id} is about {incident.node or 'several nodes'}"
+            )
         if incident.state == "closed":
-            text = f"incident {incident.id} is closed, and its evidence is of then: leave --incident out"
+            text = f"incident {incident.id} is closed and its evidence is out of date: omit --incident"
             raise Refused("bad-request", text)
     else:
         known = incidents.open_on(request.node) or incidents.open_for(request.node, "")
-        what = f"{', '.join(request.devices)} of {request.node} reset" if request.devices else "a reboot"
-        title = f"{request.who or 'somebody'} wants {what}"
+        what = f"a reset of {', '.join(request.devices)} on {request.node}" if request.devices else "a reboot"
+        title = f"{request.who or 'an unknown user'} requested {what}"
         incident = known or _manual(_new("i"), request.node, title, "", now_unix_s)
     plan = reset.build(
         request,
@@ -266,8 +271,8 @@ async def _describe(fleet: FleetState, member: Member) -> SessionReport:
     if status.state != "done":
         raise Refused(
             "rank-silent",
-            f"rank {member.rank} on {member.node} did not say what it is made of: {status.error};"
-            " a process that hangs cannot be moved live",
+            f"rank {member.rank} on {member.node} did not describe its state: {status.error};"
+            " a hung process cannot be moved live",
         )
     try:
         return msgspec.convert(status.value, SessionReport)

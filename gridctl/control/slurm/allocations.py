@@ -26,7 +26,7 @@ async def hold(
 ) -> Change:
     """Fill the spare pool, healthiest idle nodes first. A job whose spare became a rank does not count."""
     if not (script := slurm.access.spare_job):
-        raise ConfigError("[slurm] of fleet.toml names no spare_job, the file for sbatch (docs/slurm.md)")
+        raise ConfigError("[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/slurm.md)")
     nodes, pool = await fleet.survey(set()), await pool_of(slurm)
     group = {n.name: nodes[n.name].rack * wish.per_rack for n in among if n.name in nodes}
     free = {name for name in group if state_of(nodes[name]) == "ready" and not at_work(nodes[name])}
@@ -41,7 +41,7 @@ async def hold(
     short = several(
         f"{rack or 'the pool'} has {held[rack]}" for rack in {*group.values()} if held[rack] < wish.count
     )
-    lacks = f"no further node is idle and sound: {short} of {wish.count}" if short else ""
+    lacks = f"no other node is idle and usable: {short} of {wish.count}" if short else ""
     if lacks and not chosen:
         raise Refused("no-spare", lacks)
 
@@ -49,7 +49,9 @@ async def hold(
         for name in chosen:
             await slurm.submit(POOL + name, name, script)
 
-    text = f"{compress(chosen)}: a job each that parks spares" if chosen else "the pool has that many"
+    text = (
+        f"{compress(chosen)}: one job per node to park spares" if chosen else "the pool is already that large"
+    )
     return "; ".join(filter(None, (text, lacks))), make
 
 
@@ -69,7 +71,7 @@ async def release(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[
                 await _vacate(fleet, name, pool[name], wish)
             await slurm.cancel(pool[name].id)
 
-    text = f"{compress(pool.keys() - used)}: given back to Slurm" if pool else "no job holds spares there"
+    text = f"{compress(pool.keys() - used)}: released to Slurm" if pool else "no job holds spares there"
     return "; ".join(filter(None, (text, stay))), make
 
 
@@ -78,7 +80,7 @@ async def shrink(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[S
     name = (node := _one(among)).name
     nodes, node_jobs = await fleet.survey({name}), await jobs_on(slurm, name)
     if not node_jobs:
-        raise Refused("not-now", f"no job of Slurm has {name}")
+        raise Refused("not-now", f"no Slurm job is allocated {name}")
     for job in node_jobs:
         if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(fleet, job, name):
             raise Refused("not-idle", f"{name} drains at job end: {_called(job)} keeps it, {why}")
@@ -90,14 +92,16 @@ async def shrink(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[S
                 await slurm.shrink(job.id, [n for n in job.nodes if n != name])
             except Refused as refused:  # without slurmdbd, Slurm 22.05 resizes a job only once
                 fears = [why for j in node_jobs if (why := await _fears_down(slurm, j))]
-                if why := "".join(fears[:1]) or "its drain is not ours" * (not drains.is_ours(node)):
+                if why := "".join(fears[:1]) or "gridctl did not drain it" * (not drains.is_ours(node)):
                     text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
                     raise Refused("not-possible", text) from None
                 await slurm.down(name, node.reason)
                 return
 
-    text = f"{name} leaves {', '.join(map(_called, node_jobs))} for good; what else that runs there ends"
-    return f"{text}. Where Slurm will not resize, it is set DOWN if that ends no job", make
+    text = (
+        f"{name} permanently leaves {', '.join(map(_called, node_jobs))}, whose other tasks on it are killed"
+    )
+    return f"{text}. If Slurm refuses to resize, the node is set DOWN, provided that ends no job", make
 
 
 async def down(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
@@ -134,7 +138,7 @@ async def _fears_down(slurm: Slurm, job: SlurmJob) -> str:
     try:
         return fears_down(await slurm.script(job.id))
     except Refused:
-        return "it has no script, as salloc's"
+        return "it has no batch script (as with salloc)"
 
 
 async def _vacate(fleet: FleetState, name: str, job: SlurmJob, wish: SlurmWish) -> None:
@@ -154,21 +158,21 @@ def _needs(fleet: FleetState, job: SlurmJob, name: str) -> str:
     """Return why the job may still need the node, even a silent one; "" if its ranks are elsewhere."""
     moved = {move.allocation for plan in fleet.ledger.plans.values() for move in plan.moves}
     if str(job.id) not in moved | allocations_in(fleet.nodes.values()):
-        return "what its tasks there do is not known"
+        return "it is unknown what its tasks there are doing"
     for training in jobs(fleet.nodes.values()):
         if not any(rank.seat.allocation == str(job.id) for rank in training.ranks):
             continue
         unknown = any((rank.node, rank.state) == (name, "unknown") for rank in training.ranks)
         if unknown or len(training.ranks) + len(training.absent) < training.world_size:
-            return f"a rank of {training.name} may still train there"
+            return f"a rank of {training.name} may still be training there"
     return ""
 
 
 def _one(among: list[SlurmNode]) -> SlurmNode:
     if len(among) != 1:
-        raise Refused("bad-request", "this is done to one node at a time")
+        raise Refused("bad-request", "this command takes exactly one node")
     return among[0]
 
 
 def _called(job: SlurmJob) -> str:
-    return f"job {job.id} ({job.name}, of {job.user})"
+    return f"job {job.id} ({job.name}, user {job.user})"

@@ -86,7 +86,7 @@ class SlurmManager:
         """Return a Slurm client. Raises `ConfigError` if Slurm is not configured."""
         if self._fleet.config.slurm is None:
             raise ConfigError(
-                "fleet.toml has no table [slurm]: an empty one uses Slurm's commands (docs/slurm.md)"
+                "fleet.toml has no [slurm] table; add an empty one to use Slurm's commands (docs/slurm.md)"
             )
         return Slurm(self._fleet.config.slurm)
 
@@ -134,12 +134,13 @@ class SlurmManager:
     def _own_objection(self, verb: str, name: str) -> str:
         node, incident = self._fleet.nodes.get(name), self._fleet.ledger.incidents.open_on(name)
         if verb == "resume" and node and node.status and node.status.cordoned:
-            return f"{name} is cordoned: `gridctl uncordon {name}` comes first"
+            return f"{name} is cordoned: run `gridctl uncordon {name}` first"
         if verb == "reboot" and node and at_work(node):
-            return f"ranks train on {name}: `gridctl swap plan {name}` moves them"
+            return f"ranks are training on {name}: move them with `gridctl swap plan {name}`"
         if verb == "reboot" and incident and incident.kind != "manual" and not incident.evidence:
             return (
-                f"a reboot of {name} destroys the evidence of {incident.id}: `gridctl collect {incident.id}`"
+                f"rebooting {name} would destroy the evidence for {incident.id}:"
+                f" run `gridctl collect {incident.id}` first"
             )
         return ""
 
@@ -151,7 +152,7 @@ class SlurmManager:
             for node in self._fleet.nodes.values()
             if node.reachable
         ):
-            raise Refused("frozen", "the fleet is frozen: `gridctl thaw` when the reason is gone")
+            raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
         record = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
         ledger.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
         try:
@@ -172,7 +173,7 @@ class SlurmManager:
         except Exception as error:
             self._trouble = str(error)
             if self._trouble != before:
-                log.warning("Slurm is not in step (cordons: %s): %s", compress(due) or "none", error)
+                log.warning("cannot sync with Slurm (cordons: %s): %s", compress(due) or "none", error)
 
     async def _cordoned(self, slurm: Slurm, node: SlurmNode) -> None:
         ledger, status = self._fleet.ledger, self._fleet.nodes[node.name].status
@@ -191,7 +192,7 @@ class SlurmManager:
         ledger = self._fleet.ledger
         drain = ledger.drains[node.name]
         about = {"node": node.name, "incident": drain["incident"], "drain": ""}
-        other = "" if node.reason == drain["drain"] else f"{node.name} has another reason by now"
+        other = "" if node.reason == drain["drain"] else f"the drain reason of {node.name} has changed"
         if why := drains.objection("resume", node) or other:
             ledger.append(
                 "audit", {"what": "slurm-resume", "who": POLICY, "state": "left", "text": why, **about}
@@ -225,7 +226,7 @@ def _reserve(slurm: Slurm, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
     )
     when = f"for {wish.minutes} minutes from {time.strftime('%F %R UTC', time.gmtime(start_unix_s))}"
     named = f" as {reservation.name}" if wish.gate else ""
-    return f"{compress(reservation.nodes)}: reserved {when}{named}; jobs that run go on", partial(
+    return f"{compress(reservation.nodes)}: reserved {when}{named}; running jobs continue", partial(
         slurm.reserve, reservation
     )
 
@@ -236,17 +237,17 @@ async def _unreserve(slurm: Slurm, wish: SlurmWish) -> Change:
             "unknown-name", f"Slurm has no reservation {wish.target}: see `gridctl slurm reservations`"
         )
     if not wish.target.startswith(drains.RESERVED):
-        raise Refused("not-owner", f"{wish.target} is somebody else's reservation, who alone ends it")
+        raise Refused("not-owner", f"{wish.target} is another user's reservation; only its owner may end it")
     return f"{wish.target}: ended", partial(slurm.unreserve, wish.target)
 
 
 async def _signal(slurm: Slurm, wish: SlurmWish) -> Change:
     if (name := wish.signal.upper().removeprefix("SIG")) not in _SIGNALS:
-        raise Refused("bad-request", f"{wish.signal!a} is none of {', '.join(_SIGNALS)}")
+        raise Refused("bad-request", f"invalid signal {wish.signal!a}; choose from {', '.join(_SIGNALS)}")
     job = next((j for j in await slurm.jobs() if str(j.id) == wish.target and j.state == "RUNNING"), None)
     if job is None:
-        raise Refused("unknown-job", f"no job {wish.target} runs: see `gridctl slurm jobs`")
+        raise Refused("unknown-job", f"no running job {wish.target}: see `gridctl slurm jobs`")
     text = (
-        f"job {job.id} ({job.name}, of {job.user}): SIG{name} to all tasks, which end unless they handle it"
+        f"job {job.id} ({job.name}, user {job.user}): SIG{name} to all tasks, which end unless they handle it"
     )
     return text, partial(slurm.signal, job.id, name)

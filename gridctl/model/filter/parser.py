@@ -1,26 +1,25 @@
-"""The one grammar of filters: of `--where` on the command line and of `/` in the console.
+"""The filter grammar, shared by `--where` on the command line and `/` in the console.
 
     risk>60 & rack~=r1            state=ready | !(verdict=faulty)            job~="llm.*" and step_s>=500ms
 
-An expression compares columns: `= != > >= < <=`, `~=` (a regex is found, whatever the case) and `!~`; `&`
-binds before `|`, `!` before both; `and`, `or`, `not` are the same. A column is named by its title, or without
-the unit at its end (`opened` is `opened_unix_s`). A value is a word, or stands in quotes, where a quote is
-doubled; in quotes it is text and nothing else. Text is compared as it is written; what is true or false is
-`yes` or `no`.
+An expression compares columns with `= != > >= < <=`, `~=` (case-insensitive regex search) and `!~`. `!` binds
+tightest, then `&`, then `|`; `not`, `and`, `or` are synonyms. Name a column by its title; the unit suffix is
+optional (`opened` means `opened_unix_s`). A value is a word or a quoted string; double a quote to escape it.
+A quoted value is always text. Text must match exactly. Booleans are `yes` and `no`.
 
-* `>` and the like compare numbers: `k M G T` multiply, `%` is a share (of a column in `_pct` a percentage),
-  `ms s m h d w` are times and are turned into the column's unit. Text is neither above nor below anything.
-* A column in `_unix_s` is a moment. Against a time its age is compared: `opened>2h` is older than two hours.
-  Against a date (`2026-11-30`, `2026-11-30T12:00+01:00`; UTC unless it says) the moment itself is:
-  `opened>=2026-11-30` is since then.
-* A list matches if one of its elements does: `nodes=n1`.
-* What is not known (nothing there, empty text, an empty list, a moment of 0) is no number and no text: it
-  matches `= none` and no other comparison. `!=`, `!~` and `!` say that something does not match, so what is
-  not known matches those: `!(risk>60)` has nodes without a risk, `risk<=60` has not.
+* `> >= < <=` compare numbers, never text. `k M G T` are multipliers. `%` gives a fraction, or a percentage
+  for a `_pct` column. `ms s m h d w` are durations and are converted to the column's unit.
+* A `_unix_s` column is a timestamp. A duration is compared with its age: `opened>2h` means older than two
+  hours. A date (`2026-11-30`, `2026-11-30T12:00+01:00`; UTC by default) is compared with the timestamp
+  itself: `opened>=2026-11-30` means on or after that date.
+* A list matches if any of its elements does: `nodes=n1`.
+* An unknown value (missing, empty text, an empty list, a timestamp of 0) matches `= none` and no other
+  positive comparison. It therefore matches the negations `!=`, `!~` and `!`: `!(risk>60)` includes nodes
+  without a risk, and `risk<=60` does not.
 
-What compares nothing filters the text of a row: `llm-.*` is a regex found in it whatever the case, `~lm7` are
-letters that one of its words has in that order, and `!` before either is the opposite. What begins like a
-comparison, or compares a known column anywhere, is an expression: write `risk\\>60` to find that text.
+A filter without a comparison searches the row's text. `llm-.*` is a case-insensitive regex; `~lm7` is a fuzzy
+match, for a word that has these letters in order; a leading `!` negates either. A filter is an expression if
+it starts like a comparison or compares a known column anywhere: write `risk\\>60` to search for that text.
 """
 
 import re
@@ -268,7 +267,7 @@ def _text_filter(text: str) -> Tree:
     if rest.startswith("~"):
         found = Fuzzy(rest[1:].strip())
     if rest in ("", "~"):
-        raise WhereError(at, "nothing follows: write what to look for")
+        raise WhereError(at, "expected text to search for")
     if isinstance(found, Text):
         try:
             pattern(rest)
@@ -299,9 +298,7 @@ class _Parser:
         tree = self.either(0)
         if self.place < len(self.tokens):
             _, text, at = self.tokens[self.place]
-            raise WhereError(
-                at, f"{text!a} cannot follow here: join comparisons by & or |, put text in quotes"
-            )
+            raise WhereError(at, f"unexpected {text!a}: join comparisons with & or |, and put text in quotes")
         return tree
 
     def either(self, depth: int) -> Tree:
@@ -332,11 +329,11 @@ class _Parser:
         column = self.column()
         kind, text, _ = self.peek()
         if kind != "operator":
-            raise WhereError(self.at(), f"after {column} follows one of {' '.join(OPERATORS)}")
+            raise WhereError(self.at(), f"expected an operator after {column}: {' '.join(OPERATORS)}")
         self.place += 1
         kind, value, at = self.peek()
         if kind not in ("word", "quoted"):
-            raise WhereError(at, f"after {text} follows a value: a word, a number, or text in quotes")
+            raise WhereError(at, f"expected a value after {text}: a word, a number, or text in quotes")
         self.place += 1
         quoted = kind == "quoted"
         found = Compare(column, text, Value(_unquoted(value) if quoted else value, quoted))
@@ -349,19 +346,19 @@ class _Parser:
     def column(self) -> str:
         kind, text, at = self.peek()
         if kind not in ("word", "quoted"):
-            raise WhereError(at, "here stands a comparison, like state=ready; put a regex like a|b in quotes")
+            raise WhereError(at, "expected a comparison such as state=ready; put a regex like a|b in quotes")
         self.place += 1
         title = _unquoted(text) if kind == "quoted" else text
         found = _candidates(title, self.columns)
         if len(found) == 1:
             return found[0]
         if found:
-            raise WhereError(at, f"{title!a} may be {' or '.join(found)}: write which")
+            raise WhereError(at, f"{title!a} is ambiguous: use {' or '.join(found)}")
         if self.peek()[0] != "operator":
             raise WhereError(
-                at, f"{title!a} compares nothing; a value with blanks or one of &|() needs quotes"
+                at, f"{title!a} is not a comparison; quote a value that contains spaces or any of &|()"
             )
-        raise WhereError(at, f"there is no column {title!a}; there are: {', '.join(self.columns)}")
+        raise WhereError(at, f"unknown column {title!a}; columns: {', '.join(self.columns)}")
 
     def takes(self, mark: str) -> bool:
         kind, text, _ = self.peek()
@@ -380,4 +377,4 @@ class _Parser:
 def _stray(sign: str) -> str:
     if sign in "\"'":
         return f"the quote {sign} is not closed"
-    return f"{sign!a} means nothing here: put text that has it in quotes"
+    return f"unexpected {sign!a}: put text that contains it in quotes"

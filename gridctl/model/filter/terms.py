@@ -84,9 +84,7 @@ class Compare(msgspec.Struct, frozen=True):
         if not self.value.quoted and text.lower() == "none":
             return Operand("none")
         if is_moment(self.column) and (_DATE.fullmatch(text) or (number and number.kind == "age")):
-            raise ValueError(
-                f"{self.column} is a moment: compare it by > or <, {self.operator} never hits it"
-            )
+            raise ValueError(f"{self.column} is a timestamp: compare it with > or <, not {self.operator}")
         return Operand("text", text, number.number if number else None)
 
 
@@ -162,12 +160,12 @@ def pattern(regex: str) -> Callable[[str], bool]:
             re.compile(regex)
         search = re2.compile(regex.encode(errors="replace"), options).search
     except re2.error:
-        raise ValueError("no regex of RE2, which neither looks around nor refers back") from None
+        raise ValueError("invalid RE2 regex: lookarounds and backreferences are not supported") from None
     except re.error as error:
         where = "" if error.pos is None else f" at its character {error.pos + 1}"
-        raise ValueError(f"no regex{where}: {error.msg}; write \\ before a sign that means itself") from None
+        raise ValueError(f"invalid regex{where}: {error.msg}; escape special characters with \\") from None
     except (OverflowError, RecursionError) as error:
-        raise ValueError(f"no regex: {error}") from None
+        raise ValueError(f"invalid regex: {error}") from None
     return lambda text: search(text.encode(errors="replace")) is not None
 
 
@@ -217,8 +215,8 @@ def _plain(number: Fraction) -> int | float:
 def _no_order(compare: Compare, text: str) -> Operand:
     unit = _NUMBER.fullmatch(text)
     if unit and not compare.value.quoted:
-        raise ValueError(f"{text} is a time, and {compare.column} has no unit of time in its name")
+        raise ValueError(f"{text} is a duration, but {compare.column} has no time unit in its name")
     raise ValueError(
-        f"{compare.operator} compares numbers, times and dates of moments, which {text!a} is not for"
-        f" {compare.column}; compare text by = or ~="
+        f"invalid value {text!a} for {compare.column}: {compare.operator} compares numbers, durations and,"
+        " for timestamps, dates; compare text with = or ~="
     )

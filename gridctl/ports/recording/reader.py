@@ -17,6 +17,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.lines import unwrap
 from gridagent.wire import StreamRecord
 from gridctl.errors import ConfigError
@@ -66,7 +67,9 @@ class Recording:
             self.header = _decoded(next(self._lines, b""), Header)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             self.close()
-            raise ConfigError(f"{path} is no recording: its first line is no header ({error})") from None
+            raise ConfigError(
+                f"{path} is not a recording: its first line is not a header ({error})"
+            ) from None
         except OSError:
             self.close()
             raise
@@ -78,8 +81,10 @@ class Recording:
     @property
     def flaws(self) -> list[str]:
         """Return warnings for the user; complete once all records have been read."""
-        left_out = [f"{self.unreadable} lines could not be read and were left out"] * bool(self.unreadable)
-        return left_out + [f"it breaks off, and what came later is unknown: {self._torn}"] * bool(self._torn)
+        left_out = [f"skipped {plural(self.unreadable, 'unreadable line')}"] * bool(self.unreadable)
+        return left_out + [f"truncated or corrupt; later records are unknown: {self._torn}"] * bool(
+            self._torn
+        )
 
     def records(self) -> Iterator[StreamRecord]:
         """Yield the records in arrival order; `t_unix_s` counts from the recording's start."""
@@ -154,9 +159,9 @@ def truth_of(recording: Path) -> Truth:
     try:
         return _decoded(path.read_bytes(), Truth)
     except FileNotFoundError:
-        raise ConfigError(f"{recording} cannot be scored: its truth, {path}, is not there") from None
+        raise ConfigError(f"{recording} cannot be scored: its ground-truth file {path} is missing") from None
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise ConfigError(f"{path} is no truth of a recording: {error}") from None
+        raise ConfigError(f"{path} is not a valid ground-truth file: {error}") from None
 
 
 def job_members(jobs: Iterable[Job]) -> dict[str, set[str]]:

@@ -28,7 +28,7 @@ _encode = msgspec.json.Encoder().encode
 def check_name(path: Path) -> None:
     """Raise `ConfigError` if the file exists or its name lacks a recording's suffix."""
     if not path.name.endswith((".jsonl", ".jsonl.gz")):
-        raise ConfigError(f"{path}: a recording is named .jsonl or .jsonl.gz")
+        raise ConfigError(f"{path}: a recording's name must end in .jsonl or .jsonl.gz")
     if path.exists():
         raise ConfigError(f"{path} exists already and is not overwritten: choose another name")
 

@@ -40,5 +40,5 @@ class Slurm(Commands):
             try:
                 return shapes.parsed(await self._rest.read(what), what, one)
             except SlurmAway as error:
-                self._rest, self.detour = None, f"{error}; Slurm's commands were used"
+                self._rest, self.detour = None, f"{error}; fell back to Slurm's commands"
         return shapes.parsed(await self.read(what), what, one)

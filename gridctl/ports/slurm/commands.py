@@ -148,7 +148,7 @@ class Commands:
             )
         except OSError as error:
             raise ConfigError(
-                f"fleet.toml has [slurm], and {words[0]} cannot be run: {error.strerror}"
+                f"fleet.toml has [slurm], but {words[0]} cannot be run: {error.strerror}"
             ) from None
         try:
             stdout, stderr = await asyncio.wait_for(child.communicate(), self._timeout_s)

@@ -34,7 +34,7 @@ class Rest:
             if status != 404:
                 break
         if status != 200:  # 22.05 does not distinguish a bad token from a dead slurmctld
-            raise SlurmAway(f"slurmrestd answers {status} ({errors_in(content)}): has the token expired?")
+            raise SlurmAway(f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?")
         return content
 
     async def _ask(self, path: str) -> tuple[int, bytes]:

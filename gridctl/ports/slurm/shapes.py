@@ -36,11 +36,11 @@ def parsed(content: bytes, what: str, one: Callable[[dict[str, Any]], T]) -> lis
     """
     content = content.decode(errors="replace").encode()  # a job name may contain arbitrary bytes
     if errors := errors_in(content):
-        raise SlurmAway(f"Slurm does not tell its {what} ({errors}): is slurmctld up? `scontrol ping`")
+        raise SlurmAway(f"cannot list Slurm's {what} ({errors}): is slurmctld up? Try `scontrol ping`")
     try:
         return [one(entry) for entry in msgspec.json.decode(content)[what]]
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise SlurmAway(f"Slurm's {what} have a shape that gridctl does not know: {error!r}") from None
+        raise SlurmAway(f"Slurm returned its {what} in an unrecognized format: {error!r}") from None
 
 
 def node(told: dict[str, Any]) -> SlurmNode:
