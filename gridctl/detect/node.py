@@ -160,19 +160,19 @@ class NodeWatch:
         silent_s = self.pulse.silent_s(now_unix_s)
         if not silent_s:
             return
-        name, silence = self.facts.name, f"nothing was heard for {silent_s:.0f} s"
+        name, silence = self.facts.name, f"nothing received for {silent_s:.0f} s"
         if self.verdict != "blind":
-            why = f"{silence} (phi {self.pulse.phi(silent_s):.1f}): unknown, which is not the same as faulty"
+            why = f"{silence} (phi {self.pulse.phi(silent_s):.1f}): state unknown, not necessarily faulty"
             yield self._verdict(now_unix_s, "blind", [why], "heartbeat.silent")
         if others := self.pulse.missed_by(now_unix_s):
             why = f"{silence}, and {', '.join(others[:8])} cannot reach it"
             yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.two-observers"), goes_on)
         elif stands and not self.pulse.reached:
-            why = f"{silence}, and {stands} makes no step since then"
+            why = f"{silence}, and {stands} has not completed a step since"
             yield from self._unreachable(gone(now_unix_s, name, why, "heartbeat.job-stands"), "")
         known = self.holds.excuses(silent_s) or self.findings.keys() & _OF_SILENCE
         if silent_s >= self._policy.thresholds.blind.absent_s and not known:
-            what = "it has not come back from a planned reboot" if self.holds else "unknown"
+            what = "it has not come back from a planned reboot" if self.holds else "state unknown"
             self.findings[_UNHEARD] = unheard(now_unix_s, name, f"{silence}: {what}")
             yield self.findings[_UNHEARD]
 
@@ -183,7 +183,7 @@ class NodeWatch:
             yield from self._once(suppressed(found, why, rule="held"))
             return
         if goes_on and not self._decided:
-            why = f"{goes_on}, which has a rank there, goes on making steps: only the way to the node is bad"
+            why = f"{goes_on} has a rank there and is still training: only the connection to the node is bad"
             yield from self._once(suppressed(found, why, rule="heartbeat.job-goes-on"))
             return
         known = self.findings.setdefault(_GONE, found)
@@ -217,7 +217,7 @@ class NodeWatch:
         for found in self._sources.line(t_unix_s, str(source), line):
             settling = t_unix_s - self._boot_unix_s < self._policy.thresholds.boot.grace_s
             if settling and isinstance(found, Finding):
-                yield suppressed(found, "the node comes up", rule="boot.grace")
+                yield suppressed(found, "the node is still booting", rule="boot.grace")
             else:
                 yield found
         yield from self._kernel(t_unix_s, line, late_s)
@@ -405,7 +405,7 @@ class NodeWatch:
             node=self.facts.name,
             device="node",
             kind="missing_data",
-            why=[f"{record.v.get('records')} records were lost: what they said is unknown"],
+            why=[f"{record.v.get('records')} records were lost: their content is unknown"],
             rule="stream.gap",
         )
 
@@ -450,7 +450,7 @@ class NodeWatch:
         elif weighing := [f for f in self.findings.values() if SEVERITIES.index(f.severity) >= _WEIGHS]:
             state, why, rule = "suspect", [line for f in weighing for line in f.why], weighing[0].rule
         else:
-            state, why, rule = "healthy", ["nothing that weighs is known"], ""
+            state, why, rule = "healthy", ["no significant findings"], ""
         if state != self.verdict:
             yield self._verdict(t_unix_s, state, why, rule)
         if not found and _GONE not in self.findings:

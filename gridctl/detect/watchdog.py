@@ -151,7 +151,7 @@ class Watch:
             if node.verdict in ("faulty", "blind") or node.holds:
                 return f"{name} is {'held' if node.holds else node.verdict}"
             if node.explained_unix_s >= since_unix_s:
-                return f"{name} has told of the end of a process"
+                return f"{name} reported an event that may have killed a process"
         return ""
 
     def update(self, node: WatchedNode) -> None:
@@ -213,7 +213,7 @@ class Watch:
         group, after = self._fate.sharers(out.t_unix_s, facts, kind)
         if len(after) != self._policy.thresholds.shared_fate.nodes or len(before) == len(after):
             return []
-        why = f"the same on {', '.join(after)} of {group}: one event, and of none of them"
+        why = f"seen on {', '.join(after)} of {group}: one event, not caused by any of these nodes"
         return [msgspec.structs.replace(out, node="", device="node", why=[why], rule="shared-fate")]
 
     def _note_who_is_silent_together(self, now_unix_s: float) -> None:
@@ -246,7 +246,7 @@ class Watch:
             or ago_s > self._policy.thresholds.shared_fate.return_s
         ):
             return ""
-        return f"it fell silent together with others, who are back since {ago_s:.0f} s: it may follow"
+        return f"it went silent together with other nodes, which came back {ago_s:.0f} s ago: it may follow"
 
     def _gate(
         self, t_unix_s: float, facts: WatchedNode, grounds: list[Finding], rule: str
@@ -272,10 +272,10 @@ class Watch:
         since_unix_s = (now_unix_s - silent_s * _QUIET_SHARE, "\U0010ffff")
         many = bisect(self._quiet.get("", []), since_unix_s)
         if many >= max(limits.nodes, limits.silent_share * len(self._nodes)):
-            return f"{many} of {len(self._nodes)} nodes are silent: the network, or this reader"
+            return f"{many} of {len(self._nodes)} nodes are silent: suspect the network or this controller"
         for place in sorted(self._places(facts)):
             also = self._quiet.get(place, [])
             if (count := bisect(also, since_unix_s)) >= limits.nodes:
                 names = ", ".join(sorted(name for _, name in also[: min(count, 8)]))
-                return f"{names} share a rack, domain or cooling zone and are silent, too"
+                return f"{names} share a rack, domain or cooling zone and are all silent"
         return ""

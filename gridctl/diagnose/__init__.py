@@ -87,5 +87,5 @@ def _nothing(materials: Sequence[Material]) -> Diagnosis:
         fault="unknown",
         preempt_job=False,
         when="none",
-        why=Why(rule="nothing-understood", evidence=[f"nothing in {names} is understood"], source="-"),
+        why=Why(rule="nothing-understood", evidence=[f"nothing recognized in {names}"], source="-"),
     )

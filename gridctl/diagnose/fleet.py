@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import Row, rows_of
@@ -95,7 +96,7 @@ def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     events = [{"node": error.host, "error": error.text} for error in errors]
     yield rule_says(
         "fleet.unrelated",
-        [f"errors of {len(hosts)} nodes with nothing in common", *seen],
+        [f"errors on {len(hosts)} nodes with nothing in common", *seen],
         events=events,
         event_count=len(errors),
         raw_lines=lines,
@@ -189,7 +190,7 @@ def _site(errors: list[Error], lines: int) -> Diagnosis | None:
         return None
     by_kind, by_rack = _by(best, lambda error: error.kind), _by(best, lambda error: error.rack)
     hosts = {error.host for error in best}
-    what = f"{len(hosts)} nodes of {len(by_rack)} racks within {best[-1].t_s - best[0].t_s:.0f} s: "
+    what = f"{len(hosts)} nodes in {plural(len(by_rack), 'rack')} within {best[-1].t_s - best[0].t_s:.0f} s: "
     what += ", ".join(f"{kind} {len(of)}" for kind, of in sorted(by_kind.items()))
     events = [{"node": error.host, "error": error.text, "rack": error.rack} for error in best]
     return rule_says("fleet.site", [what, best[0].text], events=events, raw_lines=lines)
@@ -206,7 +207,7 @@ def _driver(errors: list[Error], lines: int) -> Diagnosis | None:
         hosts = {error.host for error in group}
         if len(hosts) >= limits().fleet["driver_hosts_min"]:
             what = f"Xid {xid} at {address} on {len(hosts)} nodes, all with driver {driver}"
-            what += f" of {len(others)} versions"
+            what += f" ({plural(len(others), 'version')} seen)"
             events = [{"node": host, "driver": driver} for host in sorted(hosts)]
             found = rule_says("fleet.driver", [what], events=events, raw_lines=lines)
             return msgspec.structs.replace(found, kind=xid_row(builtin(), xid).kind, xid=xid)
@@ -239,7 +240,7 @@ def _fabric(errors: list[Error], lines: int) -> Diagnosis | None:
 def _domain(place: str, group: list[Error], primary: set[str], later: list[Error], lines: int) -> Diagnosis:
     secondary = {error.host for error in later}
     span_s = group[-1].t_s - group[0].t_s
-    what = f"{len(primary)} nodes of {place} failed within {span_s:.2f} s, {len(secondary)} others followed"
+    what = f"{len(primary)} nodes of {place} failed within {span_s:.2f} s, {len(secondary)} more followed"
     events: list[dict[str, object]] = [
         {"node": host, "domain": place, "role": "primary"} for host in sorted(primary)
     ]
@@ -253,7 +254,7 @@ def _app(errors: list[Error], lines: int) -> Diagnosis | None:
     if not xids or any(error.kind not in ("app", "consequence") for error in errors):
         return None
     hosts = {error.host for error in errors}
-    what = f"{len(hosts)} nodes printed only Xids of applications: {', '.join(map(str, xids))}"
+    what = f"{len(hosts)} nodes logged only application Xids: {', '.join(map(str, xids))}"
     found = rule_says("fleet.app-teardown", [what], raw_lines=lines)
     kind = xid_row(builtin(), xids[0]).kind if len(xids) == 1 else found.kind
     return msgspec.structs.replace(found, kind=kind, xid=xids[0] if len(xids) == 1 else None)

@@ -210,7 +210,7 @@ class Reader:
             pass
         elif key_of(str(record.get("kind", record.get("event", "")))[:40]) in _GAPS:
             host = record.get("node", record.get("host"))
-            seen = f"records were lost: {record.get('records', 'nobody knows how many')}"
+            seen = f"records were lost: {record.get('records', 'count unknown')}"
             gap = HostEvent(says="gap")
             self._kernel.machine.take(host if isinstance(host, str) else self._node, When(), gap, seen)
         elif sample := record_sample(record):
@@ -310,7 +310,7 @@ class Reader:
                     meaning = msgspec.structs.replace(
                         meaning, severity="warning", action="observe", preempt=False, when="none"
                     )
-                message = f"the gauge of the last Xid went to {xid} on {gpu.label}"
+                message = f"the last-Xid gauge changed to {xid} on {gpu.label}"
                 incidents.feed(gpu.host, when, event, message, cause=meaning)
 
     def _advise(self) -> list[str]:

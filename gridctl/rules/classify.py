@@ -223,7 +223,7 @@ def _advice(policy: DetectPolicy, value: int) -> Meaning:
     meaning = _by_number(policy, 154, f"recovery.{value}", xid=154)
     row: RecoveryRow | None = policy.recovery.get(value)
     if row is None:
-        why = f"the driver asks for a recovery action {value} that has no known meaning"
+        why = f"the driver requests an unknown recovery action ({value})"
         return msgspec.structs.replace(meaning, rule="recovery.unknown", meaning=why, advice=value)
     return msgspec.structs.replace(
         meaning,
@@ -231,7 +231,7 @@ def _advice(policy: DetectPolicy, value: int) -> Meaning:
         action=row.action,
         preempt=row.preempt == "yes",
         when=row.when,
-        meaning=f"the driver asks for: {row.name}",
+        meaning=f"the driver requests: {row.name}",
         source=row.source,
         advice=value,
     )

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.rules.classify import EVENT_NUMBERS, NVLINK5
 from gridctl.rules.hardware import Rule, hardware
 from gridctl.rules.tables import (
@@ -58,7 +59,7 @@ def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
         for rule in parse_table(delivered(table), Rule, table):
             yield Entry(table=table, **msgspec.structs.asdict(rule))
     for value, advice in policy.recovery.items():
-        meaning = f"the driver asks for: {advice.name}"
+        meaning = f"the driver requests: {advice.name}"
         yield _entry("recovery.tsv", f"recovery.{value}", "recovery_action_pending", "node", meaning, advice)
     for metric, row in policy.devices.items():
         yield _entry("device.tsv", f"device.{metric}", row.kind, row.fault, row.meaning, row)
@@ -94,10 +95,10 @@ def _entry(
 
 def uses(policy: DetectPolicy, xid: int) -> list[Use]:
     """Return the rules that use an Xid, from the most specific to the most general."""
-    found = [Use(rule=f"xid.{xid}", table=xid_entry(policy, xid).table, says="a kernel line with the number")]
+    found = [Use(rule=f"xid.{xid}", table=xid_entry(policy, xid).table, says="a kernel line with this Xid")]
     for rule, number in EVENT_NUMBERS.items():
         if number == xid:
-            found.append(Use(rule=rule, table="", says="the driver's words for it, told without the number"))
+            found.append(Use(rule=rule, table="", says="the equivalent driver message without an Xid"))
     found += _decoded(xid)
     kind = xid_row(policy, xid).kind
     prefix = "xid.nvlink5." if xid in NVLINK5 else f"xid.{xid}."
@@ -105,21 +106,21 @@ def uses(policy: DetectPolicy, xid: int) -> list[Use]:
         if row.rule.startswith(prefix):
             found.append(Use(rule=row.rule, table=row.table, says=row.meaning))
         elif row.kind == kind and row.xid is None and kind not in ("unknown_xid", "none"):
-            found.append(Use(rule=row.rule, table=row.table, says=f"the same kind: {row.meaning}"))
+            found.append(Use(rule=row.rule, table=row.table, says=f"same kind: {row.meaning}"))
     return found + list(_general(policy, xid))
 
 
 def _decoded(xid: int) -> Iterator[Use]:
     if xid == 74:
         count = len(hardware().registers)
-        text = f"the registers in the line decide: {count} bits are known"
+        text = f"classified by the registers in the line: {count} known bits"
         yield Use(rule="xid.74.*", table="nvlink_registers.tsv", says=text)
     elif xid in NVLINK5:
         count = sum(row.xid == xid for row in hardware().faults)
-        text = f"the sub-code in the line decides: {count} rows are of this number"
+        text = f"classified by the sub-code in the line: {plural(count, 'row')} for this Xid"
         yield Use(rule="xid.nvlink5.*", table="nvlink_faults.tsv", says=text)
     elif xid == 154:
-        text = "its text names the driver's advice, which sets the action of what came before it"
+        text = "names the driver's recovery action, which sets the action for the preceding error"
         yield Use(rule="recovery.*", table="recovery.tsv", says=text)
 
 
@@ -129,14 +130,18 @@ def _general(policy: DetectPolicy, xid: int) -> Iterator[Use]:
         yield Use(
             rule=f"xid.{xid}.caused_by",
             table="",
-            says="an Xid 45 that names this number as its cause means it",
+            says="an Xid 45 that names this Xid as its cause counts as this Xid",
         )
     yield Use(
-        rule="burst", table="thresholds.toml", says=f"repeats less than {chain.burst_gap_s:g} s apart are one"
+        rule="burst",
+        table="thresholds.toml",
+        says=f"repeats less than {chain.burst_gap_s:g} s apart count once",
     )
-    text = f"after another Xid of the GPU within {chain.window_s:g} s, and no worse: that one is the cause"
+    text = (
+        f"a consequence if it follows an Xid at least as severe on the same GPU within {chain.window_s:g} s"
+    )
     yield Use(rule="chain.*", table="thresholds.toml", says=text)
     if xid_row(policy, xid).fault == "app":
-        yield Use(rule="application", table="", says="applications cause it: it never moves a job alone")
+        yield Use(rule="application", table="", says="caused by applications: never moves a job on its own")
     elif xid not in policy.xids:
-        yield Use(rule="unknown", table="", says="a number without a row is reported and moves nobody")
+        yield Use(rule="unknown", table="", says="an unknown Xid is reported but never moves a job")

@@ -59,33 +59,33 @@ def _merged(policy: DetectPolicy, xid: int, override: XidOverride) -> XidRow:
     row = msgspec.structs.replace(row, **said(override, row.when), source=site_source(override))
     if xid in APPLICATIONS and (row.preempt != "no" or row.when == "now" or _moves(row.action)):
         field = "preempt" if row.preempt != "no" else "when" if row.when == "now" else "action"
-        raise OverrideError(xid, field, "applications cause this number: it never moves a job alone")
+        raise OverrideError(xid, field, "applications cause this Xid: it must not move a job on its own")
     if xid not in policy.xids and row.preempt != "no":
-        raise OverrideError(xid, "preempt", "this number has no known meaning: it never moves a job")
+        raise OverrideError(xid, "preempt", "this Xid is unknown: it must not move a job")
     if (row.preempt == "no") == (row.when == "now"):
         effect = "does not move a job" if row.preempt == "no" else "moves the job"
         raise OverrideError(xid, "when", f"when is {row.when!r}, but preempt {effect}: set both, or neither")
     if row.preempt != "no" and row.severity == "info":
         raise OverrideError(
-            xid, "severity", "info moves nobody, but preempt does: set preempt = false as well"
+            xid, "severity", "severity info never moves a job, but preempt does: also set preempt = false"
         )
     return row
 
 
 def _check_words(xid: int, override: XidOverride) -> None:
     if not override.reason.strip():
-        raise OverrideError(xid, "reason", "reason is empty: say whose experience this is")
+        raise OverrideError(xid, "reason", "reason is empty: state whose experience the override is based on")
     if all(getattr(override, name) is None for name in ("severity", "action", "preempt", "when")):
-        raise OverrideError(xid, "", "nothing is overridden: give severity, action, preempt or when")
+        raise OverrideError(xid, "", "nothing is overridden: set severity, action, preempt or when")
     for field, words in (("severity", SEVERITIES), ("action", actions()), ("when", WHEN)):
         word = getattr(override, field)
         if word is not None and word not in words:
-            raise OverrideError(xid, field, f"{word!r} is no {field}; {_instead(word, words)}")
+            raise OverrideError(xid, field, f"invalid {field} {word!r}; {_instead(word, words)}")
 
 
 def _instead(word: str, words: Iterable[str]) -> str:
     near = difflib.get_close_matches(word, words, n=3, cutoff=0.5)
-    return f"did you mean {' or '.join(near)}?" if near else f"known: {', '.join(sorted(words))}"
+    return f"did you mean {' or '.join(near)}?" if near else f"valid values: {', '.join(sorted(words))}"
 
 
 def _moves(action: str) -> bool:

@@ -30,7 +30,7 @@ class PolicyRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES or self.preempt not in PREEMPT or self.when not in WHEN:
-            raise ValueError(f"unknown word in {self}")
+            raise ValueError(f"invalid severity, preempt or when in {self}")
 
 
 class XidRow(PolicyRow, frozen=True, kw_only=True):
@@ -88,9 +88,9 @@ class LevelRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES or self.when not in WHEN or self.test not in TESTS:
-            raise ValueError(f"unknown word in {self}")
+            raise ValueError(f"invalid severity, when or test in {self}")
         if not 1 <= self.count <= self.of <= 32:
-            raise ValueError(f"count and of do not fit in {self}")
+            raise ValueError(f"expected 1 <= count <= of <= 32 in {self}")
 
 
 class SourceRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -119,9 +119,9 @@ class SourceRow(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     def __post_init__(self) -> None:
         if self.severity not in SEVERITIES or self.when not in WHEN or self.record not in ("log", "note"):
-            raise ValueError(f"unknown word in {self}")
+            raise ValueError(f"invalid severity, when or record in {self}")
         if not self.says or not 1 <= self.count <= 32:
-            raise ValueError(f"says or count does not fit in {self}")
+            raise ValueError(f"expected a non-empty says and 1 <= count <= 32 in {self}")
 
 
 class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -295,13 +295,13 @@ _R = TypeVar("_R", bound=msgspec.Struct)
 _UNKNOWN = XidRow(
     xid=-1,
     kind="unknown_xid",
-    meaning="a number without a known meaning",
+    meaning="unknown Xid",
     fault="unknown",
     severity="warning",
     action="manual_review",
     preempt="no",
     when="none",
-    source="an unknown number is reported and moves nobody",
+    source="an unknown Xid is reported but never moves a job",
 )
 
 
@@ -365,5 +365,5 @@ def _levels(rows: list[LevelRow]) -> dict[str, list[LevelRow]]:
 def delivered(name: str) -> str:
     """Return the text of a data file of this package."""
     content = pkgutil.get_data(__name__, name)
-    assert content is not None, f"{name} is a part of this package"
+    assert content is not None, f"{name} is missing from this package"
     return content.decode()

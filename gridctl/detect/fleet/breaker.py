@@ -2,6 +2,7 @@
 
 from collections import deque
 
+from gridagent.plural import plural
 from gridctl.model.findings import WatchedNode
 from gridctl.rules.tables import BreakerLimits
 
@@ -32,8 +33,8 @@ class Breaker:
         others = len(self._waiting - {facts.name})
         if facts.name not in hour and (len(hour) >= cap or others >= cap):
             self._waiting.add(facts.name)
-            within = f"{len(hour)} evictions within {limits.fleet_window_s:.0f} s"
-            why = f"{within} and {others} nodes waiting (limit {cap})"
+            within = f"{plural(len(hour), 'eviction')} within {limits.fleet_window_s:.0f} s"
+            why = f"{within} and {plural(others, 'node')} waiting (limit {cap})"
             return "cap.fleet", why
         for what in ("nvlink_domain", "rack"):
             group = getattr(facts, what)
@@ -44,7 +45,7 @@ class Breaker:
             } - {facts.name}
             if group and len(near) >= limits.group_nodes:
                 self._waiting.add(facts.name)
-                return f"cap.{what}", f"{', '.join(sorted(near))} of {what} {group} went just before"
+                return f"cap.{what}", f"recently evicted from {what} {group}: {', '.join(sorted(near))}"
         self._waiting.discard(facts.name)
         self._made.append((t_unix_s, facts))
         return None

@@ -83,8 +83,8 @@ class Causes:
         for place, names in sorted(places.items()):
             if len(names) >= self._limits.nodes and (kind, place) not in self._places:
                 self._places[kind, place] = names
-                several = f"{len(names)} nodes of {place} at once: {', '.join(sorted(names)[:16])}"
-                yield "", _cause(now_s, "", kind, f"{several}: not the nodes themselves", "cause.place")
+                several = f"{len(names)} nodes of {place} at once ({', '.join(sorted(names)[:16])})"
+                yield "", _cause(now_s, "", kind, f"{several}: the cause is outside the nodes", "cause.place")
         for key in [key for key in self._places if key[0] == kind and key[1] not in places]:
             del self._places[key]
 
@@ -101,13 +101,13 @@ class Causes:
             ):
                 yield name, Cleared(kind, finding.device, _LAYER)
         if many and not any(finding.device == "node" for finding in reported):
-            several = f"{len(devices)} of {node.facts.gpus or 'its'} GPUs together"
-            why = f"{several}: what they share, not their silicon"
+            several = f"{len(devices)} of {node.facts.gpus or 'its'} GPUs at once"
+            why = f"{several}: a shared cause, not a GPU defect"
             yield name, _cause(now_s, name, kind, why, "cause.node")
         alone = len(devices) == 1 and not reported and self._alone(kind, name)
         if alone and now_s - found[0].t_unix_s >= self._limits.alone_s:
-            alone_for = f"{devices[0]} alone for {self._limits.alone_s:.0f} s"
-            why = f"{alone_for}: its neighbours have the same air and power"
+            alone_for = f"only {devices[0]} affected for {self._limits.alone_s:.0f} s"
+            why = f"{alone_for}, although its neighbours have the same cooling and power"
             yield name, _cause(now_s, name, kind, why, "cause.device", devices[0])
 
     def _alone(self, kind: str, name: str) -> bool:
@@ -131,7 +131,7 @@ class Causes:
         if len(self._rails) > _KEPT_MAX:
             del self._rails[next(iter(self._rails))]
         nodes = f"{len(near)} nodes within {self._window_s:.0f} s ({', '.join(near[:16])})"
-        why = f"port {port} of {nodes}: their switch"
+        why = f"port {port} affected on {nodes}: points to their switch"
         yield _shared(found, "manual_review", "fabric", why, "shared-fate.rail", f"nic:{port}")
 
     def _driver(self, found: Finding, facts: WatchedNode) -> Iterator[Finding]:
@@ -152,8 +152,8 @@ class Causes:
         if len(self._blamed) > _KEPT_MAX:
             del self._blamed[next(iter(self._blamed))]
         why = (
-            f"{len(having)} nodes within a day, all with driver {facts.driver}, as {share:.0%} of the fleet"
-            f" ({', '.join(sorted(having)[:16])})"
+            f"{len(having)} nodes within a day, all with driver {facts.driver}, which {share:.0%} of the"
+            f" fleet runs ({', '.join(sorted(having)[:16])})"
         )
         yield _shared(found, "rollback_driver", "driver", why, "shared-fate.driver", "node")
 

@@ -59,4 +59,4 @@ class Fate:
         group, nodes = self.sharers(t_unix_s, facts, kind, device)
         if len(nodes) < self._limits.nodes:
             return ""
-        return f"the same on {len(nodes)} nodes of {group} within {self._limits.window_s:.0f} s"
+        return f"seen on {len(nodes)} nodes of {group} within {self._limits.window_s:.0f} s"

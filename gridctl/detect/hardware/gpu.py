@@ -79,7 +79,7 @@ class Device:
             yield Cleared("recovery_action_pending")
             return
         row = self._policy.recovery.get(int(value))
-        name = row.name if row else "an action that has no known meaning"
+        name = row.name if row else "an unknown action"
         yield self._make(
             t_unix_s,
             "recovery_action_pending",
@@ -87,7 +87,7 @@ class Device:
             row.action if row else "manual_review",
             when=row.when if row else "none",
             preempt=row is not None and row.preempt == "yes",
-            why=f"recovery_action is {value:g}: the driver asks for: {name}",
+            why=f"recovery_action is {value:g}: the driver requests: {name}",
             rule=f"recovery.{value:g}",
             fault="node",
         )
@@ -108,7 +108,7 @@ class Device:
                 "drain_and_replace_gpu" if critical else "observe",
                 when="after_job" if critical else "none",
                 preempt=False,
-                why=f"at least {rate:.0f} corrected memory errors a second under load in {limits.samples} of "
+                why=f"at least {rate:.0f} corrected memory errors/s under load in {limits.samples} of "
                 f"{limits.of} samples (limit {limits.critical_per_s if critical else limits.watch_per_s:g})",
                 rule=f"device.ecc_corrected_rate.{level}",
                 fault="node",

@@ -79,7 +79,7 @@ class KernelLog:
     def _in_chain(self, found: Finding) -> Finding | Suppressed:
         """Return the finding, an update of the chain's first cause, or the reason for suppressing it."""
         if found.fault == "app" or found.severity == "info":
-            return suppressed(found, "an event of an application or without weight moves nobody")
+            return suppressed(found, "application errors and info events never move a job")
         if not found.pci:
             return found
         begin_unix_s, head = self._heads.get(found.pci, (float("-inf"), found))
@@ -89,7 +89,7 @@ class KernelLog:
                 self._heads[found.pci] = (begin_unix_s, found)
                 return found
             if weight(found) <= weight(head):
-                cause = f"follows {head.rule} on the same GPU: the first cause counts"
+                cause = f"follows {head.rule} on the same GPU: only the first cause counts"
                 return suppressed(found, cause, rule=f"chain.{head.rule}")
         self._heads.pop(found.pci, None)  # reinsert, so that the newest is last
         self._heads[found.pci] = (found.t_unix_s, found)
@@ -127,7 +127,7 @@ def told_late(found: Told, late_s: float, *, decisive: bool) -> Told:
     """Mark a finding whose line arrived `late_s` late. Unless `decisive`, it alone no longer moves a job."""
     if isinstance(found, Cleared):
         return found
-    why = [*found.why, f"told {late_s:.0f} s after it was printed"]
+    why = [*found.why, f"reported {late_s:.0f} s after it was logged"]
     if decisive or isinstance(found, Suppressed) or not found.preempt_job:
         return msgspec.structs.replace(found, why=why)
     why[-1] += ": too late to act on it alone"

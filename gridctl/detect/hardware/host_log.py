@@ -151,7 +151,7 @@ class HostLog:
         if isinstance(found, Finding) and any(
             0 <= t_unix_s - known.t_unix_s <= self._window_s for known in lost
         ):
-            found = suppressed(found, "follows a GPU that left the bus: its echo", rule="chain.gpu_lost")
+            found = suppressed(found, "a consequence of a GPU falling off the bus", rule="chain.gpu_lost")
         yield found
 
     def _meant(self, told: PcieLine) -> str:
@@ -184,7 +184,7 @@ class HostLog:
             pci=pci,
         )
         if row.severity == "info":
-            return suppressed(found, "an event without weight moves nobody")
+            return suppressed(found, "info events never move a job")
         return found
 
 

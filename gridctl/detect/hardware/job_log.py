@@ -39,4 +39,4 @@ def printed(t_unix_s: float, node: str, line: str) -> Iterator[Finding | Suppres
         if result.fault in _OF_THE_NODE or result.kind in _DRAINED_FOR:
             yield found
         else:
-            yield suppressed(found, "a program's line that does not lay the fault on this node")
+            yield suppressed(found, "this program output does not point to a fault of this node")

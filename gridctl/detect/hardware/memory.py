@@ -78,7 +78,7 @@ class Memory:
             severity="warning",
             action="manual_review",
             why=[
-                f"{free_mib:.0f} MiB ({share:.0%}) are left and get less: none in {left_s:.0f} s at that rate"
+                f"{free_mib:.0f} MiB ({share:.0%}) free and falling: runs out in {left_s:.0f} s at this rate"
             ],
             rule="memory.trend",
             layer=_LAYER,

@@ -42,7 +42,7 @@ class Stale:
                 continue
             beyond = kind == "uptime_s" and stamp > t_s - self._boot_s + BOOT_MAX_S
             if beyond and not self._went_on(t_s, stamp):
-                return f"its stamp, {stamp:.0f} s since boot, is of an earlier boot"
+                return f"its timestamp ({stamp:.0f} s since boot) is from an earlier boot"
             ahead_s = stamp - t_s
             known_s = self._now.get(kind)
             # Clocks drift apart slowly, in either direction.

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from math import isnan, nan
 from typing import Any
 
+from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.findings import Finding
@@ -126,12 +127,13 @@ class Levels:
     def _finding(self, t_unix_s: float, row: LevelRow, value: float) -> Finding:
         if row.test == "rises":
             by = f" by {row.value:g}" if row.value > 1 else ""
-            seen = f"{row.metric} went up{by} {row.count} times within {row.window_s:.0f} s, to {value:g}"
+            times = plural(row.count, "time")
+            seen = f"{row.metric} went up{by} {times} within {row.window_s:.0f} s, to {value:g}"
         elif row.test == "rate":
-            limit = f"{row.value:g} a second in {row.count} of {row.of} readings"
+            limit = f"{row.value:g}/s in {row.count} of {row.of} readings"
             seen = f"{row.metric} went up by at least {limit}, to {value:g}"
         else:
-            seen = f"{row.metric} is {value:g}, like in {row.count} of {row.of} samples"
+            seen = f"{row.metric} is {value:g}, abnormal in {row.count} of {row.of} samples"
         return Finding(
             t_unix_s=t_unix_s,
             node=self._node,

@@ -18,9 +18,9 @@ RANK_SILENT = "rank_silent"
 KINDS = (RANK_DIED, RANK_SILENT)
 RULE = "job.stands"
 #: Outcomes of a stalled job.
-GOES_ON = "the job trains again"
-ENDED = "the processes of that run of the job have ended"
-REPLACED = "it stands for want of others; every rank that was here has a process again"
+GOES_ON = "the job is training again"
+ENDED = "the processes of that job run have exited"
+REPLACED = "all ranks from this node have a process again; the job is stalled waiting for other ranks"
 #: Rank states in which the process may be alive.
 _ALIVE = ("training", "standing", "unknown")
 
@@ -168,10 +168,10 @@ def _has_died(told: Finding | None) -> bool:
 
 def _silent(job: Job, rank: Rank, now_unix_s: float) -> Finding:
     why = [
-        f"{rank.node} does not answer (or has just begun to), which is not the same as failed, and others of"
-        f" {job.name} stand in step {job.step} for want of a word of rank {rank.rank} there. They hold it for"
-        " GRIDAGENT_HOLD_S (default 600 s), then they end",
-        f"reach its agent (`gridctl doctor`); where you know that {rank.node} is dead: gridctl swap plan"
+        f"{rank.node} is not responding (or has only just reconnected), which does not mean that it failed."
+        f" {job.name} is stalled at step {job.step}, waiting for rank {rank.rank} on that node. The other"
+        " ranks wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
+        f"check its agent (`gridctl doctor`); if you know that {rank.node} is dead: gridctl swap plan"
         f" {rank.node} --assume-dead",
     ]
     found = _found(job, rank, now_unix_s, again=False)
@@ -179,15 +179,15 @@ def _silent(job: Job, rank: Rank, now_unix_s: float) -> Finding:
 
 
 def _killed_before(step: int) -> str:
-    return f"step {step} has killed a process before: look at the job's own log first"
+    return f"a process already died at step {step}: check the job's own log first"
 
 
 def _found(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Finding:
     waiting = ", ".join(str(other.rank) for other in job.ranks if other.state == "standing")
     why = [
-        f"the process of rank {rank.rank} of {job.name} has ended; ranks {waiting} stand in step {job.step}."
-        " They hold it for GRIDAGENT_HOLD_S (default 600 s), then they end",
-        f"gridctl swap plan {rank.node}: a new process takes the rank, the plan says from where",
+        f"the process of rank {rank.rank} of {job.name} has exited; stalled at step {job.step}: ranks"
+        f" {waiting}. They wait for GRIDAGENT_HOLD_S (default 600 s), then exit",
+        f"gridctl swap plan {rank.node}: a new process takes over the rank; the plan shows from where",
     ]
     if again:
         why.append(_killed_before(job.step))
@@ -221,7 +221,7 @@ def _decided(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
         severity="critical",
         action=RECOVER,
         when="now",
-        why=[f"{job.name} stands in step {job.step} for want of rank {ranks}"],
+        why=[f"{job.name} is stalled at step {job.step}, waiting for rank {ranks}"],
         rule=RULE,
         decision="swap_now",
         rules=[RULE],

@@ -84,7 +84,7 @@ class Jobs:
         rank = v.get("rank")
         if self._loses(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
             steps = self._limits.nan_steps
-            why = f"the loss of {name} was no finite number for {steps} steps, up to {step:.0f}"
+            why = f"the loss of {name} was not finite for {steps} steps, up to step {step:.0f}"
             yield _finding(t_s, "numerical_corruption", "run_ab_test", "unknown", why, "progress.no-number")
         if step == job.step:
             return
@@ -155,7 +155,7 @@ class Jobs:
             if not busy(job.nodes, job.t_s + silent_s / 2):
                 continue
             job.hangs = True
-            why = f"no rank of {name} made a step for {silent_s:.0f} s, while its GPUs are in use"
+            why = f"no rank of {name} has completed a step for {silent_s:.0f} s, although its GPUs are busy"
             found = _finding(now_s, "silent_hang", "collect_stacks_then_restart", "app", why, "progress.hang")
             explanation = reason(job.nodes, job.t_s - silent_s)
             job.unexplained = not explanation

@@ -182,7 +182,7 @@ class Steps:
                 first = not any(other.said and other.node == member.node for other in job.ranks.values())
                 member.said = True
                 if first:
-                    last = f"the last took {took[rank]:.3g} s, those of others {middle_s:.3g} s"
+                    last = f"its last step took {took[rank]:.3g} s, the median is {middle_s:.3g} s"
                     often = f"{limits.samples} of {limits.of} steps"
                     why = f"rank {rank} of {name} lags behind the others in {often}: {last}"
                     yield member.node, _lags(t_s, member.node, why)
@@ -207,7 +207,7 @@ class Steps:
         recent = job.high & ((1 << limits.of) - 1)
         if high and not job.spike and recent.bit_count() >= limits.samples:
             job.spike = True
-            why = f"the loss of {name} is {loss:.4g} at step {step:.0f}, and was {middle:.4g} before"
+            why = f"the loss of {name} is {loss:.4g} at step {step:.0f}, up from {middle:.4g}"
             yield "", _spikes(t_s, why, limits)
         elif job.spike and not recent:
             job.spike = False
@@ -241,7 +241,7 @@ def _spikes(t_s: float, why: str, limits: LossSpike) -> Finding:
         kind="loss_spike",
         severity="warning",
         action="observe",
-        why=[f"{why}: above its band in {limits.samples} of {limits.of} steps"],
+        why=[f"{why}: above its usual range in {limits.samples} of {limits.of} steps"],
         rule="progress.loss-spike",
         layer="progress",
         fault="unknown",

@@ -4,7 +4,7 @@ from gridctl.rules.tables import Boot
 
 #: A note's action -> the owner and the reason of the hold that it begins.
 _HOLDING = {
-    "drain": ("drain", "drained by a person"),
+    "drain": ("drain", "drained by an operator"),
     "maintenance_begin": ("maintenance", "in maintenance"),
     "reboot": ("reboot", "a planned reboot"),
 }

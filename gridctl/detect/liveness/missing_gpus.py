@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from gridagent.plural import plural
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.model.findings import Finding
 from gridctl.rules.tables import Blindness
@@ -47,9 +48,9 @@ class Absent:
             yield Cleared(self._said.pop(device), device, _LAYER)
         for device in [device for device in now if device not in self._said]:
             self._said[device] = now[device]
-            few = f"samples tell of {len(pauses)} GPUs, and the node has {gpus}"
+            few = f"samples cover {plural(len(pauses), 'GPU')}, but the node has {gpus}"
             why = (
-                f"no sample tells of {' or '.join(gone)} for {limit_s:.0f} s, though the node speaks: unknown"
+                f"no sample of {' or '.join(gone)} for {limit_s:.0f} s while the node reports: state unknown"
             )
             mismatch = now[device] == "gpu_count_mismatch"
             yield self._finding(now_unix_s, device, now[device], few if mismatch else why)

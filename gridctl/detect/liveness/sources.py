@@ -100,7 +100,7 @@ class Sources:
             fault=row.fault,
         )
         if row.severity == "info":
-            return suppressed(found, "nothing can be concluded from what is not known")
+            return suppressed(found, "no conclusion can be drawn from missing data")
         return found
 
 

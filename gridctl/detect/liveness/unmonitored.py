@@ -35,12 +35,12 @@ class Blind:
         silent = [count >= self._limits.node_samples for count in self._mute.values()]
         if len(silent) > 1 and all(silent):
             self._all = True
-            why = f"none of {len(silent)} GPUs gave a value in {self._limits.node_samples} samples: unknown"
+            why = f"no values from any of {len(silent)} GPUs in {self._limits.node_samples} samples: unknown"
             yield self._finding(t_unix_s, "node", why, "blind.node")
         elif count >= self._limits.device_samples and device not in self._single:
             self._single.add(device)
-            since = "" if device in self._spoke else ", nor any before since its agent began"
-            why = f"gave no value in {count} samples{since}: unknown"
+            since = "" if device in self._spoke else ", and none since its agent started"
+            why = f"no values in {count} samples{since}: state unknown"
             yield self._finding(t_unix_s, device, why, "blind.device")
 
     def _speaks(self, device: str) -> Iterator[Cleared]:

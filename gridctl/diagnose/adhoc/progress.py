@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
 from gridctl.diagnose.input.text import sought_form
 from gridctl.model.diagnosis import Diagnosis, Material
@@ -176,7 +177,7 @@ def progress(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         if not found and job.readings > 2 and job.longest_s > 0:
             healthy.append(job)
     if healthy and len(healthy) == len(jobs):
-        what = f"job {healthy[0].job or '-'} went on to step {healthy[0].step:g}"
+        what = f"job {healthy[0].job or '-'} advanced to step {healthy[0].step:g}"
         yield rule_says("progress.well", [what], event_count=0)
 
 
@@ -194,7 +195,7 @@ def _no_number(job: Job) -> Diagnosis | None:
     if not job.bad:
         return None
     ranks = sorted(job.bad)
-    what = f"{job.bad[ranks[0]]} at step {job.bad_at or 'unknown'}, on {len(ranks)} ranks"
+    what = f"{job.bad[ranks[0]]} at step {job.bad_at or 'unknown'}, on {plural(len(ranks), 'rank')}"
     events = [{"rank": rank, "seen": seen} for rank, seen in sorted(job.bad.items())]
     return rule_says("progress.no-number", [what], events=events)
 
@@ -216,12 +217,10 @@ def _hang(job: Job) -> Diagnosis | None:
     )
     if not fell and still_s < limit["alone_s"]:
         return None
-    what = [f"job {job.job or '-'} stands at step {job.step:g} for {still_s:g} s"]
+    what = [f"job {job.job or '-'} has been stuck at step {job.step:g} for {still_s:g} s"]
     util = _known(util_pct)
     what.append(f"power went from {_known(before_w)} to {_known(now_w)} W, utilisation {util} %")
-    counted = (
-        f"{job.errors:g} errors of hardware reported" if job.counted else "errors of hardware are not known"
-    )
+    counted = f"hardware errors reported: {job.errors:g}" if job.counted else "hardware errors: unknown"
     what += [counted, f"all ran {job.versions}"] if job.versions else [counted]
     event = {
         "job": job.job,

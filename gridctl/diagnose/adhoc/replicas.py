@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Sequence
 
+from gridagent.plural import plural
 from gridctl.diagnose.adhoc.resume import DIGESTS, LOADED, SAVED
 from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, Material
@@ -82,7 +83,7 @@ def _judged(values: _Values) -> Iterator[Diagnosis]:
         return
     if compared:
         rule = "resume.replicas-same" if equal else "resume.replicas-unclear"
-        yield rule_says(rule, [f"{compared} values compared over replicas"], event_count=0)
+        yield rule_says(rule, [f"{plural(compared, 'value')} compared across replicas"], event_count=0)
 
 
 def _whole(rank: str) -> int | str:

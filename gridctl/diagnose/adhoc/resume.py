@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
 from gridctl.model.diagnosis import Diagnosis, Material
@@ -217,4 +218,4 @@ def _compared(pairs: _Pairs) -> Iterator[Diagnosis]:
         yield rule_says("resume.unknown", missing, event_count=0)
     elif pairs.compared or pairs.curve_same:
         same = pairs.compared + pairs.curve_same
-        yield rule_says("resume.same", [f"{same} values are the same on both sides"], event_count=0)
+        yield rule_says("resume.same", [f"{plural(same, 'value')} equal on both sides"], event_count=0)

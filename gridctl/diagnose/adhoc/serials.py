@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.fields import field, key_of, objects_of, words_of
 from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.rules.rulings import rule_says
@@ -49,9 +50,7 @@ def spares(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         yield _verdict(quarantined, offered)
     elif has_candidate and has_list:
         side = "quarantine list" if offered else "candidate"
-        yield rule_says(
-            "spare.no-identity", [f"the {side} gives no serial number, UUID or tag"], event_count=0
-        )
+        yield rule_says("spare.no-identity", [f"the {side} has no serial number, UUID or tag"], event_count=0)
 
 
 def _merge(known: dict[str, str], ids: Mapping[str, str], of: str) -> None:
@@ -124,8 +123,10 @@ def _verdict(sent_away: Mapping[str, str], offered: Mapping[str, str]) -> Diagno
             {"serial": serial, "node": offered[serial], "was": sent_away[serial]} for serial in same
         ]
         what = [
-            f"{serial} of {offered[serial] or 'the candidate'} was {sent_away[serial] or 'sent away'}"
+            f"{serial} of {offered[serial] or 'the candidate'} was {sent_away[serial] or 'quarantined'}"
             for serial in same
         ]
         return rule_says("spare.quarantined", what, events=events)
-    return rule_says("spare.not-listed", [f"none of {len(offered)} identities is listed"], event_count=0)
+    return rule_says(
+        "spare.not-listed", [f"{plural(len(offered), 'ID')} checked, none listed"], event_count=0
+    )

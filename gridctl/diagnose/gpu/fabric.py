@@ -6,6 +6,7 @@ What is normal depends on the board: without an NVSwitch there is nothing to man
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
+from gridagent.plural import plural
 from gridagent.signals.lines import KernelLine, unwrap
 from gridagent.signals.values import number
 from gridctl.diagnose.gpu.gauges import Gpu
@@ -181,7 +182,7 @@ class Fabric:
         if self.manager == "nothing":
             return rule("fabric.nothing_to_do" if known else "fabric.not_applicable", self.evidence)
         if states and not known:
-            return rule("fabric.not_applicable", [*self.evidence, "no GPU tells of a fabric"])
+            return rule("fabric.not_applicable", [*self.evidence, "no GPU reports a fabric"])
         bad = [state for state in states if state.means != "ok"]
         seen = [*self.evidence, *(state.text for state in bad)]
         return rule("fabric.manager_down", seen, events=[state.event for state in bad])
@@ -209,7 +210,7 @@ class Fabric:
         down = {name: states.count(False) for name, states in links.items() if not all(states)}
         if down and any_up:
             events: list[dict[str, object]] = [{"gpu": name, "links_down": n} for name, n in down.items()]
-            seen = [f"GPU {name}: {n} NVLinks are down" for name, n in down.items()]
+            seen = [f"GPU {name}: {plural(n, 'NVLink')} down" for name, n in down.items()]
             yield rule("fabric.links_down", seen, count=len(down), events=events)
 
     def _links_bad(self) -> Iterator[Diagnosis]:

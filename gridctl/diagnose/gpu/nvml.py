@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.gpu.gauges import HEAT, POWER_BRAKE, Gpu
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.model.findings import worse
@@ -28,10 +29,10 @@ def findings(gpus: Sequence[Gpu], policy: DetectPolicy, advised: Iterable[str]) 
 
 def quiet(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
     """Yield the diagnoses for samples without any finding."""
-    yield rule("smi.healthy", [f"{len(gpus)} GPUs were read"], count=0)
+    yield rule("smi.healthy", [f"{plural(len(gpus), 'GPU')} checked"], count=0)
     if unknown := sorted({why for gpu in gpus for why in gpu.unreadable.values()}):
         events = [_event(gpu) | {"unreadable": dict(gpu.unreadable)} for gpu in gpus if gpu.unreadable]
-        seen = [f"values that are none: {', '.join(unknown)}"]
+        seen = [f"unreadable values: {', '.join(unknown)}"]
         yield rule("smi.values", seen, count=len(events), events=events)
 
 
@@ -66,7 +67,7 @@ def _recovery(gpus: list[Gpu], policy: DetectPolicy) -> Iterator[Diagnosis]:
 def _recovery_means(value: int, row: RecoveryRow | None) -> Meaning:
     base = by_rule(hardware().rules["recovery.several"])
     if row is None:
-        unknown = f"the driver asks for a recovery action {value} that has no known meaning"
+        unknown = f"the driver requests an unknown recovery action ({value})"
         return msgspec.structs.replace(
             base, action="manual_review", severity="warning", preempt=False, when="none", meaning=unknown
         )
@@ -77,7 +78,7 @@ def _recovery_means(value: int, row: RecoveryRow | None) -> Meaning:
         preempt=row.preempt == "yes",
         when=row.when,
         rule=f"recovery.{value}",
-        meaning=f"the driver asks for: {row.name}",
+        meaning=f"the driver requests: {row.name}",
         source=row.source,
     )
 
@@ -90,10 +91,10 @@ def _memory(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         seen = [f"{gpu.label}: {_retired(gpu):g} retired pages" for gpu in hit]
         yield _said("smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit])
     if hit := [gpu for gpu in gpus if gpu.flag("retired_pending")]:
-        seen = [f"{gpu.label}: a page is to be retired at the next reset" for gpu in hit]
+        seen = [f"{gpu.label}: a page will be retired at the next reset" for gpu in hit]
         yield _said("smi.remap_pending", hit, seen, [{} for _ in hit])
     if hit := [gpu for gpu in gpus if gpu.flag("sram_threshold") or gpu.number("ecc_sram_ue_total")]:
-        yield _said("smi.sram", hit, [f"{gpu.label}: errors of SRAM" for gpu in hit], [{} for _ in hit])
+        yield _said("smi.sram", hit, [f"{gpu.label}: SRAM errors" for gpu in hit], [{} for _ in hit])
     counted = [gpu for gpu in gpus if gpu.number("ecc_dbe_total") and not gpu.recovery]
     for name, known in (("smi.uncorrected", False), ("smi.uncorrected_known", True)):
         if hit := [gpu for gpu in counted if (gpu.recovery is not None) == known]:
@@ -134,7 +135,7 @@ def _pcie(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         more: list[dict[str, object]] = []
         for gpu in hit:
             gen, width = gpu.narrow or (None, None)
-            most = f"of at most {gpu.number('pcie_gen_max') or 0:g} x{gpu.number('pcie_width_max') or 0:g}"
+            most = f"(max {gpu.number('pcie_gen_max') or 0:g} x{gpu.number('pcie_width_max') or 0:g})"
             seen.append(f"{gpu.label}: PCIe {gen or 0:g} x{width or 0:g} {most}")
             more.append({"gen": gen, "width": width})
         yield _said("smi.pcie_downgrade", hit, seen, more)
@@ -143,7 +144,7 @@ def _pcie(gpus: list[Gpu]) -> Iterator[Diagnosis]:
 def _rates(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for level, name in (("critical", "smi.ecc_rate"), ("watch", "smi.ecc_rate_watch")):
         if hit := [gpu for gpu in gpus if gpu.level == level]:
-            seen = [f"{gpu.label}: {gpu.rate_per_s:.0f} corrected errors a second under load" for gpu in hit]
+            seen = [f"{gpu.label}: {gpu.rate_per_s:.0f} corrected errors/s under load" for gpu in hit]
             yield _said(name, hit, seen, [{"rate_per_s": round(gpu.rate_per_s)} for gpu in hit])
 
 
@@ -153,7 +154,7 @@ def _clocks(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         lasting = [gpu for gpu in gpus if gpu.most_polls[reason] >= polls]
         once = [gpu for gpu in gpus if gpu.most_polls[reason]]
         if hit := lasting or once:
-            seen = [f"{gpu.label}: {gpu.most_polls[reason]} polls in a row" for gpu in hit]
+            seen = [f"{gpu.label}: {plural(gpu.most_polls[reason], 'poll')} in a row" for gpu in hit]
             more: list[dict[str, object]] = [{"consecutive_polls": gpu.most_polls[reason]} for gpu in hit]
             yield _said(name if lasting else f"{name}_once", hit, seen, more)
 

@@ -70,7 +70,7 @@ class Switches:
             pci = (suspect if fatal else "") or found.first.pci
             evidence = found.evidence
             if fatal and suspect:
-                evidence = [*evidence, f"no tool reaches the GPU {suspect}"]
+                evidence = [*evidence, f"no tool can reach GPU {suspect}"]
             yield rule(
                 name,
                 evidence,

@@ -121,9 +121,7 @@ class Tools:
             yield self._of_gpus("smi.lost", self.lost)
         if self.no_handle and not explained and not any(incidents.get(pci) for pci in self.no_handle):
             yield self._of_gpus("smi.no_handle", self.no_handle)
-        gone = {
-            pci: "the bus reads all ones from it (rev ff)" for pci, rev in self.slots.items() if rev == "ff"
-        }
+        gone = {pci: "PCI reads return all ones (rev ff)" for pci, rev in self.slots.items() if rev == "ff"}
         if gone and not any(incidents.get(pci) for pci in gone):
             yield self._of_gpus("smi.rev_ff", gone)
         elif self.listed and len(self.listed) < len(self.slots) and not explained and not incidents:

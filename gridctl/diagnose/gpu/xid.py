@@ -4,6 +4,7 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.gpu.episode import MEMORY_XIDS, Group, History
 from gridctl.diagnose.gpu.episodes import Incidents
 from gridctl.diagnose.gpu.past_faults import ANY, Past
@@ -209,4 +210,4 @@ def quiet(incidents: Incidents, lines: int) -> Diagnosis:
     """Return the diagnosis for kernel logs without any finding."""
     if incidents.historic:
         return rule("log.historic", incidents.historic_evidence, count=0)
-    return rule("log.clean", [f"{lines} lines of the kernel were read"], count=0)
+    return rule("log.clean", [f"{plural(lines, 'kernel log line')} read"], count=0)

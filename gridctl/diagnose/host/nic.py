@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
@@ -226,7 +227,9 @@ def _judged(ports: dict[tuple[str, str, str], Port]) -> Iterator[Diagnosis]:
     if single:
         yield rule_says("nic.one-reading", [_standing(single[0])], event_count=0)
     elif quiet and len(quiet) == len(ports) and not waiting:
-        yield rule_says("nic.well", [f"{len(quiet)} ports, no counter of errors rises"], event_count=0)
+        yield rule_says(
+            "nic.well", [f"{plural(len(quiet), 'port')}, no error counter is rising"], event_count=0
+        )
 
 
 def _congested(port: Port) -> bool:
@@ -256,7 +259,7 @@ def _state_says(port: Port, ports: dict[tuple[str, str, str], Port]) -> Diagnosi
     if port.readings == 1 and len(siblings) >= 3 and all(other.up for other in siblings):
         what = f"{port.name()} is down while the {len(siblings)} other ports of the host are up"
         return rule_says("nic.port-down-alone", [what], events=[event])
-    return rule_says("nic.port-unused", [f"{port.name()} is up in no reading"], events=[event], event_count=0)
+    return rule_says("nic.port-unused", [f"{port.name()} was never seen up"], events=[event], event_count=0)
 
 
 def _drops_say(port: Port) -> Diagnosis | None:
@@ -277,7 +280,7 @@ def _drops_say(port: Port) -> Diagnosis | None:
     over = last_s is not None and port.last_s is not None and port.last_s - last_s > limit["flap_sticky_s"]
     rule = "nic.flap-over" if over else "nic.flap"
     sticky_s = limit["flap_sticky_s"]
-    what = f"{port.name()} went down {count} times and came back; it is remembered for {sticky_s:g} s"
+    what = f"{port.name()} went down {plural(count, 'time')} and came back; flagged for {sticky_s:g} s"
     return rule_says(rule, [what], events=[{**event, "sticky_for_s": sticky_s}])
 
 
@@ -299,7 +302,7 @@ def _errors_say(port: Port) -> Diagnosis | None:
     event = {"host": port.host, "hca": port.device, "port": port.port}
     if cqe := port.risen.get("cqe", 0.0):
         flushed = port.risen.get("flushed", 0.0)
-        what = f"{port.name()}: {cqe:g} completions in error, {flushed:g} of them flushed"
+        what = f"{port.name()}: {cqe:g} completion errors, {flushed:g} of them flushed"
         rule = "nic.cqe-flushed" if flushed >= cqe else "nic.cqe-errors"
         return rule_says(rule, [what], events=[{**event, "cqe_errors": cqe}])
     span_s = (port.last_s or 0.0) - (port.first_s or 0.0)
@@ -309,7 +312,7 @@ def _errors_say(port: Port) -> Diagnosis | None:
         rise = port.risen.get(meaning, 0.0)
         per_h = rise * 3600 / max(span_s, 60.0)
         if rise and per_h > limits().nic[f"{meaning}_per_h_max"]:
-            what = f"{port.name()}: {meaning} errors rose by {rise:g} in {span_s:g} s ({per_h:.0f} an hour)"
+            what = f"{port.name()}: {meaning} errors rose by {rise:g} in {span_s:g} s ({per_h:.0f} per hour)"
             rule = "nic.errors-act" if meaning in _CABLE else "nic.errors-watch"
             return rule_says(rule, [what], events=[{**event, "counter": meaning, "rise": rise}])
     return None

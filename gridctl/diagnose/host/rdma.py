@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.lines import unwrap
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
@@ -49,7 +50,9 @@ def rdma(materials: Sequence[Material]) -> Iterator[Diagnosis]:
             seen.lines += 1
             seen.own += match["status"] is None or int(match["status"]) != _FLUSHED
     for (host, hca), seen in found.items():
-        what = f"{host} {hca}: {seen.lines} completions in error, {seen.lines - seen.own} of them flushed"
+        what = (
+            f"{host} {hca}: {plural(seen.lines, 'completion error')}, {seen.lines - seen.own} of them flushed"
+        )
         events = [{"host": host, "hca": hca, "completions": seen.lines}]
         rule = "nic.cqe-errors" if seen.own else "nic.cqe-flushed"
         yield rule_says(rule, [what.strip(), seen.line], events=events, raw_lines=seen.lines)

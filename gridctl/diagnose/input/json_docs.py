@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.text import mentions, pieces_of, uncut_lines_of
 from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Diagnosis, Material
 from gridctl.rules.rulings import rule_says
@@ -47,7 +48,7 @@ def refusals(materials: Sequence[Material]) -> Iterator[Diagnosis]:
             large = sum(isinstance(value, TooLarge) for value, _ in _values(material))
             if large:
                 limit = f"{WHOLE_CHARS_MAX >> 20} Mi characters"
-                what = f"{material.name}: {large} JSON documents of more than {limit}"
+                what = f"{material.name}: {plural(large, 'JSON document')} of more than {limit}"
                 yield rule_says("reading.too-large", [what], event_count=large)
 
 

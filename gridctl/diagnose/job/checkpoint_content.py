@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import bare, field, key_of, leaves, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, lines_with, sought
@@ -122,7 +123,9 @@ def checkpoint_facts(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         events = [{"tensor": name} for name in bad.names]
         yield rule_says("checkpoint.tainted", bad.what, events=events)
     elif bad.seen:
-        yield rule_says("checkpoint.sane", [f"{bad.seen} tensors have sane statistics"], event_count=0)
+        yield rule_says(
+            "checkpoint.sane", [f"{plural(bad.seen, 'tensor')} with sane statistics"], event_count=0
+        )
 
 
 def _hex(material: Material) -> Iterator[Diagnosis]:
@@ -133,7 +136,7 @@ def _hex(material: Material) -> Iterator[Diagnosis]:
     event = {"file": material.name, "bytes": len(data)}
     if data.startswith(_ZIP_BEGIN):
         if _ZIP_END not in data:
-            what = [f"{len(data)} bytes begin as a ZIP", "zip end record missing"]
+            what = [f"{len(data)} bytes with a ZIP header", "zip end record missing"]
             yield rule_says("checkpoint.truncated", what, events=[event])
         else:
             yield rule_says(
@@ -143,7 +146,7 @@ def _hex(material: Material) -> Iterator[Diagnosis]:
         yield rule_says("checkpoint.truncated", [f"all {len(data)} bytes are zero"], events=[event])
     elif len(data) > 9 and data[8:9] == b"{" and int.from_bytes(data[:8], "little") > len(data) - 8:
         what = [
-            f"a safetensors header of {int.from_bytes(data[:8], 'little')} bytes, {len(data) - 8} are there"
+            f"safetensors header needs {int.from_bytes(data[:8], 'little')} bytes, {len(data) - 8} present"
         ]
         yield rule_says("checkpoint.truncated", what, events=[event])
 
@@ -190,7 +193,7 @@ def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         return
     what = ", ".join(f"{name} {step:g}" for name, step in parts.items())
     if len(set(parts.values())) > 1 or (requested is not None and requested not in parts.values()):
-        more = [] if requested is None else [f"step {requested:g} was asked for"]
+        more = [] if requested is None else [f"step {requested:g} was requested"]
         yield rule_says(
             "checkpoint.inconsistent", [what, *more], events=[{"steps": parts, "requested": requested}]
         )
@@ -214,7 +217,7 @@ def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         begin, end = (re.sub(r"0x|[^0-9a-f]", "", text.lower()[:100_000]) for text in (head, tail))
         if begin.startswith(_ZIP_BEGIN.hex()) and _ZIP_END.hex() not in end:
             name = str(field(document, "file", "path", "name") or "the file")
-            yield rule_says("checkpoint.truncated", [f"{name} begins as a ZIP", "zip end record missing"])
+            yield rule_says("checkpoint.truncated", [f"{name} has a ZIP header", "zip end record missing"])
 
 
 def _since(document: Mapping[str, object]) -> Iterator[Diagnosis]:
@@ -230,7 +233,7 @@ def _since(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         return
     tainted, older = [s for s in steps if s >= first], [s for s in steps if s < first]
     event: dict[str, Any] = {"tainted": tainted, "latest_valid": older[-1] if older else None}
-    what = [f"suspect since step {first:g}: saved after it {tainted[:8]}, before it {older[-1:]}"]
+    what = [f"suspect since step {first:g}; saved since then: {tainted[:8]}, before: {older[-1:]}"]
     if tainted:
         yield rule_says("checkpoint.use-older" if older else "checkpoint.tainted", what, events=[event])
 
@@ -291,9 +294,9 @@ def _tensor(bad: _Bad, name: str, values: Mapping[str, object], previous: Mappin
     bad.seen += now is not None or any(count is not None for count in counts.values())
     why = ""
     if any(counts.values()) or spelled & {"nan", "inf", "infinity"}:
-        why = "holds values that are no numbers"
+        why = "contains NaN or Inf"
     elif now is not None and 0 < abs(now) < limit["magnitude_min"]:
-        why = f"has a magnitude of {now:g}, below what 32 bits hold in full"
+        why = f"has a magnitude of {now:g}, near or below the float32 underflow limit"
     elif now is not None and before and not limit["ratio_min"] <= abs(now / before) <= limit["ratio_max"]:
         why = f"went from {before:g} to {now:g}"
     if why:

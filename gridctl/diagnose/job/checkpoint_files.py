@@ -223,7 +223,7 @@ def _faults(one: Checkpoint, marks: bool, usual: set[str], sizes: dict[str, int]
     if marks and not one.complete():
         found.append("no marker")
     if one.marked is False:
-        found.append("described as not complete")
+        found.append("marked incomplete")
     if any(name.endswith(".distcp") for name in one.files) and ".metadata" not in one.files:
         found.append("missing .metadata")
     return found[:256]
@@ -289,10 +289,10 @@ def _shared(document: Mapping[str, object], hosts: Mapping[str, set[str]]) -> It
         what = f"{len(shards)} shards on {len(hosts)} hosts" + (
             "" if not no_index else ", .metadata on none of them"
         )
-        yield rule_says("checkpoint.shards-lost", [what, "some are on no host"], events=[event])
+        yield rule_says("checkpoint.shards-lost", [what, "some are missing from all hosts"], events=[event])
     elif missing and shared is not True:
         what = ", ".join(f"{host} lacks {count}" for host, count in sorted(missing.items())[:8])
-        yield rule_says("checkpoint.not-shared", [f"of {len(every)} files {what}"], events=[event])
+        yield rule_says("checkpoint.not-shared", [f"{len(every)} files in total: {what}"], events=[event])
     else:
         yield rule_says("checkpoint.complete", [f"all {len(hosts)} hosts see all files"], event_count=0)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.fields import field, hosts_in, objects_of, ranks_in
 from gridctl.diagnose.input.text import LISTED, all_lines, holds, lines_with, sought
 from gridctl.diagnose.job.torch_log import behind_of, missing_of
@@ -154,7 +155,9 @@ def _compared(dumps: dict[int, Dump]) -> Diagnosis:
         return rule_says(
             "recorder.rank-behind", [f"ranks {sorted(behind)[:16]} are behind the others"], events=events
         )
-    return rule_says("recorder.no-suspect", [f"{len(dumps)} dumps, no rank is behind, missing or differs"])
+    return rule_says(
+        "recorder.no-suspect", [f"{plural(len(dumps), 'dump')}, no rank is behind, missing or different"]
+    )
 
 
 def _odd_call(dumps: dict[int, Dump]) -> Diagnosis | None:

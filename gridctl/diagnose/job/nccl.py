@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
 from gridctl.model.diagnosis import Diagnosis, Material
@@ -74,7 +75,7 @@ def nccl(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     yield from _ports(reports)
     yield from _peers(reports, {host for (host, _, _), port in reports.ports.items() if port.errors})
     for status, (count, line) in sorted(reports.other.items()):
-        what = f"{count} completions with status {status}"
+        what = f"{plural(count, 'completion')} with status {status}"
         yield rule_says("nccl.completion-error", [what, line], raw_lines=count)
 
 
@@ -135,7 +136,7 @@ def _ports(reports: Reports) -> Iterator[Diagnosis]:
     for (host, hca, number), port in reports.ports.items():
         if not port.errors:
             continue
-        seen = f"{port.errors} port errors on {host} {hca} port {number}, last state: {port.last}"
+        seen = f"{plural(port.errors, 'port error')} on {host} {hca} port {number}, last state: {port.last}"
         rule = "nccl.nic-fatal" if port.last == _FATAL_EVENT else "nccl.port-error"
         unit = {"host": host, "hca": hca, "port": int(number), "errors": port.errors, "last": port.last}
         yield rule_says(
@@ -155,11 +156,11 @@ def _peers(reports: Reports, explained: set[str]) -> Iterator[Diagnosis]:
         if reporter not in explained and host_of.get(peer, peer) not in explained
     }
     if edges:
-        what = f"{reports.retried} completions with status 12, {reports.flushed} flushed ones"
+        what = f"{plural(reports.retried, 'completion')} with status 12, {reports.flushed} flushed"
         yield from _suspects(edges, host_of, what, reports.retried)
     elif reports.closed and not reports.ports and not reports.silent:
         events = [{"reporter": reporter, "peer": peer} for reporter, peer in reports.closed]
-        what = f"{len(events)} pairs lost their connection"
+        what = f"{plural(len(events), 'pair')} of hosts lost their connection"
         yield rule_says("nccl.peer-closed", [what, *_first(reports.closed)], events=events)
     elif reports.flushed and not (reports.ports or reports.silent or reports.other):
         yield rule_says("nccl.flushed", [f"{reports.flushed} flushed completions"], raw_lines=reports.flushed)
@@ -178,7 +179,7 @@ def _suspects(
     for end, others in found.items():
         rule = "nccl.peer-silent" if end in named else "nccl.reporter-alone"
         suspect = named.get(end, end)
-        seen = f"{suspect} and {len(others)} others ({', '.join(others[:8])}) do not reach each other"
+        seen = f"{suspect} and {len(others)} others ({', '.join(others[:8])}) cannot reach each other"
         yield rule_says(
             rule,
             [seen, what, *_first(edges)],

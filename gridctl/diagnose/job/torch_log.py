@@ -87,11 +87,9 @@ def torch_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     if watch.timeout_lines:
         yield _timeout(watch)
     if watch.stuck:
-        others = (
-            "earlier timeouts of other ranks come first" if watch.timeout_lines else "no timeout beside it"
-        )
+        others = "check earlier timeouts of other ranks first" if watch.timeout_lines else "no timeout logged"
         line = next(iter(watch.stuck.values()))
-        what = f"the watchdog of {_named(sorted(watch.stuck))} is stuck, {others}"
+        what = f"the watchdog of {_named(sorted(watch.stuck))} is stuck; {others}"
         events = _ranks(sorted(watch.stuck))
         yield rule_says("torch.watchdog-stuck", [what, line], events=events, raw_lines=watch.stuck_lines)
     yield from _ras(watch)
@@ -157,24 +155,22 @@ def _timeout(watch: Watch) -> Diagnosis:
         # Lines without a group name may come from different groups.
         odd = _odd_operation(ranks) if group or len(named) < 2 else []
         if odd:
-            what = (
-                f"group {group or 'default'}: {_named(odd)} called another operation or size than the others"
-            )
+            what = f"group {group or 'default'}: {_named(odd)} used a different operation or size than others"
             return rule_says(
                 "torch.mismatch-in-log", [what, watch.first], events=_ranks(odd), raw_lines=count
             )
     all_ranks = sorted({rank for ranks in watch.groups.values() for rank in ranks})
     if set(watch.ras) == {"OK"} and not watch.ras_dead:
-        what = f"{_named(all_ranks)} timed out while RAS calls all {watch.ras['OK']} communicators OK"
+        what = f"{_named(all_ranks)} timed out while RAS reports all {watch.ras['OK']} communicators OK"
         return rule_says(
             "torch.timeout-ras-well", [what, watch.first], events=_ranks(all_ranks), raw_lines=count
         )
     if behind := _behind(watch):
-        what = f"{_named([event['rank'] for event in behind])} enqueued less than the others of the group"
+        what = f"{_named([event['rank'] for event in behind])} enqueued less than the rest of the group"
         more = [f"{len(all_ranks) - len(behind)} other ranks are victims", watch.first]
         return rule_says("torch.rank-behind", [what, *more], events=behind, raw_lines=count)
     if silent := missing_of(set(all_ranks)):
-        what = f"{len(all_ranks)} ranks timed out, {_named(silent)} said nothing"
+        what = f"{len(all_ranks)} ranks timed out, {_named(silent)} logged nothing"
         events = [{"rank": rank, "said_nothing": True} for rank in silent]
         return rule_says("torch.rank-silent", [what, watch.first], events=events, raw_lines=count)
     what = f"{_named(all_ranks)} timed out and none is behind"
@@ -240,7 +236,7 @@ def _ras(watch: Watch) -> Iterator[Diagnosis]:
     """Report what RAS detects itself: unreachable processes, and ranks whose operation counts differ."""
     if watch.ras_dead:
         events = [{"suspect": node} for node in watch.ras_dead]
-        what = f"RAS does not reach processes on {', '.join(sorted(watch.ras_dead)[:8])}"
+        what = f"RAS cannot reach processes on {', '.join(sorted(watch.ras_dead)[:8])}"
         yield rule_says("nccl.ras-dead", [what, *list(watch.ras_dead.values())[:2]], events=events)
     bad = {errors: count for errors, count in watch.ras.items() if errors != "OK"}
     if bad and not watch.ras_dead and not watch.timeout_lines:

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, rows_in_order, words_of
 from gridctl.model.diagnosis import Diagnosis, Material
 from gridctl.rules.rulings import limits, rule_says
@@ -175,8 +176,10 @@ def _lemons(nodes: dict[str, _Node]) -> Iterator[Diagnosis]:
         if len(recent) < limit["cycles_min"]:
             continue
         found = True
-        what = f"{node.name} came back into service {len(recent)} times and failed each time"
-        more = f"{node.bulk} of the returns were bulk operations" if node.bulk else f"{node.drains} drains"
+        what = f"{node.name} returned to service {len(recent)} times and failed each time"
+        more = (
+            f"{node.bulk} of the returns were bulk operations" if node.bulk else plural(node.drains, "drain")
+        )
         watch = {name: "watch" for name in sorted(watched)[:256] if name != node.name}
         event: dict[str, Any] = {"node": node.name, "cycles": len(recent), "failures": node.failures}
         yield rule_says("slurm.lemon", [what, more], events=[{**event, "other": watch}])
@@ -191,7 +194,7 @@ def _ownership(node: _Node, people: list[str]) -> Diagnosis:
     owner = ", ".join(people) or "a person"
     what = f"{owner} holds {node.name}: {'; '.join(stack)}"
     if node.released_others:
-        what = f"{node.released_others} resumed {node.name} over the hold of {owner}"
+        what = f"{node.released_others} resumed {node.name} although {owner} held it"
     event: dict[str, Any] = {
         "node": node.name,
         "owner": owner,

@@ -118,7 +118,7 @@ def _config(seen: _Seen, changed: dict[str, CountChanged]) -> Iterator[Diagnosis
         seen.gpus.pop(name, None)
     if found:
         what = [
-            f"{c.node}: {c.seen} seen, {c.want} configured; ask NVML for its slices" for c in found.values()
+            f"{c.node}: {c.seen} seen, {c.want} configured; check MIG slices in NVML" for c in found.values()
         ]
         events = [{"node": c.node, "seen": c.seen, "want": c.want} for c in found.values()]
         yield rule_says("slurm.config-mismatch", what, events=events, event_count=len(found))
