@@ -1,28 +1,28 @@
--- What `gridctl sql` and `History.query` can ask. `_unix_s` are seconds since 1970 UTC, `_s` seconds, `_ms`
--- milliseconds, `_bytes` bytes, `_h` hours. A value that is not known is null. Below lie `records`, the journal
--- one row a record, the tables `row_NAME`, one typed row a record (`rows/NAME.sql`), samples, progress
--- and rises.
--- After a view's name stands what its rows are, then each column with its meaning: `gridctl sql --schema`.
+-- The views for `gridctl sql` and `History.query`. Suffixes: `_unix_s` seconds since 1970 UTC, `_s` seconds,
+-- `_ms` milliseconds, `_bytes` bytes, `_h` hours. Unknown values are null. The views are built on `records`
+-- (the journal, one row per record), the tables `row_NAME` (one typed row per record, see `rows/NAME.sql`),
+-- samples, progress and rises.
+-- The comment above each view describes its rows and columns; `gridctl sql --schema` prints it.
 
--- Seconds from one moment to a later one. Two clocks may differ by some seconds: then it is 0. Where the second
--- lies before the first by more, a clock was set in between, and nobody knows how long it was.
+-- Seconds between two timestamps. If the end precedes the start by less than a minute (clock skew), the
+-- result is 0. If by more, a clock was changed and the result is null.
 CREATE MACRO lasted(begun_unix_s, ended_unix_s) AS CASE
     WHEN ended_unix_s >= begun_unix_s THEN ended_unix_s - begun_unix_s
     WHEN ended_unix_s > begun_unix_s - 60 THEN 0.0 END;
 
--- events: every record, with what most questions are about taken out of its data
---   seq             its number in the journal
---   t_unix_s        when it was written
+-- events: every journal record, with the most commonly queried fields extracted from its data
+--   seq             journal record number
+--   t_unix_s        when the record was written
 --   t_utc           the same as a timestamp
 --   kind            finding, incident, decision, plan, gate, run, step, audit, lease, note, facts
---   actor           the controller that wrote it
---   incident        to which it belongs
---   run             to which it belongs
---   node            that it is about
---   job             that it is about
---   data            JSON, the record's own
---   prev            hash of the record before
---   hash            its own
+--   actor           controller that wrote the record
+--   incident        incident id
+--   run             run id
+--   node            affected node
+--   job             affected job
+--   data            JSON: the record's payload
+--   prev            hash of the previous record
+--   hash            hash of this record
 CREATE VIEW events AS
 SELECT seq,
        t_unix_s,
@@ -38,7 +38,7 @@ SELECT seq,
        hash
 FROM records;
 
--- Incidents without what is counted of them, which takes longer than all the rest.
+-- Incidents without the aggregated counts, which take longer to compute than all other columns.
 CREATE VIEW incident_states AS
 WITH begun AS (
     SELECT incident, coalesce(max(seq) FILTER (state = 'open'), 0) AS opened_seq
@@ -68,24 +68,24 @@ SELECT incident, state, kind, node, job, title, opened_unix_s,
        CASE WHEN state = 'closed' THEN lasted(opened_unix_s, ended_unix_s) END AS duration_s
 FROM folded;
 
--- incidents: one row an incident
---   incident        its id
+-- incidents: one row per incident
+--   incident        incident id
 --   state           open or closed
---   kind            of its first cause; manual where a person began it
---   node            that it is about
---   job             that it is about
---   title           in words
---   opened_unix_s   when what it began with happened
+--   kind            kind of the first cause; manual if an operator opened it
+--   node            affected node
+--   job             affected job
+--   title           short description
+--   opened_unix_s   time of the triggering event
 --   closed_unix_s   when it was closed; null while it is open
---   findings        how many, without suppressed ones
---   decisions       how many, with choices of the assessor and with suppressed findings
---   plans           how many
---   runs            how many
---   verdict         what people say it was: true_fault, false_alarm or unknown; null where nobody said
---   verdict_by      who said so
---   merged_into     the incident of which it turned out to be a part
---   acked_unix_s    when somebody first took it in hand
---   duration_s      from opened to closed; null where a clock was set back in between
+--   findings        number of findings, excluding suppressed ones
+--   decisions       number of decisions, including the assessor's choices and suppressed findings
+--   plans           number of plans
+--   runs            number of runs
+--   verdict         operator's verdict: true_fault, false_alarm or unknown; null if none was given
+--   verdict_by      who gave the verdict
+--   merged_into     incident that it was merged into
+--   acked_unix_s    when it was first acknowledged
+--   duration_s      time from opened to closed; null if a clock was set back in between
 CREATE VIEW incidents AS
 WITH found AS (
     SELECT incident, count(*) FILTER (NOT suppressed) AS findings, count(*) FILTER (suppressed) AS held_back
@@ -112,94 +112,94 @@ LEFT JOIN planned USING (incident)
 LEFT JOIN ran USING (incident)
 LEFT JOIN taken USING (incident);
 
--- findings: what detection saw, also what it saw and did not act on
---   seq             number of its record
---   t_unix_s        when it happened, by the clock of who saw it
---   incident        to which it belongs
---   type            finding; verdict (the state of a node has changed); suppressed
---   suppressed      whether it was held back; `rule` and `why` say for what reason
---   kind            what it is; of a verdict: healthy, suspect, faulty, blind
---   node            that it is about
+-- findings: observations of the watchdog, including those not acted on
+--   seq             journal record number
+--   t_unix_s        time of the event, by the observer's clock
+--   incident        incident id
+--   type            finding; verdict (a node's state changed); suppressed
+--   suppressed      whether it was suppressed; `rule` and `why` give the reason
+--   kind            kind of finding; for a verdict: healthy, suspect, faulty, blind (unmonitored)
+--   node            affected node
 --   device          gpu:3, nic:mlx5_0, pci:ADDRESS, or node
---   job             that it is about, where it is about one
---   rule            that found it
---   layer           who saw it: kernel, device, heartbeat, progress
---   fault           whose: node, app, fabric, driver, config, environment, monitor, unknown
+--   job             affected job, if any
+--   rule            rule that matched
+--   layer           source: kernel, device, heartbeat, progress
+--   fault           fault domain: node, app, fabric, driver, config, environment, monitor, unknown
 --   severity        info, warning, critical, fatal
---   action          that it asks for
---   due             when: none, now, after_job, after_restart, window, before_admission
+--   action          recommended action
+--   due             when to act: none, now, after_job, after_restart, window, before_admission
 --   preempt_job     whether a running job must be moved off
---   xid             number of the driver's error
---   pci             address of the device
+--   xid             driver's Xid error number
+--   pci             PCI address of the device
 --   why             the evidence, a list of lines
---   raw             lines of logs that it rests on, a list; null where no line was quoted, or by an earlier version
+--   raw             list of source log lines; null if none was quoted or an earlier version wrote the record
 CREATE VIEW findings AS
 SELECT seq, t_unix_s, incident, type, suppressed, kind, node, device, job, rule, layer, fault, severity,
        action,
        due, preempt_job, xid, pci, why, TRY_CAST(nullif(data -> '$.raw', '[]') AS VARCHAR[]) AS raw
 FROM row_findings;
 
--- decisions: what ought to be done, and by whose reckoning
---   seq             number of its record
---   t_unix_s        when what it rests on happened
---   incident        to which it belongs
---   type            decision (of detection: the node must be left) or choice (of the assessor: costs weighed)
---   kind            the first cause
---   node            that it is about
---   device          that it is about
---   job             that it is about
---   decision        of type decision: swap_now or quarantine
---   action          what is asked for
---   wanted          of type choice: what would be done if nothing forbade it
---   cheapest        of type choice: the alternative that costs least
---   automatic       of type choice: whether gridctl may do it by itself
---   uncertain       of type choice: whether within the range of the forecast another one could be cheaper
---   p_24h           probability of a fault of the node within 24 h
---   basis           what that rests on
---   rule            that decided
---   rules           every rule that it rests on, a list
+-- decisions: recommended actions, and what recommended them
+--   seq             journal record number
+--   t_unix_s        time of the underlying event
+--   incident        incident id
+--   type            decision (watchdog: evacuate the node) or choice (assessor: costs compared)
+--   kind            first cause
+--   node            affected node
+--   device          affected device
+--   job             affected job
+--   decision        for type decision: swap_now or quarantine
+--   action          recommended action
+--   wanted          for type choice: the preferred action if nothing blocked it
+--   cheapest        for type choice: the cheapest alternative
+--   automatic       for type choice: whether gridctl may act automatically
+--   uncertain       for type choice: whether another action could be cheaper within the forecast's range
+--   p_24h           probability of a node fault within 24 h
+--   basis           basis of that probability
+--   rule            deciding rule
+--   rules           list of all contributing rules
 --   severity        info, warning, critical, fatal
---   alternatives    JSON: each with its cost, and why it was refused
+--   alternatives    JSON: each alternative with its cost and why it was refused
 --   why             reasons, a list of lines
 CREATE VIEW decisions AS
 SELECT seq, t_unix_s, incident, type, kind, node, device, job, decision, action, wanted, cheapest, automatic,
        uncertain, p_24h, basis, rule, rules, severity, alternatives, why
 FROM row_decisions;
 
--- plans: one row a plan
---   plan            its id
---   incident        to which it belongs
+-- plans: one row per plan
+--   plan            plan id
+--   incident        incident id
 --   runbook         hot-swap, reset, or one of docs/recovery.md
---   node            that is left, or reset
---   job             whose ranks move
---   who             asked for it
---   devices         only these of the node, a list
---   handover        id of the hand-over that it would make
---   epoch_from      epoch of the job before
---   epoch_to        epoch of the job after
---   standing        whether the job stood for want of a rank
---   assume_dead     whether a person said that a silent node is dead
---   bit_identical   whether all later losses will be the same bits
---   ranks_moved     a list
---   origins         nodes of these ranks, a list
---   targets         nodes that take them, a list
---   ranks           of the whole job
---   gpus            of the whole job: ranks times the GPUs of one that moves; on CPU a rank counts as one
---   pause_estimate_s  how long the job would pause
---   steps_lost      steps that would be done again
---   state_bytes     that would be moved
---   p_fault         probability of the fault that it forestalls
---   p_fault_basis   what that rests on
+--   node            node that is evacuated or reset
+--   job             job whose ranks move
+--   who             who requested the plan
+--   devices         list of the node's devices that the plan is limited to
+--   handover        id of the planned handover
+--   epoch_from      job's generation before the handover
+--   epoch_to        job's generation after the handover
+--   standing        whether the job was stalled, waiting for a rank
+--   assume_dead     whether an operator declared a silent node dead
+--   bit_identical   whether all later losses will be bit-identical
+--   ranks_moved     list of the ranks to move
+--   origins         list of their source nodes
+--   targets         list of their target nodes
+--   ranks           number of ranks in the job
+--   gpus            GPUs in the job: ranks times the GPUs of a moved rank; on CPU a rank counts as one
+--   pause_estimate_s  estimated pause of the job
+--   steps_lost      steps that would be repeated
+--   state_bytes     size of the state to move
+--   p_fault         probability of the fault that the plan preempts
+--   p_fault_basis   basis of that probability
 --   now_gpu_h       expected cost of acting now, in GPU-hours
 --   deferred_gpu_h  expected cost of waiting, in GPU-hours
---   gpu_power_w     mean of the GPUs of all its nodes when it was made; null where none told it
---   created_unix_s  when it was made
---   expires_unix_s  until when it could be confirmed
---   action          of a reset: what it is
---   waiver          of a reset: why it goes on without evidence
---   relied_on       JSON: facts that must still be so when it is applied; attestation of its nodes too
---   notes           what a person should know, a list of lines
---   digest          over everything in the plan
+--   gpu_power_w     mean GPU power on the plan's nodes when it was created; null if none was reported
+--   created_unix_s  when the plan was created
+--   expires_unix_s  deadline for confirming the plan
+--   action          for a reset: the kind of reset
+--   waiver          for a reset: the reason for proceeding without evidence
+--   relied_on       JSON: facts that must still hold when it is applied, including its nodes' attestation
+--   notes           notes for the operator, a list of lines
+--   digest          digest of the whole plan
 CREATE VIEW plans AS
 SELECT plan, incident, runbook, node, job, who, devices, handover, epoch_from, epoch_to, standing,
        assume_dead,
@@ -209,33 +209,33 @@ SELECT plan, incident, runbook, node, job, who, devices, handover, epoch_from, e
        action, waiver, relied_on, notes, digest
 FROM row_plans;
 
--- gates: who confirmed a plan
---   seq             number of its record
---   t_unix_s        when
---   incident        to which it belongs
---   plan            that was confirmed
---   run             that began with it
---   digest          of the plan as it was shown
---   who             confirmed
---   reason          as given
---   typed           what was typed to confirm
---   yes             whether --yes took the place of typing
+-- gates: confirmations of plans
+--   seq             journal record number
+--   t_unix_s        time of the confirmation
+--   incident        incident id
+--   plan            confirmed plan
+--   run             run that it started
+--   digest          digest of the plan as shown
+--   who             who confirmed
+--   reason          reason given
+--   typed           text typed to confirm
+--   yes             whether --yes was used instead of typing
 CREATE VIEW gates AS
 SELECT seq, t_unix_s, incident, plan, run, digest, who, reason, typed, yes FROM row_gates;
 
--- runs: one row a run
---   run             its id
---   incident        to which it belongs
---   plan            that it carries out
---   node            that is left, or reset
---   job             whose ranks move
---   who             began it
+-- runs: one row per run
+--   run             run id
+--   incident        incident id
+--   plan            plan that it executes
+--   node            node that is evacuated or reset
+--   job             job whose ranks move
+--   who             who started the run
 --   state           running, held, done, aborted, rolled-back, failed
---   code            why it is held or has failed
---   text            the same in words
---   started_unix_s  when it began
---   ended_unix_s    null while it has not ended
---   duration_s      null while it has not ended
+--   code            code for why it is held or failed
+--   text            explanation of the code
+--   started_unix_s  when the run started
+--   ended_unix_s    when the run ended; null until then
+--   duration_s      duration; null until the run ends
 CREATE VIEW runs AS
 WITH folded AS (
     SELECT run,
@@ -259,18 +259,18 @@ SELECT * EXCLUDE (last_unix_s),
             THEN lasted(started_unix_s, last_unix_s) END AS duration_s
 FROM folded;
 
--- steps: one row a step of a run
---   run             to which it belongs
---   step            its name
---   incident        to which it belongs
---   position        its place in the plan, from 0
+-- steps: one row per step of a run
+--   run             run id
+--   step            step name
+--   incident        incident id
+--   position        position in the plan, from 0
 --   state           started, done, failed, undoing, undone, undo-failed
---   attempts        how often it was started
---   code            why it failed
---   text            the same in words
---   started_unix_s  when it began first
---   ended_unix_s    null while it is under way
---   duration_s      null while it is under way
+--   attempts        number of times it was started
+--   code            error code
+--   text            explanation of the code
+--   started_unix_s  when it first started
+--   ended_unix_s    when it ended; null while in progress
+--   duration_s      duration; null while in progress
 CREATE VIEW steps AS
 WITH folded AS (
     SELECT run,
@@ -292,33 +292,33 @@ SELECT * EXCLUDE (last_unix_s),
        CASE WHEN state NOT IN ('started', 'undoing') THEN lasted(started_unix_s, last_unix_s) END AS duration_s
 FROM folded;
 
--- handovers: one row a run that was to move ranks
---   handover        its id
---   run             that carried it out
---   plan            that it was made by
---   incident        to which it belongs
---   job             whose ranks moved
---   node            that they left
---   targets         nodes that took them, a list
---   ranks_moved     a list
---   gpus            of the whole job, all of which wait during a pause; on CPU a rank counts as one
---   standing        whether the job stood for want of a rank before
---   started_unix_s  when the run began
---   ended_unix_s    when it ended; null while it has not
---   state           of the run
---   who             began the run
---   outcome         commit where ranks moved, abort where the cut was turned back, null where none was tried
---   boundary_step   the step before which the job paused
---   epoch           of the job after a commit
---   pause_ms        how long the job stood still for the cut
---   state_bytes     that were moved
---   t_boundary_unix_s  when the pause began, by the clock of the chair
---   t_resume_unix_s    when it ended, by the same
+-- handovers: one row per run that was to move ranks
+--   handover        handover id
+--   run             run that executed it
+--   plan            plan id
+--   incident        incident id
+--   job             job whose ranks moved
+--   node            source node
+--   targets         list of target nodes
+--   ranks_moved     list of the ranks moved
+--   gpus            GPUs in the job, all of which wait during a pause; on CPU a rank counts as one
+--   standing        whether the job was stalled beforehand, waiting for a rank
+--   started_unix_s  when the run started
+--   ended_unix_s    when the run ended; null until then
+--   state           state of the run
+--   who             who started the run
+--   outcome         commit if ranks moved, abort if the cutover was aborted, null if none was attempted
+--   boundary_step   step before which the job paused
+--   epoch           job's generation after a commit
+--   pause_ms        how long the job paused for the cutover
+--   state_bytes     size of the state moved
+--   t_boundary_unix_s  start of the pause, by the coordinator's clock
+--   t_resume_unix_s    end of the pause, by the same clock
 --   digests         JSON: rank -> part -> SHA-256 of its state, equal at source and target at every commit
---   key_ids         JSON: rank -> SHA-256, halved, of source's and target's public keys (X25519) of its transfer
---   attestation     what the agent of each target said of it for the plan, a list: nothing attests nodes yet
---   step_s_before   median seconds a step before
---   step_s_after    the same after
+--   key_ids         JSON: rank -> half of the SHA-256 of the transfer's source and target X25519 public keys
+--   attestation     list of attestations that the targets' agents reported; nothing attests nodes yet
+--   step_s_before   median step time before the handover
+--   step_s_after    median step time after the handover
 CREATE VIEW handovers AS
 WITH cut AS (
     SELECT run, handover, outcome, boundary_step, epoch, cut_ms, state_bytes, t_boundary_unix_s,
@@ -343,14 +343,14 @@ JOIN plans p ON p.plan = r.plan AND p.runbook IN ('hot-swap', 'evacuate-device',
 LEFT JOIN cut c ON c.run = r.run
 LEFT JOIN watched w ON w.run = r.run;
 
--- stands: one row a time that a job stood for want of a rank's process
---   incident        to which it belongs
---   job             that stood
---   node            whose rank it was
---   gpus            of the whole job; null where no hand-over brought it on
---   from_unix_s     the first finding that a rank has died or is silent
---   until_unix_s    when the job went on; null where no hand-over of gridctl brought it on
---   run             that brought it on
+-- stands: one row per stall, a period in which a job waited for a rank's process
+--   incident        incident id
+--   job             stalled job
+--   node            node of the missing rank
+--   gpus            GPUs in the job; null if no handover resumed it
+--   from_unix_s     time of the first finding that a rank died or is silent
+--   until_unix_s    when the job resumed; null if no gridctl handover resumed it
+--   run             run that resumed the job
 CREATE VIEW stands AS
 WITH ended AS (
     SELECT incident, run, gpus, coalesce(t_resume_unix_s, ended_unix_s) AS until_unix_s
@@ -366,35 +366,34 @@ SELECT incident, arg_min(job, t_unix_s) AS job, arg_min(node, t_unix_s) AS node,
 FROM told
 GROUP BY incident, run, until_unix_s;
 
--- checkpoints: those that training scripts have told of, by `session.saved`
---   seq             number of its record
---   t_unix_s        when
---   job             whose
---   step            of the job
---   path            where it lies
---   bytes           its size, where the script has told it
---   sha256          over its bytes; null: gridctl has not read it
---   state           told: the script says that it is written, and nobody has verified it; of ours
---                   written, verified, rejected, failed or removed, a row for each
+-- checkpoints: those that scripts reported with `session.saved`; for gridctl's own, one row per state
+--   seq             journal record number
+--   t_unix_s        time of the event
+--   job             job name
+--   step            training step
+--   path            location of the checkpoint
+--   bytes           size, if the script reported it
+--   sha256          SHA-256 of its content; null if gridctl has not read it
+--   state           told (reported, unverified); gridctl's own: written, verified, rejected, failed, removed
 CREATE VIEW checkpoints AS SELECT seq, t_unix_s, job, step, path, bytes, sha256, state FROM row_checkpoints;
 
--- node_spans: what a node was, and from when to when; a time before its first facts has none
---   node            its name
---   from_unix_s     from then on
---   until_unix_s    until then; null: still
---   rack            where it stands
---   node_class      model and number of its GPUs
---   nvlink_domain   to which it belongs
---   cooling_zone    in which it stands
---   driver          version of the GPUs' driver
---   gpu_model       of its GPUs
---   gpus            how many
---   serial          of the chassis
---   boot_id         of the kernel
---   version         of its agent
---   spare           whether a process waited there for a rank
---   jobs            JSON: job -> its ranks there
---   devices         JSON: device -> what identifies it
+-- node_spans: a node's attributes over time; they are null before its first facts record
+--   node            node name
+--   from_unix_s     start of the span
+--   until_unix_s    end of the span; null if it is current
+--   rack            rack name
+--   node_class      GPU model and count
+--   nvlink_domain   NVLink domain name
+--   cooling_zone    cooling zone name
+--   driver          GPU driver version
+--   gpu_model       GPU model
+--   gpus            number of GPUs
+--   serial          chassis serial number
+--   boot_id         kernel boot id
+--   version         agent version
+--   spare           whether a spare process was waiting on the node
+--   jobs            JSON: job -> its ranks on the node
+--   devices         JSON: device -> its identifiers
 CREATE VIEW node_spans AS
 WITH named AS (
     SELECT node, min(t_unix_s) AS first_unix_s
@@ -428,7 +427,7 @@ SELECT node, from_unix_s,
        jobs, devices
 FROM spans;
 
--- When a node was first known, and whenever it became another: chassis, boot, driver or devices.
+-- When a node was first seen, and each change of its chassis, boot, driver or devices.
 CREATE VIEW node_changes AS
 WITH identities AS (
     SELECT node, t_unix_s, hash(serial, boot_id, driver, gpu_model, gpus, devices) AS identity
@@ -440,14 +439,14 @@ SELECT node, t_unix_s
 FROM identities
 QUALIFY identity IS DISTINCT FROM lag(identity) OVER (PARTITION BY node ORDER BY t_unix_s);
 
--- faults: decisions of detection to leave a node; those less than an hour after the one before are one fault
---   fault           number of its first record
---   t_unix_s        when it began
---   node            that it is about
---   kind            the first cause
---   device          that it is about
---   job             that it is about
---   incident        to which it belongs
+-- faults: watchdog decisions to evacuate a node; consecutive ones less than an hour apart are one fault
+--   fault           number of its first journal record
+--   t_unix_s        start of the fault
+--   node            affected node
+--   kind            first cause
+--   device          affected device
+--   job             affected job
+--   incident        incident id
 --   decisions       how many it has
 CREATE VIEW faults AS
 WITH decided AS (
@@ -465,25 +464,25 @@ SELECT min(seq) AS fault, min(t_unix_s) AS t_unix_s, node, arg_min(kind, (t_unix
 FROM counted
 GROUP BY node, number;
 
--- nodes: one row a node that was ever named
---   node            its name
---   first_unix_s    when it was named first
---   rack            where it stands; this and what follows is null where its facts were never journaled
---   node_class      model and number of its GPUs
---   nvlink_domain   to which it belongs
---   cooling_zone    in which it stands
---   driver          version of the GPUs' driver
---   gpu_model       of its GPUs
---   gpus            how many
---   serial          of the chassis
---   boot_id         of the kernel
---   version         of its agent
---   spare           whether a process waits there for a rank
---   verdict         what detection thought of it last
---   incidents       how many
---   faults          how many
---   handovers       how often ranks left it
---   opened          how often a person opened it again
+-- nodes: one row per node ever mentioned in the journal
+--   node            node name
+--   first_unix_s    time of the first mention
+--   rack            rack name; this and the following attributes are null if they were never recorded
+--   node_class      GPU model and count
+--   nvlink_domain   NVLink domain name
+--   cooling_zone    cooling zone name
+--   driver          GPU driver version
+--   gpu_model       GPU model
+--   gpus            number of GPUs
+--   serial          chassis serial number
+--   boot_id         kernel boot id
+--   version         agent version
+--   spare           whether a spare process is waiting on the node
+--   verdict         watchdog's latest verdict
+--   incidents       number of incidents
+--   faults          number of faults
+--   handovers       number of handovers from the node
+--   opened          number of times an operator uncordoned it
 CREATE VIEW nodes AS
 WITH counted AS (
     SELECT node, sum(incident) AS incidents, sum(fault) AS faults, sum(moved) AS handovers, sum(opened)
@@ -508,15 +507,15 @@ JOIN began USING (node)
 LEFT JOIN judged USING (node)
 LEFT JOIN counted USING (node);
 
--- devices: one row a device of a node, known from facts or from findings
---   node            that has it
+-- devices: one row per device of a node, known from facts or findings
+--   node            node name
 --   device          gpu:3, nic:mlx5_0, pci:ADDRESS
---   uuid            of the device
---   serial          of the device
---   pci             its address
---   name            its model
---   findings        how many, without suppressed ones
---   last_unix_s     when the newest of them happened
+--   uuid            device UUID
+--   serial          device serial number
+--   pci             PCI address
+--   name            model name
+--   findings        number of findings, excluding suppressed ones
+--   last_unix_s     time of the newest such finding
 CREATE VIEW devices AS
 WITH told AS (
     SELECT node, unnest(map_entries(TRY_CAST(devices AS MAP(VARCHAR, JSON))), recursive := true)
@@ -532,14 +531,14 @@ SELECT node, device, value ->> '$.uuid' AS uuid, value ->> '$.serial' AS serial,
 FROM (SELECT node, key AS device, value FROM told)
 FULL JOIN found USING (node, device);
 
--- jobs: one row a job that was ever named
---   job             its name
---   first_unix_s    when it was named first
---   last_unix_s     when it was named last
---   nodes           that have ranks of it by their newest facts, a list
---   incidents       how many
---   handovers       how many committed
---   pause_ms        all their pauses
+-- jobs: one row per job ever mentioned in the journal
+--   job             job name
+--   first_unix_s    time of the first mention
+--   last_unix_s     time of the last mention
+--   nodes           list of nodes that host its ranks, by their newest facts
+--   incidents       number of incidents
+--   handovers       number of committed handovers
+--   pause_ms        total pause of those handovers
 CREATE VIEW jobs AS
 WITH placed AS (
     SELECT node, from_unix_s, until_unix_s, unnest(json_keys(jobs)) AS job FROM node_spans
@@ -568,14 +567,14 @@ LEFT JOIN present USING (job)
 LEFT JOIN troubled USING (job)
 LEFT JOIN moved USING (job);
 
--- spares: one row a time during which a process waited on a node for a rank
---   node            its name
---   rack            where it stands
---   node_class      model and number of its GPUs
---   gpus            how many
---   from_unix_s     since when
---   until_unix_s    until when; null: still
---   taken_by        the run that took ranks there within it or at its end; null where none did
+-- spares: one row per period in which a spare process waited on a node
+--   node            node name
+--   rack            rack name
+--   node_class      GPU model and count
+--   gpus            number of GPUs
+--   from_unix_s     start of the period
+--   until_unix_s    end of the period; null if it is current
+--   taken_by        run that moved ranks there during or at the end of the period; null if none did
 CREATE VIEW spares AS
 WITH marked AS (
     SELECT *, lag(spare) OVER (PARTITION BY node ORDER BY from_unix_s) AS before FROM node_spans
@@ -599,63 +598,63 @@ LEFT JOIN taken t ON t.node = w.node AND t.started_unix_s >= w.from_unix_s
                  AND (w.until_unix_s IS NULL OR t.started_unix_s <= w.until_unix_s)
 GROUP BY ALL;
 
--- audit: what people and programs did
---   seq             number of its record
---   t_unix_s        when
+-- audit: actions of people and programs
+--   seq             journal record number
+--   t_unix_s        time of the event
 --   what            freeze, thaw, relayed, aborted, rolled-back, resume, rollback, uncordon, evidence, ack ...
---   who             did it
---   actor           the controller that wrote it down
---   reason          as given
---   value           what was said along with it
---   incident        to which it belongs
---   node            that it is about
---   run             that it is about
---   scope           of a freeze: fleet, or a job
---   state           of a collection of evidence: asked, collected, failed
---   code            why it failed
---   text            in words
---   file            where the evidence lies
---   bytes           its size
---   sha256          over its bytes
+--   who             who acted
+--   actor           controller that recorded the action
+--   reason          reason given
+--   value           value given with the action
+--   incident        incident id
+--   node            affected node
+--   run             affected run
+--   scope           for a freeze: fleet, or a job
+--   state           for an evidence collection: asked, collected, failed
+--   code            error code
+--   text            description
+--   file            path of the evidence archive
+--   bytes           size in bytes
+--   sha256          SHA-256 of the file
 CREATE VIEW audit AS
 SELECT seq, t_unix_s, what, who, actor, reason, value, incident, node, run, scope, state, code, text, file,
        bytes,
        sha256
 FROM row_audit;
 
--- samples: what devices told of themselves, by the second, minute or hour; tiers never overlap in time
---   t_unix_s        when the span begins, by the node's clock
+-- samples: device telemetry per second, minute or hour; tiers never overlap in time
+--   t_unix_s        start of the span, by the node's clock
 --   span_s          1, 60 or 3600
---   node            that told it
+--   node            reporting node
 --   device          gpu:3, nic:mlx5_0, node
---   metric          its name, unit included
+--   metric          metric name, including its unit
 --   value           mean within the span
---   low             smallest within the span
---   high            largest within the span
---   last            newest within the span
---   n               how many were told within the span
+--   low             minimum within the span
+--   high            maximum within the span
+--   last            last value within the span
+--   n               number of readings within the span
 
--- rises: error counters of network adapters that rose; what one has after it began anew is left out
---   t_unix_s        when the span begins, by the node's clock
+-- rises: increases of network adapters' error counters; the value after a counter reset is ignored
+--   t_unix_s        start of the span, by the node's clock
 --   span_s          1, 60 or 3600
---   node            that told it
+--   node            reporting node
 --   device          nic:mlx5_0/1, nic:eth0
---   metric          the counter's name
---   rise            by how much it rose within the span
+--   metric          counter name
+--   rise            increase within the span
 
--- progress: steps of ranks as they told of them
+-- progress: training steps as reported by the ranks
 --   t_unix_s        when the step ended, by the node's clock
---   node            that told it
---   job             whose
---   rank            of the job
---   epoch           of the job
---   step            its number
---   step_s          how long it took
---   loss            as the script told it
---   grad_norm       as the script told it
+--   node            reporting node
+--   job             job name
+--   rank            rank number
+--   epoch           job's generation
+--   step            step number
+--   step_s          step duration
+--   loss            value reported by the script
+--   grad_norm       value reported by the script
 
--- Limits of the 90 % interval of the mean number of events where n were counted (Poisson; exact up to 30,
--- then by Wilson and Hilferty), and of a share where k of n were counted (Wilson; null where n is 0).
+-- Bounds of the 90 % confidence interval for the mean of a count n (Poisson; exact up to 30, then
+-- Wilson-Hilferty), and for a proportion k of n (Wilson; null if n is 0).
 CREATE MACRO poisson_low(n) AS CASE
     WHEN n = 0 THEN 0.0
     WHEN n <= 30 THEN [

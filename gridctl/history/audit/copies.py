@@ -11,7 +11,7 @@ from gridctl.history.storage.tables import RECORD, over, rows
 if TYPE_CHECKING:
     import duckdb
 
-_MEND = "if the journal is as it was signed, `gridctl history compact --rebuild` makes the copies anew"
+_MEND = "if the journal matches its signatures, run `gridctl history compact --rebuild`"
 
 
 def first_unlike(journal: Path, records: int, history: History) -> tuple[int, str] | None:
@@ -26,10 +26,10 @@ def first_unlike(journal: Path, records: int, history: History) -> tuple[int, st
             # Read the journal second, so that it has every record that the history has.
             hashes = {record.seq: record.hash for record in read(journal, damaged=True)}
             if (seq := _record(database, hashes, records)) is not None:
-                return seq, f"record {seq} was replaced in the journal or in the history beside it: {_MEND}"
+                return seq, f"record {seq} was replaced in the journal or in its archive: {_MEND}"
             return min(filter(None, (_row(database, name) for name in rows())), default=None)
     except duckdb.Error as error:
-        raise HistoryError(f"the sealed copies were not compared with the journal: {error}") from None
+        raise HistoryError(f"cannot compare the archive with the journal: {error}") from None
 
 
 def _record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
@@ -50,4 +50,4 @@ def _row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | 
     ((seq,),) = database.execute(
         f"SELECT min(seq) FROM (SELECT seq FROM ({both}) GROUP BY seq, digest HAVING sum(n) <> 0)"
     ).fetchall()
-    return None if seq is None else (seq, f"the sealed {name} tell something else than record {seq}: {_MEND}")
+    return None if seq is None else (seq, f"the archived {name} differ from record {seq}: {_MEND}")

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 
 from gridagent.journal import GENESIS, Verification, read, verify
+from gridagent.plural import plural
 from gridctl.history.audit.copies import first_unlike
 from gridctl.history.query.reader import History, HistoryError
 from gridctl.history.storage.base import LocalStore
@@ -54,25 +55,25 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
     wrong: list[Checkpoint] = []
     for signature in found:
         (sound if checkpoints.sound(signature, public) else wrong).append(signature)
-    notes = [*_notes(chain), *([f"{bad} lines are no checkpoints"] if bad else [])]
+    notes = [*_notes(chain), *([plural(bad, "malformed signature line")] if bad else [])]
     if wrong:
         notes.append(
-            f"{len(wrong)} checkpoints do not count: not signed, or by another key (record {wrong[0].seq})"
+            f"{plural(len(wrong), 'signature')} ignored: invalid or by another key (record {wrong[0].seq})"
         )
     first, what = _contradiction(journal, chain, sound, catalog)
     if history is not None and chain.ok:
         try:
             mismatch = first_unlike(journal, chain.records, history)
         except HistoryError as error:
-            what = what or f"{error}; `gridctl history compact --rebuild` makes them anew"
+            what = what or f"{error}; `gridctl history compact --rebuild` rebuilds the archive"
         else:
             first, what = mismatch if mismatch and (first is None or mismatch[0] < first) else (first, what)
     if public and not sound:
-        what = what or "the key that was given has signed nothing of this journal"
+        what = what or "this journal has no valid signature by the given key"
     if not sound:
-        none = "is signed by the key that was given" if public else "is known"
-        behind = f" behind record {catalog.sealed_seq}, the last one sealed," if catalog.sealed_seq else ""
-        notes.append(f"no checkpoint {none}: a loss at the end{behind} would not show")
+        none = "by the given key" if public else "found"
+        behind = f" after record {catalog.sealed_seq}, the last one archived," if catalog.sealed_seq else ""
+        notes.append(f"no signature {none}: a truncation{behind} would not be detected")
     newest = max(
         (signature for signature in sound if signature.seq <= chain.records),
         key=lambda signature: signature.seq,
@@ -125,10 +126,10 @@ def _contradiction(
     Every signature must match, so a later one on a forged chain cannot override an earlier one.
     """
     witnesses = [
-        (signature.seq, signature.hash, f"a checkpoint of {_when(signature)}") for signature in sound
+        (signature.seq, signature.hash, f"the signature made at {_when(signature)}") for signature in sound
     ]
     if sealed.sealed_seq:
-        witnesses.append((sealed.sealed_seq, sealed.sealed_hash, "the history beside it"))
+        witnesses.append((sealed.sealed_seq, sealed.sealed_hash, "the archive"))
     wanted = {seq for seq, _, _ in witnesses}
     hashes = {
         r.seq: r.hash for r in read(journal, damaged=True) if r.seq in wanted and r.seq <= chain.records
@@ -136,14 +137,14 @@ def _contradiction(
     hashes[0] = GENESIS  # the head of an empty chain
     for seq, hash_, who in sorted(witnesses):
         if seq <= chain.records and hashes.get(seq) != hash_:
-            return seq, f"record {seq} was replaced: {who} has another hash of it"
+            return seq, f"record {seq} was replaced: {who} has a different hash for it"
     if not chain.ok:
         return chain.first_bad, chain.what
     seq, _, who = max(witnesses, default=(0, "", ""))
     if seq > chain.records:
         return (
             chain.records + 1,
-            f"records {chain.records + 1} to {seq} are missing at the end: {who} had them",
+            f"records {chain.records + 1} to {seq} are missing at the end: {who} covers them",
         )
     return None, ""
 
@@ -154,10 +155,11 @@ def _when(one: Checkpoint) -> str:
 
 def _notes(chain: Verification) -> Iterable[str]:
     if chain.torn_bytes:
-        yield f"{chain.torn_bytes} bytes of an unfinished line at the end: the next start repairs it"
+        yield f"incomplete last line ({plural(chain.torn_bytes, 'byte')}): the next start repairs it"
     if chain.clock_back:
-        yield f"the clock went back at record {chain.clock_back_first} ({chain.clock_back} times in all)"
+        times = plural(chain.clock_back, "time")
+        yield f"the clock went back at record {chain.clock_back_first} ({times} in total)"
     if chain.clock_leaps:
-        yield f"nothing was written for a month before record {chain.clock_leaps_first}, or the clock was set"
+        yield f"no records for a month before record {chain.clock_leaps_first}, or the clock was changed"
     for name in chain.foreign:
-        yield f"{name!a} lies in the folder and is no part of a journal"
+        yield f"unexpected file {name!a} in the journal's folder"

@@ -74,7 +74,7 @@ def questions(site: Path) -> dict[str, Question]:
     for file in sorted(site.glob("*.sql")) if site.is_dir() else []:
         name = file.name.removesuffix(".sql")
         if name in found:
-            raise ConfigError(f"{file}: {name} is the name of a delivered question: give it another one")
+            raise ConfigError(f"{file}: {name} is the name of a built-in question; rename the file")
         try:
             found[name] = parse(name, file.read_text(encoding="utf-8"), str(file))
         except (OSError, UnicodeDecodeError, ValueError) as error:
@@ -87,9 +87,9 @@ def _delivered(file: Traversable) -> Question:
 
 
 def parse(name: str, text: str, source: str = "delivered") -> Question:
-    """Parse a query file. Raises `ValueError` naming what its header lacks."""
+    """Parse a query file. Raises `ValueError` naming what the header is missing."""
     if not _NAME.fullmatch(name):
-        raise ValueError(f"{name!r} is no name of a question: lower case letters, digits and -")
+        raise ValueError(f"invalid question name {name!r}: use lowercase letters, digits and -")
     lines = text.splitlines()
     head = next((n for n, line in enumerate(lines) if not line.startswith("--")), len(lines))
     parts: dict[str, list[str]] = {}
@@ -102,14 +102,14 @@ def parse(name: str, text: str, source: str = "delivered") -> Question:
         elif inside:
             parts[inside].append(line[2:].strip())
     if missing := [word for word in _HEADER if not parts.get(word)]:
-        raise ValueError(f"its header lacks {', '.join(missing)}")
+        raise ValueError(f"the header is missing {', '.join(missing)}")
     view, _, at = " ".join(parts["subject"]).partition(" at ")
     if (
         view not in VIEWS
         or bool(at) == (view == "node_spans")
         or not at.replace("_", "a").isalnum() | (at == "")
     ):
-        raise ValueError(f"subject {view!r} at {at!r}: a view, and which column says when (node_spans: none)")
+        raise ValueError(f"invalid subject {view!r} at {at!r}: expected VIEW at TIME_COLUMN, or node_spans")
     columns = dict(line.partition(" ")[::2] for line in parts["columns"])
     texts = {word: " ".join(parts[word]) for word in ("title", "meaning", "computed", "unknown")}
     sql = "\n".join(lines[head:]).strip().rstrip(";")
@@ -128,7 +128,7 @@ def compose(history: History, question: Question, asked: Asked, policy: Policy) 
     """Return the query as one SELECT for `History.query`. Raises `UsageError` for an invalid --where."""
     by = f"nullif({asked.by}, '')" if asked.by else "'fleet'"
     if asked.by not in ("", *BY):
-        raise UsageError(f"--by {asked.by}: it is one of {', '.join(BY)}")
+        raise UsageError(f"invalid --by {asked.by}: choose from {', '.join(BY)}")
     chosen = f"\n    WHERE {expression(history, question, asked)}" if asked.where.strip() else ""
     known = ", ".join(f"{value} AS {name}" for name, value in _asked(asked, policy).items())
     if question.view == "node_spans":
@@ -193,7 +193,7 @@ def expression(history: History, question: Question, asked: Asked) -> str:
         spans = _types(history, "node_spans")
         types = {name: spans[column] for name, column in _OF_NODE.items()} | types
     tree = where.parse(asked.where, types).tree
-    assert tree is not None, "nothing is asked for"
+    assert tree is not None, "the filter is empty"
     return condition(tree, types, asked.until_unix_s)
 
 
@@ -212,7 +212,7 @@ def moment(text: str, now_unix_s: float) -> float:
         found = datetime.fromisoformat(text.strip())
     except ValueError:
         raise UsageError(
-            f"{text[:40]!a} is no time: write 7d, 12h, 2026-11-30 or 2026-11-30T12:00+01:00"
+            f"invalid time {text[:40]!a}; examples: 7d, 12h, 2026-11-30, 2026-11-30T12:00+01:00"
         ) from None
     return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
 
@@ -223,5 +223,5 @@ def asked_about(since: str, until: str, where: str = "", by: str = "") -> Asked:
     begin = moment(since, now_unix_s) if since else 0.0
     end = moment(until, now_unix_s) if until else now_unix_s
     if begin >= end:
-        raise UsageError("nothing lies between --since and --until")
+        raise UsageError("--since must be earlier than --until")
     return Asked(since_unix_s=begin, until_unix_s=end, where=where, by=by)

@@ -26,7 +26,7 @@ def condition(tree: Tree, types: Mapping[str, str], now_unix_s: float) -> str:
         case Compare():
             return _comparison(tree, types[tree.column], now_unix_s)
         case Text() | Fuzzy():
-            raise UsageError(f"--where compares columns here, like rack=r1, and {str(tree)[:200]!a} does not")
+            raise UsageError(f"--where needs a column comparison here, like rack=r1; got {str(tree)[:200]!a}")
 
 
 def literal(text: str) -> str:
@@ -36,7 +36,7 @@ def literal(text: str) -> str:
     except UnicodeEncodeError:
         text = "\0"
     if "\0" in text:
-        raise UsageError("the filter has signs that no text has")
+        raise UsageError("the filter contains invalid characters")
     return quoted(text)
 
 
@@ -81,7 +81,7 @@ def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
 
 
 def _order(operator: str, value: str, kind: str, wanted: Operand, now_unix_s: float) -> str:
-    assert wanted.number is not None, "an order is one of numbers"
+    assert wanted.number is not None, "an ordering comparison needs a number"
     if wanted.kind == "age":
         found = f"{_figure(now_unix_s - wanted.number)} {operator} {value}"
     else:

@@ -43,7 +43,7 @@ def export(place: Place, target: Path) -> Exported:
     import duckdb
 
     if target.exists():
-        raise ExportError(f"{target} is there already: choose another name")
+        raise ExportError(f"{target} already exists: choose another name")
     made = target.with_name(f"{target.name}.part")
     made.unlink(missing_ok=True)
     try:
@@ -51,7 +51,7 @@ def export(place: Place, target: Path) -> Exported:
         database = history.unlocked()
         try:
             if history.damage:
-                raise ExportError(f"nothing was exported, since no import would take it: {history.damage}")
+                raise ExportError(f"nothing was exported, because it could not be imported: {history.damage}")
             database.execute(f"ATTACH {quoted(str(made))} AS export (STORAGE_VERSION '{STORAGE}')")
             for table in (RECORDS, *(f"row_{name}" for name in rows()), *ORDERS):
                 order = ORDERS.get(table, "seq")
@@ -84,7 +84,7 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
     import duckdb
 
     if segments(place.journal) or place.store.catalog().files:
-        raise ExportError(f"{place.journal.parent} has a history already: import into another GRIDCTL_HOME")
+        raise ExportError(f"{place.journal.parent} already has a history: import into another GRIDCTL_HOME")
     try:
         database = duckdb.connect(":memory:")
         database.execute(f"ATTACH {quoted(str(source))} AS export (READ_ONLY)")
@@ -97,7 +97,7 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
         _take_over(made, place.journal)  # last: until then the home has no history, so a retry works
         compact(place, kept)
     except duckdb.Error as error:
-        raise ExportError(f"{source} is no export of a history: {error}") from None
+        raise ExportError(f"{source} is not a history export: {error}") from None
     except OSError as error:
         raise ExportError(f"{place.journal} cannot be written: {error.strerror}; try again later") from None
     return Exported(
@@ -119,7 +119,7 @@ def _write_journal(journal: Path, database: "duckdb.DuckDBPyConnection") -> tupl
     flush(made)
     checked = verify(made)
     if not checked.ok:
-        raise ExportError(f"record {checked.first_bad} of the export: {checked.what}; nothing was taken over")
+        raise ExportError(f"record {checked.first_bad} of the export: {checked.what}; nothing was imported")
     return made, checked.head
 
 
@@ -139,7 +139,7 @@ def _contents(database: "duckdb.DuckDBPyConnection") -> Iterator[bytes]:
         for record in part:
             line, hash_ = line_of(*record[:6])
             if hash_ != record[6]:
-                raise ExportError(f"record {record[0]} of the export was changed; nothing was taken over")
+                raise ExportError(f"record {record[0]} of the export was modified; nothing was imported")
             if content and len(content) + len(line) > SEGMENT_BYTES:
                 yield bytes(content)
                 content.clear()

@@ -128,7 +128,7 @@ class History:
     def _one(self, sql: str, name: str, what: str) -> dict[str, Any]:
         rows = self._rows(sql, name)
         if not rows:
-            raise HistoryError(f"the journal {self._folder} knows no {what} {name!r}")
+            raise HistoryError(f"the journal {self._folder} has no {what} {name!r}")
         return rows[0]
 
     def _rows(self, sql: str, name: str | None = None) -> list[dict[str, Any]]:
@@ -143,7 +143,7 @@ class History:
         try:
             statements = duckdb.extract_statements(sql)
             if len(statements) != 1 or statements[0].type != duckdb.StatementType.SELECT:
-                raise HistoryError("history answers one SELECT at a time, and nothing but SELECT")
+                raise HistoryError("only a single SELECT statement is allowed")
             try:
                 return self._fetch(sql, values, rows_max)
             except duckdb.Error as error:
@@ -153,11 +153,11 @@ class History:
                 return self._fetch(sql, values, rows_max)
         except duckdb.OutOfMemoryException:
             raise HistoryError(
-                f"this needs more than the {MEMORY_MAX} that a question may take: ask about less, or write"
-                " the history into a file of its own (`gridctl history export`) and ask DuckDB itself"
+                f"the query exceeds the memory limit of {MEMORY_MAX}: narrow it, or export the history"
+                " (`gridctl history export`) and query the file with DuckDB"
             ) from None
         except duckdb.Error as error:
-            raise HistoryError(f"the history cannot answer this: {error}") from None
+            raise HistoryError(f"history query failed: {error}") from None
 
     def _fetch(
         self, sql: str, values: dict[str, str] | None, rows_max: int | None
@@ -250,7 +250,7 @@ class History:
                 self._checked = (record.seq, record.hash)
         except JournalDamaged as error:
             if self.damage != str(error):
-                log.warning("the journal is damaged, and answers may be wrong or lack something: %s", error)
+                log.warning("the journal is damaged; results may be wrong or incomplete: %s", error)
             self.damage = str(error)
         else:
             self.damage = ""

@@ -32,7 +32,7 @@ def _told(report: Report) -> Iterator[tuple[str, str]]:
     incident, node = report.incident, report.node
     yield "kind", incident.kind
     yield "state", incident.state
-    yield "verdict", incident.verdict.replace("_", " ") or "nobody's yet"
+    yield "verdict", incident.verdict.replace("_", " ") or "none yet"
     yield "node", incident.node
     yield "job", incident.job or "none"
     yield "node class", node.node_class or UNKNOWN
@@ -58,6 +58,6 @@ def _signals(a: Report, b: Report) -> Iterator[Row]:
     """Compare signals by kind only; devices and messages are specific to each incident."""
     mine, other = ({found.kind for found in report.evidence} for report in (a, b))
     yield Row("signals in common", *[", ".join(sorted(mine & other)) or "none"] * 2)
-    yield Row("signals of its own", ", ".join(sorted(mine - other)), ", ".join(sorted(other - mine)))
+    yield Row("unique signals", ", ".join(sorted(mine - other)), ", ".join(sorted(other - mine)))
     held = [", ".join(sorted({found.rule for found in report.suppressed})) for report in (a, b)]
-    yield Row("held back by", held[0] or "nothing", held[1] or "nothing")
+    yield Row("suppressed by", held[0] or "nothing", held[1] or "nothing")

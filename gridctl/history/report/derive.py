@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from gridagent.journal import Record
+from gridagent.plural import plural
 from gridctl.history.report import facts
 from gridctl.history.report.follow_ups import follow_ups
 from gridctl.history.report.plots import plots
@@ -155,7 +156,7 @@ def _raw(data: dict[str, Any]) -> list[str]:
 def _weightless(record: Record) -> facts.Suppressed:
     """Convert a finding that was too minor to open an incident."""
     found = _suppressed(record)
-    return msgspec.structs.replace(found, lines=[*found.lines, "it does not weigh enough for an incident"])
+    return msgspec.structs.replace(found, lines=[*found.lines, "too minor to open an incident"])
 
 
 def _decision(record: Record) -> facts.Decision:
@@ -332,7 +333,7 @@ def _cost(cuts: list[facts.Cut], choices: list[facts.Choice], stood_s: float | N
     price = priced[-1][0] / priced[-1][1] if priced else None
     return facts.Cost(
         gpu_h=gpu_h,
-        how=" + ".join(f"{gpus} GPUs x {seconds:.3f} s" for gpus, seconds in waited),
+        how=" + ".join(f"{plural(gpus, 'GPU')} x {seconds:.3f} s" for gpus, seconds in waited),
         usd=None if price is None else gpu_h * price,
         usd_per_gpu_h=price,
     )
@@ -361,24 +362,26 @@ def _summary(
         yield f"first seen: {first.lines[0]}"
     for run in folded.runs:
         why = f" ({run.text})" if run.text else ""
-        yield f"run {run.id} of {run.who or 'somebody'}: {run.state}{why}"
+        yield f"run {run.id} by {run.who or 'an unknown user'}: {run.state}{why}"
     for cut in cuts:
         digests = sum(map(len, cut.digests.values()))
         yield (
-            f"hand-over before step {cut.boundary_step}: {cut.outcome}, {cut.pause_s * 1000:.1f} ms pause,"
-            f" {digests} digests of the state that moved"
+            f"handover before step {cut.boundary_step}: {cut.outcome}, {cut.pause_s * 1000:.1f} ms pause,"
+            f" {plural(digests, 'digest')} of the moved state"
         )
     if times.stood_s is not None:
-        yield f"the job stood for {times.stood_s:.1f} s"
+        yield f"the job was stalled for {times.stood_s:.1f} s"
     if not folded.runs:
-        yield "nothing was run for it"
-    yield f"it is {incident.state}" + (f", a part of {incident.merged_into}" if incident.merged_into else "")
+        yield "no run was started"
+    yield f"state: {incident.state}" + (
+        f", merged into {incident.merged_into}" if incident.merged_into else ""
+    )
 
 
 def _marks(folded: _Folded, cuts: list[facts.Cut]) -> Iterator[tuple[float, str]]:
     yield folded.incident.opened_unix_s, "opened"
     for cut in cuts:
         if cut.to_unix_s:
-            yield cut.to_unix_s, "hand-over"
+            yield cut.to_unix_s, "handover"
     if folded.incident.closed_unix_s:
         yield folded.incident.closed_unix_s, "closed"

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
 from gridctl.history.report.plots import NOT_KEPT
 from gridctl.model.maintenance import TICKETS
@@ -12,7 +13,7 @@ from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.
 WORDS_MAX = 600
-SET_BACK = "not known: a clock was set"
+SET_BACK = "unknown: a clock was changed"
 
 
 class Text(msgspec.Struct, frozen=True):
@@ -97,22 +98,22 @@ def document(report: Report, zone: datetime.tzinfo | None) -> Document:
     """Lay out a report. Equal reports and zones give equal documents."""
     clock = Clock(zone)
     made = (
-        Section("In short", [Items([(line, "") for line in report.summary])]),
+        Section("Summary", [Items([(line, "") for line in report.summary])]),
         Section("Facts", [Table([], [*_facts(report, clock)])]),
         Section("Open follow-ups", [*_follow_ups(report)]),
-        Section("How long it took, and what it cost", [Table([], [*_figures(report)])]),
+        Section("Duration and cost", [Table([], [*_figures(report)])]),
         Section("Timeline", [_timeline(report, clock)]),
         Section("Evidence", [*_evidence(report, clock)]),
-        Section("What was decided, and what was rejected", [*_decided(report, clock)]),
-        Section("Seen and not acted on", [*_suppressed(report, clock)]),
-        Section("Plans, and who answered for them", [*_plans(report, clock)]),
+        Section("Decisions and rejected alternatives", [*_decided(report, clock)]),
+        Section("Suppressed findings", [*_suppressed(report, clock)]),
+        Section("Plans and confirmations", [*_plans(report, clock)]),
         Section("Runs", [*_runs(report, clock)]),
-        Section("The hand-over", [*_handover(report, clock)]),
+        Section("Handover", [*_handover(report, clock)]),
         Section("Loss and step time at the boundary", [*_losses(report)]),
-        Section("Measured around the event", [Figure(plot, report.marks) for plot in report.plots]),
+        Section("Telemetry around the event", [Figure(plot, report.marks) for plot in report.plots]),
         Section("Notes and links", [*_people(report, clock)]),
         Section("Earlier incidents of the node", [*_earlier(report, clock)]),
-        Section("What this was made from", [*_origin(report)]),
+        Section("Source records", [*_origin(report)]),
     )
     incident = report.incident
     title = f"Incident {incident.id}: {incident.title or incident.kind}"
@@ -128,7 +129,7 @@ def _facts(report: Report, clock: Clock) -> Iterator[tuple[str, str]]:
     incident, node = report.incident, report.node
     facts = (
         ("state", incident.state),
-        ("verdict", incident.verdict.replace("_", " ") or "nobody's yet"),
+        ("verdict", incident.verdict.replace("_", " ") or "none yet"),
         ("kind", incident.kind),
         ("node", incident.node),
         ("job", incident.job),
@@ -139,10 +140,10 @@ def _facts(report: Report, clock: Clock) -> Iterator[tuple[str, str]]:
         ("serial number", node.serial),
         ("opened", clock.one(incident.opened_unix_s)),
         ("closed", clock.one(incident.closed_unix_s)),
-        ("in the hands of", incident.acked_by),
+        ("acknowledged by", incident.acked_by),
         ("assigned to", incident.assigned_to),
-        ("part of", incident.merged_into),
-        ("parts", ", ".join(incident.merged)),
+        ("merged into", incident.merged_into),
+        ("includes", ", ".join(incident.merged)),
     )
     return ((name, text) for name, text in facts if text)
 
@@ -151,7 +152,7 @@ def _follow_ups(report: Report) -> Iterator[Block]:
     if report.follow_ups:
         yield Items([(found.what, found.command) for found in report.follow_ups])
     else:
-        yield Text("None that the journal knows of.")
+        yield Text("None recorded in the journal.")
 
 
 def _seconds(seconds: float | None, lacking: str) -> str:
@@ -162,22 +163,22 @@ def _figures(report: Report) -> Iterator[tuple[str, str]]:
     times, cost = report.times, report.cost
     done = any(run.state == "done" for run in report.runs)
     for what, seconds, took_place, lacking in (
-        ("from the first sign to its record", times.detect_s, report.evidence, "nothing was found"),
-        ("from there to the first decision", times.decide_s, report.decisions, "none was made"),
-        ("from there to the first run", times.act_s, report.runs, "none was begun"),
-        ("from the first sign to the end of the last run", times.resolve_s, done, "none was done"),
+        ("first symptom to detection", times.detect_s, report.evidence, "no findings"),
+        ("detection to first decision", times.decide_s, report.decisions, "no decision"),
+        ("first decision to first run", times.act_s, report.runs, "no run started"),
+        ("first symptom to end of last run", times.resolve_s, done, "no run completed"),
     ):
         yield what, _seconds(seconds, SET_BACK if took_place and report.evidence else lacking)
-    yield "pause of the hand-over", _seconds(times.pause_s, "none was made")
+    yield "handover pause", _seconds(times.pause_s, "no handover")
     if times.stood_s is not None:
-        yield "the job stood, from the first sign until it went on", _seconds(times.stood_s, "")
+        yield "job stalled (first symptom to resumption)", _seconds(times.stood_s, "")
     if cost is None:
-        yield "cost of the waiting", "not known: no hand-over was made"
+        yield "cost of waiting", "unknown: no handover"
         return
-    yield "cost of the waiting", f"{cost.gpu_h:.3g} GPU-h ({cost.how})"
-    known = "the price is not known" if cost.usd is None else f"{cost.usd:.3g} USD"
-    at = "" if cost.usd_per_gpu_h is None else f", at {cost.usd_per_gpu_h:.2f} USD a GPU-hour"
-    yield "in money", known + at
+    yield "cost of waiting", f"{cost.gpu_h:.3g} GPU-h ({cost.how})"
+    known = "price unknown" if cost.usd is None else f"{cost.usd:.3g} USD"
+    at = "" if cost.usd_per_gpu_h is None else f", at {cost.usd_per_gpu_h:.2f} USD per GPU-hour"
+    yield "cost in USD", known + at
 
 
 def _timeline(report: Report, clock: Clock) -> Table:
@@ -192,12 +193,12 @@ def _short(text: str) -> str:
 
 def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
     if not report.evidence:
-        by = "a maintenance or a quarantine" if report.incident.kind in TICKETS else "a person"
-        yield Text(f"Detection found nothing: the incident was opened by {by}.")
+        by = "maintenance or quarantine" if report.incident.kind in TICKETS else "an operator"
+        yield Text(f"No findings: the incident was opened by {by}.")
     for found in report.evidence:
         by = ", ".join(filter(None, (found.layer, found.rule)))
         yield Text(
-            f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, {found.severity}, asks for"
+            f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, {found.severity}, recommends"
             f" {found.action} ({by}; record {found.seq})"
         )
         yield from _lines(found)
@@ -227,10 +228,10 @@ def _decided(report: Report, clock: Clock) -> Iterator[Block]:
 
 def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
     wanted = "" if choice.wanted == choice.action else f" (wanted: {choice.wanted})"
-    how = "by itself" if choice.automatic else "by a person"
+    how = "automatic" if choice.automatic else "manual"
     close = "; a close call" if choice.uncertain else ""
     yield Text(
-        f"{clock.one(choice.t_unix_s)}: {choice.action}{wanted} is what ought to be done, {how}{close}."
+        f"{clock.one(choice.t_unix_s)}: recommended {choice.action}{wanted}, {how}{close}."
         f" P(fault in 24 h) {choice.p_24h:.2g}, {choice.basis}"
     )
     yield Raw(choice.why)
@@ -238,18 +239,18 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
         [
             option.action,
             f"{option.gpu_h:.3g}",
-            "not known" if option.usd is None else f"{option.usd:.2f}",
+            "unknown" if option.usd is None else f"{option.usd:.2f}",
             option.rejected or "chosen",
             "; ".join(option.parts),
         ]
         for option in choice.options
     ]
-    yield from _table(["alternative", "GPU-h in 24 h", "USD", "rejected because", "made of"], rows)
+    yield from _table(["alternative", "GPU-h in 24 h", "USD", "rejected because", "breakdown"], rows)
 
 
 def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
     for found in report.suppressed:
-        yield Text(f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, held back by {found.rule}")
+        yield Text(f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}")
         yield from _lines(found)
 
 
@@ -265,7 +266,7 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
     for plan in report.plans:
         lines = [*plan.accepted, *plan.notes, *plan.comparison]
         if plan.run and lines:
-            yield Text(f"What plan {plan.id} said when it was confirmed:")
+            yield Text(f"Plan {plan.id} as confirmed:")
             yield Raw(lines)
     yield from _table(
         ["UTC", "local", "who", "how", "reason", "plan", "run"],
@@ -276,7 +277,7 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
 def _runs(report: Report, clock: Clock) -> Iterator[Block]:
     for run in report.runs:
         why = f" ({' '.join(filter(None, (run.code, run.text)))})" if run.code or run.text else ""
-        yield Text(f"{run.id} of {run.who or 'somebody'}, plan {run.plan}: {run.state}{why}")
+        yield Text(f"{run.id} by {run.who or 'an unknown user'}, plan {run.plan}: {run.state}{why}")
         rows = [
             [
                 *clock.both(step.started_unix_s),
@@ -297,7 +298,7 @@ def _took(step: StepRun) -> str:
 
 def _handover(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(
-        ["phase", "UTC", "local", "last", "told by"],
+        ["phase", "UTC", "local", "last", "reports"],
         (
             [p.phase, *clock.both(p.first_unix_s), f"+{p.last_unix_s - p.first_unix_s:.3f} s", str(p.told)]
             for p in report.phases
@@ -311,21 +312,21 @@ def _handover(report: Report, clock: Clock) -> Iterator[Block]:
             for part, digest in sorted(parts.items())
         ]
         if rows and cut.outcome == "commit":
-            yield Text("State that moved: what the target restored had the digest of what was captured.")
+            yield Text("Moved state: the digests of the restored and the captured state matched.")
         yield from _table(["rank", "state", "SHA-256"], rows)
 
 
 def _cut(cut: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
     yield "run", cut.run
     yield "outcome", cut.outcome
-    yield "boundary", f"before step {cut.boundary_step}, epoch {cut.epoch}"
+    yield "boundary", f"before step {cut.boundary_step}, generation {cut.epoch}"
     yield "pause", f"{cut.pause_s * 1000:.3f} ms"
     yield "from", clock.one(cut.from_unix_s)
     yield "until", clock.one(cut.to_unix_s)
     yield "state", f"{cut.state_bytes} bytes"
     if cut.key_ids:
         yield (
-            "sealed with keys",
+            "encrypted with keys",
             ", ".join(f"{key} (rank {rank})" for rank, key in sorted(cut.key_ids.items())),
         )
     if cut.attestation:
@@ -341,7 +342,7 @@ def _losses(report: Report) -> Iterator[Block]:
             if value is not None
         ]
         if durations:
-            yield Text(f"A step took, as run {cut.run} measured it: {', '.join(durations)}.")
+            yield Text(f"Step time measured by run {cut.run}: {', '.join(durations)}.")
     if report.cuts and not report.losses:
         yield Text(f"Losses: {NOT_KEPT}.")
     heads = ["step", "side", "loss (mean of the ranks)", "step time"]
@@ -351,8 +352,8 @@ def _losses(report: Report) -> Iterator[Block]:
             [
                 str(loss.step),
                 loss.side,
-                "not known" if loss.loss is None else f"{loss.loss:.9g}",
-                "not known" if loss.step_s is None else f"{loss.step_s:.4f} s",
+                "unknown" if loss.loss is None else f"{loss.loss:.9g}",
+                "unknown" if loss.step_s is None else f"{loss.step_s:.4f} s",
             ]
             for loss in report.losses
         ),
@@ -377,7 +378,7 @@ def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
 def _origin(report: Report) -> Iterator[Block]:
     yield Text(
         f"Records {report.first_seq} to {report.last_seq} of the journal; the last has the hash"
-        f" {report.last_hash}. gridctl journal verify says whether the chain holds."
+        f" {report.last_hash}. Check the hash chain with gridctl journal verify."
     )
     if report.unread:
-        yield Text(f"{report.unread} records say something else than written and were left out.")
+        yield Text(f"Skipped {plural(report.unread, 'malformed record')}.")

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from gridagent.journal import Record
+from gridagent.plural import plural
 from gridagent.wire import StreamRecord
 from gridctl.history import History, HistoryError
 from gridctl.history.report.source import Source, rows
@@ -52,17 +53,18 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
     node, plan = str(opened.get("node", "")), _plan(source.records)
     job, ranks = (plan.job, _ranks(plan)) if plan else ("", {})
     nodes = sorted({node, *ranks.values()} - {""})
-    lacking = ["heartbeats, probes and notes of nodes are kept nowhere: nothing is said of silence"]
+    lacking = ["heartbeats, probes and node notes are not stored: silent nodes cannot be detected"]
     known = _span(spooled)
     logged = [r for r in _said(source, node) if not known[0] <= r.t_unix_s <= known[1]]
     if unquoted := sum(record.kind == "note" for record in logged):
-        lacking.append(f"{unquoted} findings quote no line of a log: they stand in it as notes")
+        lacking.append(f"no log line for {plural(unquoted, 'finding')}: included as notes")
     if kept := sum(record.kind == "log" for record in logged):
         lacking.append(
-            f"{kept} lines are those of findings, cut where long; earlier versions left out the process"
+            f"{plural(kept, 'log line')} taken from findings, truncated if long;"
+            " earlier versions omitted the process"
         )
     if not spooled:
-        lacking.append(f"no spool of {node or 'any node'}: no archive of evidence is at hand")
+        lacking.append(f"no spool of {node or 'any node'}: no evidence archive is available")
     return Excerpt(
         header=Header(
             recording=1,
@@ -88,7 +90,7 @@ def _start(begin_unix_s: float) -> str:
     try:
         begin = datetime.datetime.fromtimestamp(begin_unix_s, datetime.UTC)
     except (ValueError, OverflowError, OSError):
-        raise HistoryError(f"no recording begins {begin_unix_s!r} s after 1970: a clock was wrong") from None
+        raise HistoryError(f"invalid start time {begin_unix_s!r} s after 1970: a clock was wrong") from None
     return begin.isoformat(timespec="milliseconds")
 
 
@@ -195,9 +197,9 @@ def _samples(
                 count += 1
                 yield _record(t, node, "sample", {"device": device, "v": v})
     if count == 0:
-        lacking.append("no samples of that time are kept")
+        lacking.append("no samples are stored for that period")
     elif max(spans) > 1:
-        lacking.append(f"samples are one for {max(spans):.0f} s: what came between is not in it")
+        lacking.append(f"only one sample per {max(spans):.0f} s: values in between are missing")
 
 
 def _steps(
@@ -220,7 +222,7 @@ def _steps(
                 count += 1
                 yield _record(t, node, "progress", row)
     if count == 0:
-        lacking.append("no steps of that time are kept")
+        lacking.append("no steps are stored for that period")
 
 
 def _covers(known: dict[str, tuple[float, float]], node: str, t: float) -> bool:

@@ -19,7 +19,7 @@ def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record
             yield from (FollowUp(what=f"after run {run.id}: {problem}") for problem in problems)
     if not incident.verdict and not incident.merged_into:
         verdict = f"gridctl incident close {incident.id} --verdict true-fault|false-alarm|unknown"
-        yield FollowUp(what="nobody has said yet what it was", command=verdict)
+        yield FollowUp(what="the incident has no verdict yet", command=verdict)
 
 
 def _unended(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
@@ -32,12 +32,12 @@ def _unended(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
     leaves = incident.decision.get("decision") == "swap_now"
     if leaves and not any(run.state == "done" for run in runs) and incident.state == "open":
         yield FollowUp(
-            what=f"{incident.node} was to be left, and no run has done that",
+            what=f"{incident.node} was to be evacuated, but no run has completed",
             command=f"gridctl swap plan {incident.node} --incident {incident.id}",
         )
     if incident.state == "open":
         whose = (
-            f"; {incident.assigned_to or incident.acked_by} has it"
+            f"; handled by {incident.assigned_to or incident.acked_by}"
             if incident.assigned_to or incident.acked_by
             else ""
         )
@@ -61,7 +61,7 @@ def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
             cordoned.pop(str(data.get("node", "")), None)
     for node, run in cordoned.items():
         yield FollowUp(
-            what=f"{node} is cordoned since run {run}, and nobody has confirmed its repair",
+            what=f"{node} was cordoned by run {run}, and its repair is not confirmed",
             command=f"gridctl uncordon {node}",
         )
 
@@ -71,5 +71,5 @@ def _evidence(incident: Incident) -> Iterator[FollowUp]:
         return
     actions = (str(found.get("action")) for found in (incident.decision, *incident.findings))
     losing = next((action for action in actions if action in LOST_BY), "")
-    loses = f"; {losing} takes away {LOST_BY[losing]}" if losing else ""
-    yield FollowUp(what=f"no evidence was taken{loses}", command=f"gridctl collect {incident.id}")
+    loses = f"; {losing} destroys {LOST_BY[losing]}" if losing else ""
+    yield FollowUp(what=f"no evidence was collected{loses}", command=f"gridctl collect {incident.id}")

@@ -46,6 +46,4 @@ def _figure(figure: Figure) -> str:
     plot = figure.plot
     if plot.missing:
         return f"* {markdown(plot.title)}: {markdown(plot.missing)}"
-    return (
-        f"* {markdown(plot.title)}: {len(plot.series)} lines, which `gridctl incident report -f html` draws"
-    )
+    return f"* {markdown(plot.title)}: {len(plot.series)} series; plot with `gridctl incident report -f html`"

@@ -35,7 +35,7 @@ def write(document: Document) -> str:
 @cache
 def _style() -> str:
     style = pkgutil.get_data(__package__, "page.css")
-    assert style is not None, "page.css is a part of this package"
+    assert style is not None, "page.css is missing from the package"
     return style.decode()
 
 

@@ -55,7 +55,7 @@ def legend(plot: Plot) -> str:
         f" {markup(series.name)}</li>"
         for place, series in enumerate(plot.series)
     ]
-    more = f"<li>and {plot.left_out} lines that move less</li>" if plot.left_out else ""
+    more = f"<li>and {plot.left_out} more series with less variation</li>" if plot.left_out else ""
     return f'<ul class="legend">{"".join(items)}{more}</ul>'
 
 

@@ -8,7 +8,7 @@ from gridctl.history.report.facts import Plot, Series
 from gridctl.history.report.source import Source
 
 SERIES_MAX = 8
-NOT_KEPT = "no telemetry of that time is kept"
+NOT_KEPT = "no telemetry is stored for that period"
 
 _TEMPERATURES = ("temp_c", "mem_temp_c")
 

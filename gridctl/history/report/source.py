@@ -61,7 +61,7 @@ def read(history: History, incident: str) -> Source:
     opened = [record for record in records if record.kind == "incident"]
     if not opened:
         raise Refused(
-            "unknown-incident", f"the journal knows no incident {incident!r}: see `gridctl incidents`"
+            "unknown-incident", f"the journal has no incident {incident!r}: see `gridctl incidents`"
         )
     node, job = str(opened[0].data.get("node", "")), _job(records)
     begin = min(

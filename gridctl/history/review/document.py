@@ -12,14 +12,14 @@ def document(review: Review, zone: datetime.tzinfo | None) -> Document:
     """Lay out a review. Equal reviews and zones give equal documents."""
     clock = Clock(zone)
     sections = [
-        Section("In short", [Items([(line, "") for line in _summary(review, clock)])]),
+        Section("Summary", [Items([(line, "") for line in _summary(review, clock)])]),
         Section("Service levels and error budget", _targets(review)),
-        Section("Incidents that were opened, by kind", _kinds(review)),
+        Section("New incidents by kind", _kinds(review)),
         Section("Still open", _open(review, clock)),
         Section("Risk movers", _movers(review)),
         Section("Spares", _spares(review)),
         Section("Nodes with repeated faults", _repeats(review)),
-        Section("Where people decided otherwise", _overrides(review, clock)),
+        Section("Operator overrides", _overrides(review, clock)),
     ]
     return Document(f"Review of week {review.week}", sections)
 
@@ -35,9 +35,9 @@ def _summary(review: Review, clock: Clock) -> list[str]:
     lines = [
         f"from {clock.one(review.from_unix_s)} to {clock.one(review.until_unix_s)}",
         f"incidents: {review.opened} opened, {review.closed} closed" + (f" ({verdicts})" if verdicts else ""),
-        f"faults of nodes: {review.faults}",
-        f"hand-overs: {moves.committed} committed, {moves.turned_back} turned back or not reached,"
-        f" {moves.by_policy} begun without a person{pause}; steps lost: {moves.steps_lost}",
+        f"node faults: {review.faults}",
+        f"handovers: {moves.committed} committed, {moves.turned_back} aborted or not reached,"
+        f" {moves.by_policy} started automatically{pause}; steps lost: {moves.steps_lost}",
     ]
     return ["the week is not over: figures are up to now", *lines] if review.unended else lines
 
@@ -51,7 +51,7 @@ def _table(heads: list[str], rows: list[list[str]], none: str) -> list[Block]:
 
 def _targets(review: Review) -> list[Block]:
     rows = [[target.name, target.target, target.was, target.budget_left] for target in review.targets]
-    return _table(["objective", "target", "was", "budget left"], rows, "no figures of this week are kept")
+    return _table(["objective", "target", "actual", "budget left"], rows, "no data for this week")
 
 
 def _kinds(review: Review) -> list[Block]:
@@ -82,12 +82,12 @@ def _movers(review: Review) -> list[Block]:
 def _spares(review: Review) -> list[Block]:
     spares = review.spares
     if spares.nodes_at_end is None:
-        known = "how many waited is not known: the history has no facts of nodes from that time"
-        return [Text(f"{known}. Taken within the week: {spares.taken}")]
+        known = "number of spares unknown: the history has no node facts for that period"
+        return [Text(f"{known}. Used during the week: {spares.taken}")]
     return [
         Text(
-            f"nodes with a spare: {spares.nodes_at_end} at the end, {spares.nodes_least} at the fewest;"
-            f" taken within the week: {spares.taken}"
+            f"nodes with a spare: {spares.nodes_at_end} at the end, {spares.nodes_least} at the minimum;"
+            f" used during the week: {spares.taken}"
         )
     ]
 
@@ -105,4 +105,4 @@ def _overrides(review: Review, clock: Clock) -> list[Block]:
         [clock.one(override.t_unix_s), override.incident, override.node, override.what]
         for override in review.overrides
     ]
-    return _table(["when", "incident", "node", "what"], rows, "never, as far as the journal says")
+    return _table(["when", "incident", "node", "what"], rows, "none recorded in the journal")

@@ -21,8 +21,8 @@ def levels(
         Target(
             name=row["objective"],
             target=f"{row['target']:.1%}" + _within(row["objective"], row["limit"]),
-            was=f"{row['good']} of {row['events']}" if row["events"] else "nothing that counts",
-            budget_left="not known" if row["budget_left"] is None else f"{row['budget_left']:.0%}",
+            was=f"{row['good']} of {row['events']}" if row["events"] else "no events",
+            budget_left="unknown" if row["budget_left"] is None else f"{row['budget_left']:.0%}",
         )
         for row in found
     ]

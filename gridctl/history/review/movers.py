@@ -39,7 +39,7 @@ def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) ->
 
 def _mover(name: str, before: tuple[int, list[Part]], after: tuple[int, list[Part]]) -> Mover:
     had, has = Counter(map(_told, before[1])), Counter(map(_told, after[1]))
-    gone = [f"no more: {what}" for what in had - has]
+    gone = [f"no longer: {what}" for what in had - has]
     return Mover(node=name, before=before[0], after=after[0], why=[*(has - had), *gone])
 
 

@@ -57,7 +57,7 @@ def _left(row: Row) -> Open:
 
 _KINDS = "SELECT kind, count(*) AS n FROM incidents WHERE {opened_unix_s} GROUP BY kind ORDER BY n DESC, kind"
 _OPEN = """
-    WITH held AS (  -- who had it in hand before it was closed has it no more
+    WITH held AS (  -- closing an incident clears its acknowledgement
         SELECT incident, max(a.t_unix_s) AS held_unix_s FROM audit a
         WHERE what = 'ack' AND a.t_unix_s < {end} AND NOT EXISTS (
             FROM row_incidents r
@@ -165,19 +165,19 @@ class _Asked:
     def overrides(self) -> list[Override]:
         found = [
             _override(
-                row, f"{row['who']} turned a run back ({row['what']}): {row['reason'] or 'no reason given'}"
+                row, f"{row['who']} reverted a run ({row['what']}): {row['reason'] or 'no reason given'}"
             )
             for row in self.rows(_TURNED)
         ]
         for row in self.rows(_FALSE):
-            by = row["verdict_by"] or "somebody"
-            found.append(_override(row, f"{by} says that it was a false alarm, and a decision had been made"))
+            by = row["verdict_by"] or "an unknown user"
+            found.append(_override(row, f"{by} marked it as a false alarm after a decision was made"))
         for row in self.rows(_CHOSEN):
             if row["moved_unix_s"] is None and row["action"] in _MOVING and row["verdict_by"]:
-                text = f"gridctl would have it: {row['action']}; the incident was closed without a hand-over"
+                text = f"gridctl recommended {row['action']}; the incident was closed without a handover"
                 found.append(_override({**row, "t_unix_s": row["closed_unix_s"]}, text))
             elif row["moved_unix_s"] is not None and row["action"] not in _MOVING and row["who"] != _POLICY:
-                text = f"gridctl would have it: {row['action']}; {row['who']} moved the ranks"
+                text = f"gridctl recommended {row['action']}; {row['who']} moved the ranks"
                 found.append(_override({**row, "t_unix_s": row["moved_unix_s"]}, text))
         return found
 

@@ -14,6 +14,6 @@ def week(text: str, now_unix_s: float) -> tuple[str, float, float]:
     elif match := re.fullmatch(r"([0-9]{4})-?W([0-9]{1,2})", text):
         year, number = int(match[1]), int(match[2])
     else:
-        raise ValueError(f"{text!r} is no week: 2026-W48, last or this")
+        raise ValueError(f"invalid week {text!r}; examples: 2026-W48, last, this")
     begin = datetime.datetime.fromisocalendar(year, number, 1).replace(tzinfo=datetime.UTC)
     return f"{year}-W{number:02d}", begin.timestamp(), begin.timestamp() + WEEK_S

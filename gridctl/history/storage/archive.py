@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from gridagent.journal import GENESIS, JournalDamaged, read, sound, verify
+from gridagent.plural import plural
 from gridctl.errors import GridctlError
 from gridctl.history.storage.base import Store, sha256
 from gridctl.history.storage.catalog import GRACE_S, Catalog, File
@@ -25,7 +26,7 @@ RECORDS = "records"
 #: Journal bytes archived per commit; a killed compactor loses at most this much work.
 BATCH_BYTES = 64 << 20
 #: A record does not round-trip to its line, or another program wrote the line.
-_UNLIKE = "record {seq}: Parquet would not give its line back byte by byte; it was not sealed"
+_UNLIKE = "record {seq} was not archived: Parquet would not reproduce its line byte for byte"
 
 
 class SealError(GridctlError):
@@ -96,7 +97,7 @@ class Archiver:
             self._add(batch)
         self._by_month()
         if error:
-            raise SealError(f"sealed up to record {self.catalog.sealed_seq}, no further: {error}")
+            raise SealError(f"archived only up to record {self.catalog.sealed_seq}: {error}")
 
     def _add(self, batch: list[_Line]) -> None:
         """Archive a batch of consecutive records and commit."""
@@ -234,20 +235,20 @@ def check_same(catalog: Catalog, journal: Path, *, whole: bool = False) -> None:
         found = verify(journal)
         if found.records < catalog.sealed_seq:
             raise SealError(
-                f"the journal {journal} has {found.records} sound records, {catalog.sealed_seq} are sealed:"
-                " what is sealed is the only copy of the others and stays"
+                f"the journal {journal} has {plural(found.records, 'valid record')}, the archive"
+                f" {catalog.sealed_seq}: the archive is kept as the only copy of the others"
                 f" ({found.what or 'the end is missing'})"
             )
     last = next(read(journal, catalog.sealed_seq - 1, damaged=True), None)
     if last is None or last.seq != catalog.sealed_seq:
         raise SealError(
-            f"the journal {journal} has not got record {catalog.sealed_seq} any more, up to which it was"
-            " sealed: records were taken away; `gridctl journal verify` looks at what is left"
+            f"the journal {journal} no longer has record {catalog.sealed_seq}, the last one archived:"
+            " records were removed; check the rest with `gridctl journal verify`"
         )
     if last.hash != catalog.sealed_hash:
         raise SealError(
-            f"record {catalog.sealed_seq} of the journal {journal} is another one than was sealed: somebody"
-            " changed it, or it is another journal; move the store away to begin a new one"
+            f"record {catalog.sealed_seq} of the journal {journal} differs from the archive: it was modified,"
+            " or this is another journal; move the store away to start a new one"
         )
 
 

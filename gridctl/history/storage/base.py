@@ -167,7 +167,7 @@ class LocalStore:
             making.mkdir(mode=0o700)
             yield making
         except BlockingIOError:
-            raise StoreError(f"another process compacts {self.root}: wait for it") from None
+            raise StoreError(f"another process is compacting {self.root}: wait for it to finish") from None
         finally:
             os.close(lock)
 
@@ -176,7 +176,7 @@ def check_room(folder: Path) -> None:
     """Raise `OSError` if only the disk space reserved for the journal is left."""
     disk = os.statvfs(folder)
     if disk.f_bavail * disk.f_frsize < min(FREE_BYTES, disk.f_blocks * disk.f_frsize // 10):
-        raise OSError(errno.ENOSPC, "what is left of the disk is kept free for the journal")
+        raise OSError(errno.ENOSPC, "the remaining disk space is reserved for the journal")
 
 
 def sha256(path: Path) -> str:
@@ -195,4 +195,4 @@ def flush(path: Path) -> None:
 
 
 def _unwritable(path: Path, error: OSError) -> StoreError:
-    return StoreError(f"{path} cannot be written: {error.strerror}; the journal has everything all the same")
+    return StoreError(f"{path} cannot be written: {error.strerror}; the journal is still complete")

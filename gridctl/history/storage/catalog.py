@@ -102,7 +102,7 @@ def parse(content: bytes, where: str) -> Catalog:
         return msgspec.convert(found, Catalog)
     except (msgspec.MsgspecError, LookupError, TypeError, ValueError, UnicodeDecodeError) as error:
         raise CatalogError(
-            f"{where} is damaged ({error}); `gridctl history compact --rebuild` makes it anew"
+            f"{where} is damaged ({error}); rebuild it with `gridctl history compact --rebuild`"
         ) from None
 
 

@@ -72,7 +72,7 @@ class ObjectStore:
             try:
                 self._e_tag = obstore.put(self._store, NAME, text(catalog), mode=mode)["e_tag"] or ""
             except (AlreadyExistsError, PreconditionError):
-                raise StoreError(f"another process compacts {self.where}: it was first") from None
+                raise StoreError(f"another process is compacting {self.where} and committed first") from None
 
     def put(self, path: str, source: Path) -> None:
         """See `Store`."""
@@ -143,6 +143,4 @@ class ObjectStore:
             yield
         except (BaseError, OSError) as error:
             message = str(error).splitlines()[0][:300]
-            raise StoreError(
-                f"{self.url(path)}: {message}; the journal has everything all the same"
-            ) from None
+            raise StoreError(f"{self.url(path)}: {message}; the journal is still complete") from None

@@ -81,7 +81,7 @@ class Spool:
             if self._fd < 0 or self._size > FILE_BYTES or not 0 <= now_unix_s - self._begun_unix_s < FILE_S:
                 self._next(now_unix_s)
             if self._before + self._size + len(content) > self._bytes_max:
-                raise OSError(0, f"{self._folder} has {self._bytes_max} bytes that nothing has compacted")
+                raise OSError(0, f"{self._folder} is full: {self._bytes_max} bytes are not yet compacted")
             check_room(self._folder)
             self._write(content)
         except OSError as error:

@@ -57,7 +57,7 @@ def stats(place: Place, kept: Kept) -> Stats:
     except SealError as error:
         problem = str(error)
     if bad := [place.store.url(file.path) for file in catalog.files if not place.store.whole(file)]:
-        problem = problem or f"{bad[0]} is missing or cut: `gridctl history compact --rebuild`"
+        problem = problem or f"{bad[0]} is missing or truncated: run `gridctl history compact --rebuild`"
     parts = segments(place.journal)
     last = 0
     for record in read(place.journal, catalog.sealed_seq, damaged=True):

@@ -1,30 +1,30 @@
--- title: Do NIC errors and accelerator faults come together?
+-- title: Correlation of NIC errors and accelerator faults
 -- subject: node_spans
--- meaning: Whether days on which a node's network adapter shows errors are days on which its accelerators
---   fail.
--- computed: Over days (UTC) of nodes. A day has NIC errors with a finding on a device nic:..., accelerator
---   faults with one on gpu:..., of severity warning or above and not suppressed; NIC errors also where
---   counters of a port rose within an hour: link_downed, link_error_recovery or local_integrity at all,
---   rcv_err, rx_crc_err or xmit_err by 10 (the threshold of ibqueryerrors), symbol_err by more than 120
---   (InfiniBand's bit error rate of 1e-12). Expected is what chance gives (both shares multiplied); lift is
---   found over expected, with the 90 % interval of a Poisson count; phi is the correlation, from -1 to 1.
--- unknown: What comes first or is the cause: a loose riser or a power fault shows in both. Days on which no
---   controller ran count as quiet. What a counter has after it began anew (a reboot) is left out, so as not
---   to count what a repair does. With fewer than 3 days of either kind nothing is said.
+-- meaning: Whether a node's accelerators fail on the same days that its network adapter shows errors.
+-- computed: Over node-days (UTC). A day has NIC errors if there is a finding on a device nic:..., and
+--   accelerator faults if there is one on gpu:..., of severity warning or above and not suppressed. It also
+--   has NIC errors if a port's counters rose within an hour: link_downed, link_error_recovery or
+--   local_integrity by any amount; rcv_err, rx_crc_err or xmit_err by 10 (the threshold of ibqueryerrors);
+--   symbol_err by more than 120 (InfiniBand's bit error rate of 1e-12). Expected is the count by chance (the
+--   product of both shares). Lift is observed over expected, with the 90 % interval of a Poisson count. Phi
+--   is the correlation, from -1 to 1.
+-- unknown: Which comes first or is the cause: a loose riser or a power fault shows in both. Days on which no
+--   controller ran count as error-free. A counter's value after a reset (a reboot) is ignored, so that
+--   repairs are not counted. With fewer than 3 days of either kind there is no result.
 -- columns:
---   scope          whose: the fleet, or as --by asks; null where that is not known
---   node_days      how many
---   nic_days       with errors of a NIC
---   counter_days   of these, only by counters: nothing was found
---   gpu_days       with faults of an accelerator
---   both_days      with both
---   expected_days  with both, by chance
---   lift           found over expected; null where too little is known
---   lift_low       not below that, with 95 %
---   lift_high      not above that, with 95 %
---   phi            correlation; null where too little is known
---   nic_first      accelerator days' first faults that had a NIC error within the hour before
---   note           what to know about these figures
+--   scope          the fleet, or the --by value; null if unknown
+--   node_days      number of node-days
+--   nic_days       days with NIC errors
+--   counter_days   of these, days known only from counters, without a finding
+--   gpu_days       days with accelerator faults
+--   both_days      days with both
+--   expected_days  days with both expected by chance
+--   lift           observed over expected; null if there is too little data
+--   lift_low       lower bound (95 % one-sided)
+--   lift_high      upper bound (95 % one-sided)
+--   phi            correlation; null if there is too little data
+--   nic_first      days whose first accelerator fault followed a NIC error within an hour
+--   note           caveats
 WITH watched AS (
     SELECT scope, node,
            floor(max(until_unix_s) / 86400) - floor(min(from_unix_s) / 86400) + 1 AS days
@@ -36,7 +36,7 @@ WITH watched AS (
     WHERE type = 'finding' AND severity IN ('warning', 'critical', 'fatal')
       AND (device LIKE 'nic:%' OR device LIKE 'gpu:%')
     UNION ALL
-    SELECT node, min(t_unix_s + span_s), true, true -- by then it had risen, perhaps earlier
+    SELECT node, min(t_unix_s + span_s), true, true -- the latest possible time of the increase
     FROM rises
     GROUP BY node, device, metric, floor(t_unix_s / 3600)
     HAVING sum(rise) >= CASE WHEN metric IN ('link_downed_total', 'link_error_recovery_total',
@@ -76,8 +76,8 @@ SELECT c.scope, n::BIGINT AS node_days, x AS nic_days, counter_days, y AS gpu_da
             THEN (both_days * n - x * y) / sqrt(x * y * (n - x) * (n - y)) END AS phi,
        coalesce(nic_first, 0) AS nic_first,
        nullif(concat_ws('; ',
-           CASE WHEN c.scope IS NULL THEN 'what these nodes were was never journaled' END,
-           CASE WHEN x < 3 OR y < 3 THEN 'fewer than 3 days of either kind: nothing can be said' END), '')
+           CASE WHEN c.scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
+           CASE WHEN x < 3 OR y < 3 THEN 'fewer than 3 days of either kind: no result' END), '')
            AS note
 FROM counted c
 LEFT JOIN led l ON l.scope IS NOT DISTINCT FROM c.scope

@@ -1,25 +1,25 @@
--- title: Moves that need not have been
+-- title: Unnecessary preemptions
 -- subject: handovers at started_unix_s
--- meaning: How many nodes were left because of something that was no fault of theirs.
--- computed: Over committed hand-overs of running jobs that began with a finding (not those a person opened,
---   nor of jobs that stood). False: the incident was closed with the verdict false_alarm, or nobody judged it
---   and the node was opened again (uncordon) with the same boot, chassis, devices and driver and no reset
---   between. The share is that of all that are judged so or as true_fault.
--- unknown: Unmarked moves are in no share: neither judged nor opened unchanged, or what the node was is not
---   known. A node that was opened unchanged may have been repaired by reseating, and be counted as false: a
---   verdict counts before that.
+-- meaning: How many nodes were evacuated although they were not at fault.
+-- computed: Over committed handovers of running jobs that began with a finding (excluding manual incidents
+--   and stalled jobs). A preemption is false if its incident was closed with the verdict false_alarm, or if
+--   it has no verdict and the node was uncordoned with the same boot, chassis, devices and driver and no
+--   reset in between. The share is false over false plus true_fault.
+-- unknown: Unmarked handovers are excluded from the share: they have no verdict, and the node was not
+--   uncordoned unchanged or its attributes are unknown. A node uncordoned unchanged may have been repaired by
+--   reseating, yet counts as false; a verdict takes precedence.
 -- columns:
---   scope             whose: the fleet, or as --by asks; null where that is not known
---   preemptions       how many
---   true_faults       people said so
---   false_alarms      people said so
---   opened_unchanged  nobody said, and the node was opened again unchanged
---   said_unknown      people said that they do not know
---   unmarked          nobody said anything
---   false_share       false ones of the judged; null where none is judged
---   false_low         not below that, with 95 %
---   false_high        not above that, with 95 %
---   note              what to know about these figures
+--   scope             the fleet, or the --by value; null if unknown
+--   preemptions       number of preemptions
+--   true_faults       with the verdict true_fault
+--   false_alarms      with the verdict false_alarm
+--   opened_unchanged  no verdict, and the node was uncordoned unchanged
+--   said_unknown      with the verdict unknown
+--   unmarked          no verdict, and not known to be uncordoned unchanged
+--   false_share       share of the classified preemptions that are false; null if none is classified
+--   false_low         lower bound (95 % one-sided)
+--   false_high        upper bound (95 % one-sided)
+--   note              caveats
 WITH became AS MATERIALIZED (
     FROM node_changes
 ), moved AS (
@@ -68,9 +68,9 @@ SELECT * EXCLUDE (k, n),
        share_low(k, n)                AS false_low,
        share_high(k, n)               AS false_high,
        nullif(concat_ws('; ',
-           CASE WHEN scope IS NULL THEN 'what these nodes were was never journaled' END,
-           CASE WHEN n = 0 THEN 'none is judged: gridctl incident close --verdict' END,
-           CASE WHEN said_unknown + unmarked > 0 THEN 'those that nobody judged are in no share' END), '')
+           CASE WHEN scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
+           CASE WHEN n = 0 THEN 'no verdicts: use gridctl incident close --verdict' END,
+           CASE WHEN said_unknown + unmarked > 0 THEN 'unclassified preemptions are excluded from the share' END), '')
                AS note
 FROM counted
 ORDER BY scope

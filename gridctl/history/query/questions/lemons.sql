@@ -1,25 +1,25 @@
--- title: Nodes that fail again and again
+-- title: Nodes that fail repeatedly
 -- subject: node_spans
--- meaning: Which nodes came back from repair and failed again, or fail more often than chance explains.
--- computed: A relapse is a fault within 30 days after a person opened the node again; two of them make a
---   lemon, as in the rules of `gridctl diagnose`. Expected are the faults that the fleet's rate gives for the
---   node's hours; more than chance: the lower limit of the 90 % interval of its count is above that. Listed
---   are nodes with two faults or a relapse.
--- unknown: Among many nodes some lie above their limit by chance: one in twenty. Whether a repair was one,
---   nobody journals.
+-- meaning: Which nodes failed again after a repair, or fail more often than chance explains.
+-- computed: A relapse is a fault within 30 days after an operator uncordoned the node; two relapses make a
+--   lemon, as in the rules of `gridctl diagnose`. Expected faults are the fleet's rate times the node's
+--   hours. A node fails more than chance if the lower bound of the 90 % interval of its count exceeds that.
+--   Lists nodes with at least two faults or a relapse.
+-- unknown: Among many nodes, one in twenty exceeds its limit by chance. The journal does not record whether a
+--   node was really repaired.
 -- columns:
---   scope             whose: the fleet, or as --by asks; null where that is not known
---   node              its name
+--   scope             the fleet, or the --by value; null if unknown
+--   node              node name
 --   lemon             two relapses or more
---   relapses          faults within 30 days after it was opened again
---   opened            how often a person opened it again
---   faults            how many
---   expected          by the rate of all nodes asked about
---   more_than_chance  whether that many are unlikely for a node like the others
---   kinds             first causes, a list
---   last_unix_s       the newest fault
---   node_h            hours that it was watched
---   note              what to know about these figures
+--   relapses          faults within 30 days after an uncordon
+--   opened            number of times an operator uncordoned it
+--   faults            number of faults
+--   expected          expected faults at the rate of all selected nodes
+--   more_than_chance  whether that many faults are unlikely for a typical node
+--   kinds             list of first causes
+--   last_unix_s       time of the newest fault
+--   node_h            hours monitored
+--   note              caveats
 WITH watched AS (
     SELECT node, arg_max(scope, from_unix_s) AS scope, sum(until_unix_s - from_unix_s) / 3600 AS node_h
     FROM subject
@@ -55,7 +55,7 @@ WITH watched AS (
 SELECT scope, node, relapses >= 2 AS lemon, relapses, opened, faults, expected,
        poisson_low(faults) > expected AS more_than_chance,
        kinds, last_unix_s, node_h,
-       CASE WHEN node_h < 24 THEN 'watched for less than a day' END AS note
+       CASE WHEN node_h < 24 THEN 'monitored for less than a day' END AS note
 FROM counted
 WHERE faults >= 2 OR relapses >= 1
 ORDER BY lemon DESC, relapses DESC, faults DESC, node

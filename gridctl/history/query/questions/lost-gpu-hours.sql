@@ -1,21 +1,21 @@
--- title: GPU-hours that were lost
+-- title: Lost GPU-hours
 -- subject: incidents at opened_unix_s
--- meaning: How long GPUs of jobs stood idle, by cause.
--- computed: pause: a running job's pause for a committed hand-over. turned back: the pause of a cut that was
---   aborted. standing: from the first finding that a rank has died or is silent until the job went on. Each
---   times all GPUs of the job; on CPU a rank counts as one. Money is that times price_usd_per_gpu_h of
---   policy.toml.
--- unknown: Crashes and restarts that gridctl had no hand in are not seen. Where a job stood and no hand-over
---   ended that, or a run failed after its cut, nobody knows how long it was until the job trained again: such
---   rows have no hours. Clocks of nodes may differ by seconds.
+-- meaning: How long the GPUs of jobs were idle, by cause.
+-- computed: pause: a running job's pause for a committed handover. turned back: the pause of an aborted
+--   cutover. standing: a stall, from the first finding that a rank died or is silent until the job resumed.
+--   Each is multiplied by the job's GPUs; on CPU a rank counts as one. The cost is that times
+--   price_usd_per_gpu_h in policy.toml.
+-- unknown: Crashes and restarts that did not involve gridctl are not seen. If no handover ended a stall
+--   (stood and not brought on), or a run failed after its cutover (failed after the cut), the time until the
+--   job resumed is unknown and the row has no hours. Node clocks may differ by seconds.
 -- columns:
---   scope   whose: the fleet, or as --by asks of the node of the incident; null where that is not known
+--   scope   the fleet, or the --by value of the incident's node; null if unknown
 --   cause   pause, turned back, standing, stood and not brought on, failed after the cut
---   events  how many
---   known   of them, how long is known
---   gpu_h   GPU-hours of those; null where none is known
---   usd     the same in money; null without a price
---   note    what to know about these figures
+--   events  number of events
+--   known   events with a known duration
+--   gpu_h   GPU-hours of those events; null if no duration is known
+--   usd     their cost; null without a price
+--   note    caveats
 WITH stood AS MATERIALIZED (
     SELECT incident, run, from_unix_s, until_unix_s FROM stands
 ), cut AS (
@@ -30,7 +30,7 @@ WITH stood AS MATERIALIZED (
            CASE WHEN outcome <> 'commit' THEN 'turned back' WHEN standing THEN 'standing' ELSE 'pause' END
                AS cause,
            CASE WHEN outcome = 'commit' AND standing THEN stood_gpu_h
-                WHEN standing THEN 0  -- it stood anyway
+                WHEN standing THEN 0  -- already stalled
                 ELSE pause_gpu_h END AS gpu_h
     FROM cut
     UNION ALL
@@ -43,11 +43,11 @@ WITH stood AS MATERIALIZED (
 SELECT scope, cause, count(*) AS events, count(gpu_h) AS known, sum(gpu_h) AS gpu_h,
        sum(gpu_h) * any_value(usd_per_gpu_h) AS usd,
        nullif(concat_ws('; ',
-           CASE WHEN scope IS NULL THEN 'what these nodes were was never journaled' END,
+           CASE WHEN scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
            CASE WHEN count(*) > count(gpu_h)
-               THEN 'how long is not known of ' || (count(*) - count(gpu_h)) END,
+               THEN 'events of unknown duration: ' || (count(*) - count(gpu_h)) END,
            CASE WHEN any_value(usd_per_gpu_h) IS NULL
-               THEN 'no price: price_usd_per_gpu_h in policy.toml' END), '')
+               THEN 'no price: set price_usd_per_gpu_h in policy.toml' END), '')
            AS note
 FROM lost, asked
 GROUP BY scope, cause

@@ -1,23 +1,23 @@
 -- title: Mean time to repair
 -- subject: incidents at opened_unix_s
--- meaning: How long incidents last, and how soon something was decided, begun and done about them.
--- computed: Over incidents that began within the time asked for, without those that a person opened by a plan
---   and those merged into others. Means and quantiles are of closed ones; the other medians of those that
---   came so far.
--- unknown: An incident that is still open will last longer than any of the figures says; what took place
---   while no controller ran was not seen. A closed incident is not always a repaired node.
+-- meaning: How long incidents last, and how soon a decision was made and a run started and finished.
+-- computed: Over incidents opened in the time range, excluding those that an operator opened with a plan and
+--   those merged into others. Means and quantiles of the duration cover closed incidents; the other medians
+--   cover incidents that reached that stage.
+-- unknown: Incidents that are still open will last longer than these figures show. Events while no controller
+--   ran were not seen. A closed incident does not always mean a repaired node.
 -- columns:
---   scope             whose: the fleet, or as --by asks; null where that is not known
---   incidents         how many
---   closed            of them
---   still_open        of them: not in the figures below
---   mean_s            from its beginning until it was closed
---   median_s          the same
---   p90_s             the same
---   decided_median_s  until detection decided to leave the node
---   begun_median_s    until a run was begun
---   moved_median_s    until a run was done
---   note              what to know about these figures
+--   scope             the fleet, or the --by value; null if unknown
+--   incidents         number of incidents
+--   closed            closed incidents
+--   still_open        open incidents, excluded from the figures below
+--   mean_s            mean time from opening to closing
+--   median_s          median of that time
+--   p90_s             90th percentile of that time
+--   decided_median_s  median time until the watchdog decided to evacuate the node
+--   begun_median_s    median time until a run started
+--   moved_median_s    median time until a run was done
+--   note              caveats
 SELECT scope,
        count(*)                                 AS incidents,
        count(closed_unix_s)                     AS closed,
@@ -29,12 +29,12 @@ SELECT scope,
        median(lasted(opened_unix_s, begun_unix_s)) AS begun_median_s,
        median(lasted(opened_unix_s, done_unix_s)) AS moved_median_s,
        nullif(concat_ws('; ',
-           CASE WHEN scope IS NULL THEN 'what these nodes were was never journaled' END,
-           CASE WHEN count(closed_unix_s) = 0 THEN 'none was closed'
-                WHEN count(closed_unix_s) < 5 THEN 'fewer than 5 were closed: hardly a mean' END,
+           CASE WHEN scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
+           CASE WHEN count(closed_unix_s) = 0 THEN 'no closed incidents'
+                WHEN count(closed_unix_s) < 5 THEN 'fewer than 5 closed: the mean is unreliable' END,
            CASE WHEN count(*) > count(closed_unix_s) THEN 'those still open will last longer' END,
            CASE WHEN count(closed_unix_s) > count(duration_s)
-                THEN 'of ' || count(closed_unix_s) - count(duration_s) || ' a clock was set back: not counted' END),
+                THEN 'excluded ' || count(closed_unix_s) - count(duration_s) || ': a clock was set back' END),
            '')
            AS note
 FROM subject

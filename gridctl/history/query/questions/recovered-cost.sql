@@ -1,23 +1,23 @@
--- title: What a recovered GPU-hour costs
+-- title: Cost per recovered GPU-hour
 -- subject: handovers at started_unix_s
--- meaning: What committed hand-overs have cost for each GPU-hour that they are expected to have saved.
--- computed: Recovered is what waiting was expected to cost when the plan was made (deferred_gpu_h; of a job
---   that stood: the choice to watch, a restart from a checkpoint). Spent are the measured pause, or of a job
---   that stood the time until it went on, times all its GPUs, and the GPUs of the moved ranks for as long as
---   the run prepared them. Money by price_usd_per_gpu_h of policy.toml; energy by the mean of power_w of the
---   GPUs of the job's nodes and of the spares when the plans were made.
--- unknown: What would have happened without the move nobody knows: recovered hours are an expectation, often
---   from a base rate. Prices of spares that stand by are not in it (`gridctl ask spare-use`).
+-- meaning: What committed handovers cost per GPU-hour that they are expected to have saved.
+-- computed: Recovered is the expected cost of waiting when the plan was made (deferred_gpu_h; for a stalled
+--   job, the cost of the alternative watch, a restart from a checkpoint). Spent is the measured pause (for a
+--   stalled job, the time until it resumed) times all the job's GPUs, plus the GPUs of the moved ranks during
+--   the run's preparation. Money uses price_usd_per_gpu_h in policy.toml. Energy uses the mean power_w of the
+--   GPUs on the job's nodes and the spares when the plans were made.
+-- unknown: What would have happened without the handover: recovered hours are an estimate, often from a base
+--   rate. The cost of idle spares is not included (`gridctl ask spare-use`).
 -- columns:
---   scope            whose: the fleet, or as --by asks of the node left; null where that is not known
---   swaps            committed hand-overs for which both sides are known
---   recovered_gpu_h  expected
---   spent_gpu_h      measured
+--   scope            the fleet, or the --by value of the source node; null if unknown
+--   swaps            committed handovers whose recovered and spent hours are both known
+--   recovered_gpu_h  expected GPU-hours saved
+--   spent_gpu_h      measured GPU-hours spent
 --   gpu_h_per_recovered_gpu_h  spent over recovered
---   usd_per_recovered_gpu_h    the same in money; null without a price
---   mean_power_w     of a GPU; null where no sample tells it
---   kwh_per_recovered_gpu_h    energy; null where no sample tells the power
---   note             what to know about these figures
+--   usd_per_recovered_gpu_h    the same in USD; null without a price
+--   mean_power_w     mean power per GPU; null without power samples
+--   kwh_per_recovered_gpu_h    energy; null without power samples
+--   note             caveats
 WITH waited AS (
     SELECT incident, arg_max(watch_gpu_h, seq) AS watch_gpu_h
     FROM row_decisions
@@ -49,11 +49,11 @@ SELECT s.scope, swaps, recovered_gpu_h, spent_gpu_h,
        mean_power_w,
        spent_gpu_h / nullif(recovered_gpu_h, 0) * mean_power_w / 1000        AS kwh_per_recovered_gpu_h,
        nullif(concat_ws('; ',
-           CASE WHEN s.scope IS NULL THEN 'what these nodes were was never journaled' END,
+           CASE WHEN s.scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
            CASE WHEN all_swaps > swaps
-               THEN (all_swaps - swaps) || ' more, of which one side is not known' END,
-           CASE WHEN usd_per_gpu_h IS NULL THEN 'no price: price_usd_per_gpu_h in policy.toml' END,
-           CASE WHEN mean_power_w IS NULL THEN 'no sample tells the power' END,
-           'recovered hours are an expectation'), '') AS note
+               THEN (all_swaps - swaps) || ' more with unknown recovered or spent hours' END,
+           CASE WHEN usd_per_gpu_h IS NULL THEN 'no price: set price_usd_per_gpu_h in policy.toml' END,
+           CASE WHEN mean_power_w IS NULL THEN 'no power samples' END,
+           'recovered hours are an estimate'), '') AS note
 FROM asked, summed s
 ORDER BY s.scope

@@ -1,25 +1,26 @@
--- title: What was promised, and what is left of the error budget
+-- title: Service levels and remaining error budget
 -- subject: incidents at opened_unix_s
--- meaning: For each objective how much was good, and how much may still be bad.
--- computed: Targets and limits are [slo] of policy.toml. recover: incidents with the decision to swap now
---   whose ranks had moved within recover_s; younger open ones are not counted yet. pause: committed
---   hand-overs within pause_ms. swap: of all runs that were to move ranks and have ended, those done.
---   preemption: of moves of running jobs that people have judged, true faults. The budget is (1 - target) x
---   events; what is left of it can be below 0.
--- unknown: With few events a budget is a fraction of one event: one bad one overdraws it, and says little.
+-- meaning: For each objective, the share of good events and how many more may be bad.
+-- computed: Targets and limits come from [slo] in policy.toml. recover: incidents with a swap-now decision
+--   whose ranks moved within recover_s; younger open ones are not counted yet. pause: committed handovers
+--   within pause_ms. swap: completed runs, among all finished runs that were to move ranks. preemption: true
+--   faults, among handovers of running jobs that have a verdict. The budget is (1 - target) x events; the
+--   remainder can be negative.
+-- unknown: With few events the budget is a fraction of one event, so a single bad event exceeds it and means
+--   little.
 -- columns:
---   scope        whose: the fleet, or as --by asks of the node of the incident; null where that is not known
+--   scope        the fleet, or the --by value of the incident's node; null if unknown
 --   objective    recover, pause, swap, preemption
 --   target       share that must be good
 --   limit        recover: seconds; pause: milliseconds
---   events       how many count
---   good         of them
---   good_share   of them; null where nothing counts
---   good_low     not below that, with 95 %
---   budget       how many may be bad
---   budget_left  share of the budget that is left; null where nothing counts
---   met          whether the target holds; null where nothing counts
---   note         what to know about these figures
+--   events       number of events counted
+--   good         number of good events
+--   good_share   share of good events; null without events
+--   good_low     lower bound (95 % one-sided)
+--   budget       number of bad events allowed
+--   budget_left  remaining share of the budget; null without events
+--   met          whether the target is met; null without events
+--   note         caveats
 WITH scopes AS (
     SELECT DISTINCT scope FROM subject
 ), objectives AS (
@@ -71,8 +72,8 @@ SELECT scope, objective, target, "limit", events, good,
        CASE WHEN events > 0 THEN 1 - (events - good) / ((1 - target) * events) END AS budget_left,
        CASE WHEN events > 0 THEN good >= target * events END AS met,
        nullif(concat_ws('; ',
-           CASE WHEN scope IS NULL THEN 'what these nodes were was never journaled' END,
-           CASE WHEN events = 0 THEN 'nothing that counts'
-                WHEN (1 - target) * events < 1 THEN 'less than one event in the budget' END), '') AS note
+           CASE WHEN scope IS NULL THEN 'the attributes of these nodes were never recorded' END,
+           CASE WHEN events = 0 THEN 'no events'
+                WHEN (1 - target) * events < 1 THEN 'the budget is less than one event' END), '') AS note
 FROM summed
 ORDER BY scope, objective

@@ -1,21 +1,21 @@
--- title: What spares are good for
+-- title: Use of spares
 -- subject: node_spans
--- meaning: How much stands by, how often it is taken, and how often none was there.
--- computed: A node is a spare while a process waits there for a rank. Taken: a committed hand-over moved
---   ranks there. Lacked: incidents for which a plan was refused with no-spare.
--- unknown: Without facts (journals of earlier versions) nobody knows which nodes were spares. Spares of other
+-- meaning: How much spare capacity there is, how often it is used, and how often none was available.
+-- computed: A node is a spare while a process waits there for a rank. Taken: a committed handover moved ranks
+--   there. Lacked: incidents for which a plan was refused with no-spare.
+-- unknown: Journals of earlier versions have no facts records, so their spares are unknown. Spares of other
 --   programs are not seen.
 -- columns:
---   scope         whose: the fleet, or as --by asks; null where that is not known
---   nodes         how many
---   spare_nodes   of them, at any time; null where it was never journaled
---   node_h        hours of all
---   spare_h       hours as spares
---   spare_share   of all hours
---   taken         hand-overs that took one
---   taken_per_1000_spare_h  of them
---   lacked        incidents on these nodes for which there was no spare
---   note          what to know about these figures
+--   scope         the fleet, or the --by value; null if unknown
+--   nodes         number of nodes
+--   spare_nodes   nodes that were a spare at any time; null if never recorded
+--   node_h        total node-hours
+--   spare_h       node-hours as spares
+--   spare_share   share of node-hours as spares
+--   taken         handovers that used a spare
+--   taken_per_1000_spare_h  the same per 1,000 spare hours
+--   lacked        incidents on these nodes for which no spare was available
+--   note          caveats
 WITH held AS (
     SELECT scope,
            count(DISTINCT node)                                              AS nodes,
@@ -49,7 +49,7 @@ SELECT h.scope, nodes,
        coalesce(taken, 0) AS taken,
        CASE WHEN told AND spare_h > 0 THEN 1000 * coalesce(taken, 0) / spare_h END AS taken_per_1000_spare_h,
        coalesce(lacked, 0) AS lacked,
-       CASE WHEN NOT told THEN 'which nodes were spares was never journaled' END AS note
+       CASE WHEN NOT told THEN 'spare status was never recorded' END AS note
 FROM held h
 LEFT JOIN taken t ON t.scope IS NOT DISTINCT FROM h.scope
 LEFT JOIN lacked l ON l.scope IS NOT DISTINCT FROM h.scope
