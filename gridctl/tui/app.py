@@ -182,7 +182,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def replay(self, what: str) -> None:
         """Replay a recording: a file, or the stored data of an incident."""
         if not what:
-            raise UsageError("replay: of what? A file, or an incident")
+            raise UsageError("usage: :replay FILE or :replay INCIDENT")
         self.say(f"opening {what} ...")
         in_thread(self, lambda: self.seat.play(what), self._follow, self._say_error)
 
@@ -194,7 +194,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def seek(self, to: str) -> None:
         """Jump to another time in the replay. Raises `UsageError`."""
         if not self.player:
-            raise UsageError("nothing is replayed: :replay FILE or :replay INCIDENT")
+            raise UsageError("no replay is open: :replay FILE or :replay INCIDENT")
         self.player.seek(to)
 
     def _follow(self, player: Player | None) -> None:
@@ -241,7 +241,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         """Call the controller in a thread. `then` gets the result, `no` an error (default: show it)."""
         no = no or self._say_error
         if self.replaying:
-            error = Refused("read-only", "this is a replay: the controller is not asked about what is over")
+            error = Refused("read-only", "controller queries are not available in a replay")
             self.call_later(no, error)
             return
 
@@ -261,11 +261,11 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         top, health = self._top, self.picture.health
         old = bool(self.lost) or self.age_s > OLD_S
         if old and health and not (self.lost or self.player):
-            self.on_lost(Lost(self._feed, "the controller is silent"))
+            self.on_lost(Lost(self._feed, "no updates from the controller"))
         top.set_class(old and health is not None, "old")
         top.set_class(bool(self.player), "replay")
         if health is None:
-            text = f"no controller yet: {short(self.lost, _WHY_CELLS) or 'asking'}"
+            text = f"no controller yet: {short(self.lost, _WHY_CELLS) or 'connecting'}"
         elif self.player:
             text = f"{self.player.told}  {self._counted}  {short(self.replaying, _WHY_CELLS)}"
         else:
@@ -285,7 +285,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         view = self.seen
         if nothing := view.nothing():
             answered = self.picture.health is not None
-            self._nothing.update(nothing if answered else "Nothing is known yet: no controller has answered.")
+            self._nothing.update(nothing if answered else "No data yet: no controller has responded.")
         self._nothing.display = bool(nothing)
         crumbs = " > ".join(
             name if name == "help" else short(about, _NAME_CELLS) or name
@@ -454,7 +454,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def why_not(self, action: str) -> str:
         """Return why a key's action does nothing in the visible view, or "" if it applies."""
         if action in ("pause", "pace", "event") and not self.player:
-            return "nothing is replayed: :replay FILE or :replay INCIDENT"
+            return "no replay is open: :replay FILE or :replay INCIDENT"
         where, what = ONLY_IN.get(action, (View, ""))
         return "" if isinstance(self.seen, where) else what
 

@@ -65,7 +65,7 @@ class Served(Server):
         hosts = {f"{HOST}:{self.port}", f"localhost:{self.port}"}
         origin = request.headers.get("Origin")
         if request.host not in hosts or (origin is not None and origin.removeprefix("http://") not in hosts):
-            raise web.HTTPForbidden(text="This console is for pages of its own address only.\n")
+            raise web.HTTPForbidden(text="This console accepts requests only from its own address.\n")
         if self._is_token(request.query.get("token", "")):
             moved = web.Response(status=303, headers={"Location": "/"})
             moved.set_cookie(self._cookie, self._token, httponly=True, samesite="Strict", path="/")
@@ -88,7 +88,7 @@ def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> N
         try:
             listening.bind((HOST, port))
         except OSError as error:
-            why = f"port {port} cannot be served on: {error.strerror}; --port names another"
+            why = f"cannot listen on port {port}: {error.strerror}; choose another with --port"
             raise UsageError(why) from None
         # exec makes the console our direct child, with no shell in between.
         command = f"exec {shlex.join([sys.executable, '-m', 'gridctl', 'tui', *arguments])}"

@@ -18,7 +18,7 @@ class Arming:
     def arm(self, minutes: int = MINUTES) -> None:
         """Arm the console. Raises `Refused` if it may not act, `UsageError` for an invalid duration."""
         if not 1 <= minutes <= MINUTES_MAX:
-            raise UsageError(f"armed for {minutes} minutes: 1 to {MINUTES_MAX} can be")
+            raise UsageError(f"cannot arm for {minutes} minutes: choose 1 to {MINUTES_MAX}")
         if why := self._why_not():
             raise Refused("read-only", why)
         self._until_s = self._clock() + 60.0 * minutes

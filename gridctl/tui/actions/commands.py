@@ -82,24 +82,24 @@ class Commands:
             known = [f"{name} NAME" if name in _ABOUT else name for name in self._app.views]
             known += ["theme NAME", "mode NAME", "sort COLUMN [desc]", "columns A,B", "replay FILE|INCIDENT"]
             known += ["seek +10m", "live", "ascii", "arm [MINUTES]", "quit"]
-            raise UsageError(f"there is no {text!r}: :{' :'.join(known)}; a says what can be done here")
+            raise UsageError(f"unknown command {text!r}; try :{' :'.join(known)}; press a for actions")
 
     def _about(self, verb: str, name: str) -> None:
         if verb == "node" and name not in self._app.picture.nodes:
-            raise UsageError(f"there is no node {name!r}")
+            raise UsageError(f"unknown node {name!r}")
         self._app.go(verb, name)
 
     def _theme(self, name: str) -> None:
         if name not in self._app.themes:
-            raise UsageError(f"there is no theme {name!r}: {', '.join(self._app.themes)}")
+            raise UsageError(f"unknown theme {name!r}; choose from {', '.join(self._app.themes)}")
         self._app.use_theme(name)
 
     def _mode(self, mode: str) -> None:
         if mode not in MODES:
-            raise UsageError(f"there is no mode {mode!r}: {', '.join(MODES)}")
+            raise UsageError(f"unknown mode {mode!r}; choose from {', '.join(MODES)}")
         self._app.colour_by(mode)
 
     def _list(self, verb: str) -> ListView:
         if not isinstance(self._app.seen, ListView):
-            raise UsageError(f"{verb}: only lists have columns, this is {self._app.seen.name}")
+            raise UsageError(f"{verb}: only lists have columns; this is the {self._app.seen.name} view")
         return self._app.seen

@@ -32,11 +32,11 @@ class Field:
         text = text.strip()
         if not text:
             choices = f" ({' or '.join(self.wanted)})" if len(self.wanted) > 1 else ""
-            return f"{self.label}: not said yet{choices}"
+            return f"{self.label}: required{choices}"
         if self.unwanted and text.partition("@")[0].casefold() == self.unwanted.casefold():
-            return f"{self.label}: somebody else's"
+            return f"{self.label}: must not be your own"
         if self.wanted and text not in self.wanted:
-            return f"{self.label}: {' or '.join(self.wanted)}"
+            return f"{self.label}: expected {' or '.join(self.wanted)}"
         return ""
 
 
@@ -77,8 +77,8 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     #: Priority bindings, so that later keys of the same burst go to the newly focused widget.
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("tab,down", "go(1)", "Next", priority=True, id="confirm.next"),
-        Binding("shift+tab,up", "go(-1)", "Before", priority=True, id="confirm.before"),
-        Binding("enter", "enter", "Next line, or press", priority=True, id="confirm.enter"),
+        Binding("shift+tab,up", "go(-1)", "Previous", priority=True, id="confirm.before"),
+        Binding("enter", "enter", "Next field, or press button", priority=True, id="confirm.enter"),
         Binding("right", "go(1)", show=False),
         Binding("left", "go(-1)", show=False),
         Binding("escape", "cancel", "Cancel", priority=True, id="confirm.cancel"),
@@ -135,7 +135,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         self.query_one("#lines", Static).update("\n".join(map(visible, self.question.lines())))
         self.query_one("#do").disabled = bool(wrong) or not self.listens
         self.query_one("#twin", Static).update(visible(f"$ {self.question.twin(self.answers)}"))
-        hint = wrong[0] if wrong else "Tab to the button and Enter does it; Esc does nothing."
+        hint = wrong[0] if wrong else "Tab to the button, then Enter confirms; Esc cancels."
         hint = hint if self.listens else "one moment ..."
         self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
 

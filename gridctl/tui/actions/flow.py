@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from gridagent.plural import plural
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.tui.actions.arm import MINUTES, Arming
 from gridctl.tui.actions.confirm import Confirm, Field, Question
@@ -45,7 +46,7 @@ class ActionFlow:
         except GridctlError as error:
             self._app.say(str(error))
             return
-        self._app.say(f"armed for {minutes} minutes; :disarm ends it")
+        self._app.say(f"armed for {plural(minutes, 'minute')}; :disarm ends it")
         self._app.show_age()
 
     def disarm(self) -> None:
@@ -56,7 +57,7 @@ class ActionFlow:
 
     def _check_live(self) -> None:
         if self._app.replaying:
-            raise Refused("read-only", "this is a replay: what is over cannot be acted on")
+            raise Refused("read-only", "actions are not available in a replay")
 
     # Choosing an action
 
@@ -65,9 +66,9 @@ class ActionFlow:
         subjects = self._app.seen.subjects()
         offers = self.offers(self._app.seen)
         if not offers:
-            self._app.say("there is nothing here that can be acted on")
+            self._app.say("no actions available here")
             return
-        title = f"{_several([subject.name for subject in subjects])}: what is to be done?"
+        title = f"{_several([subject.name for subject in subjects])}: choose an action"
 
         def chosen(verb: Verb | None) -> None:
             if verb is not None:
@@ -88,7 +89,7 @@ class ActionFlow:
         verb, *rest = words(text) or [""]
         if verb == "arm":
             if rest and not rest[0].isdecimal():
-                raise UsageError(f"arm {rest[0][:20]!a}: minutes are a number")
+                raise UsageError(f"arm {rest[0][:20]!a}: expected a number of minutes")
             self.arm(int(rest[0][:4]) if rest else MINUTES)
         elif verb == "disarm":
             self.disarm()
@@ -100,12 +101,12 @@ class ActionFlow:
 
     def _named(self, word: str, rest: list[str]) -> None:
         if not rest:
-            raise UsageError(f"{word}: of what? :{word} NAME")
+            raise UsageError(f"{word}: missing name; usage: :{word} NAME")
         name, value = rest[0], " ".join(rest[1:])
         subject = self._subject(name)
         if (verb := find(word, subject.kind)) is None:
             on = " or ".join(verb.on for verb in VERBS if verb.name == word)
-            raise UsageError(f"{word} {name[:40]!a}: that is no {on}")
+            raise UsageError(f"{word} {name[:40]!a}: applies only to: {on}")
         self.begin(verb, [subject], value)
 
     def _subject(self, name: str) -> Subject:
@@ -125,8 +126,8 @@ class ActionFlow:
         if (selected := self._app.seen.subject()) and selected.name == name:
             return selected
         if name.startswith("p-"):
-            raise UsageError(f"look at it first: :runbook {name}")
-        raise UsageError(f"nothing here is named {name[:40]!a}")
+            raise UsageError(f"review the plan first: :runbook {name}")
+        raise UsageError(f"unknown name {name[:40]!a}")
 
     def begin(self, verb: Verb, subjects: Sequence[Subject], value: str = "") -> None:
         """Prompt for what the action needs and run it, or show why it is unavailable."""
@@ -141,11 +142,11 @@ class ActionFlow:
 
     def _why_not(self, verb: Verb, subjects: Sequence[Subject]) -> str:
         if self._app.replaying:
-            return "this is a replay: what is over cannot be acted on"
+            return "actions are not available in a replay"
         if len(subjects) > BULK_MAX:
-            return f"{len(subjects)} are marked, and at most {BULK_MAX} are acted on at once"
+            return f"{len(subjects)} rows marked; the limit for one action is {BULK_MAX}"
         if verb.level == LOOKS and len(subjects) > 1:
-            return "one at a time: lift the marks"
+            return "one at a time: unmark the rows"
         wrong = [why for subject in subjects if (why := verb.unless(self._app.picture, subject.name))]
         return "; ".join(wrong[:3])
 
@@ -157,7 +158,7 @@ class ActionFlow:
             title=f"{verb.name} {subject.name}",
             lines=lambda: [verb.text],
             fields=(Field("value", verb.value),),
-            does="Plan it",
+            does="Plan",
             twin=lambda answers: verb.twin(subject.name, Said(who=self._who, value=answers["value"])),
             age=self._age,
         )
@@ -173,10 +174,8 @@ class ActionFlow:
             self._app.say(why)
             return
         question = Question(
-            title="This console only looks.",
-            lines=lambda: [
-                f"Armed, it may act for {MINUTES} minutes; every act is still confirmed by itself."
-            ],
+            title="This console is read-only.",
+            lines=lambda: [f"Arming allows actions for {MINUTES} minutes; each still needs confirmation."],
             fields=(),
             does=f"Arm for {MINUTES} minutes",
             twin=lambda _: f":arm {MINUTES}",
@@ -217,7 +216,7 @@ class ActionFlow:
                 + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
             ),
             age=self._age,
-            why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "the arming has ended",
+            why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "arming has expired",
         )
 
         def answered(said: dict[str, str] | None) -> None:
@@ -270,7 +269,7 @@ class ActionFlow:
         picture = self._app.picture
         name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
         if row := picture.nodes.get(name):
-            ranks = f", ranks {' '.join(row.ranks[:8])}" if row.ranks else ", no rank of a job"
+            ranks = f", ranks {' '.join(row.ranks[:8])}" if row.ranks else ", no ranks"
             return [
                 f"{subject.name}: node {row.name}, rack {row.rack or '-'}, {row.state}, {row.verdict}{ranks}"
             ]
@@ -278,12 +277,12 @@ class ActionFlow:
             severity = incident.severity or "-"
             return [f"{name}: {incident.state}, {severity}, node {incident.node}: {incident.title}"]
         if subject.kind == FLEET:
-            return [f"{len(picture.nodes)} nodes, {len(picture.jobs)} jobs"]
+            return [f"{plural(len(picture.nodes), 'node')}, {plural(len(picture.jobs), 'job')}"]
         return [subject.name]
 
     def _age(self) -> str:
         lost = f", {self._app.lost}" if self._app.lost else ""
-        return f"what is shown is {self._app.age_s:.0f} s old{lost}"
+        return f"data is {self._app.age_s:.0f} s old{lost}"
 
 
 def _do(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Said]]) -> str:
@@ -297,7 +296,7 @@ def _do(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Said]]) -> str
         except Refused as error:
             refused.append(f"{name}: {error}")
     done = f"{verb.name}: {len(wanted) - len(refused)} of {len(wanted)} done"
-    return f"{done}; NOT {'; '.join(refused[:3])}" if refused else done
+    return f"{done}; REFUSED {'; '.join(refused[:3])}" if refused else done
 
 
 def _targets(verb: Verb, subjects: Sequence[Subject]) -> Sequence[Subject]:

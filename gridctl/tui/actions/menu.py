@@ -42,13 +42,13 @@ class Menu(ModalScreen[Verb | None]):
             for at, (_, why_not) in enumerate(self.verbs):
                 yield Static(self._line(at), markup=False, classes="verb off" if why_not else "verb")
             yield Static(
-                "Its key, or Enter, chooses; nothing is done yet. Esc: back.", id="said", markup=False
+                "Press a key or Enter to choose; nothing runs yet. Esc: back.", id="said", markup=False
             )
 
     def _line(self, at: int) -> str:
         verb, why_not = self.verbs[at]
         text = f"{'>' if at == self._at else ' '}{verb.key}  {verb.name:<9} {verb.text}"
-        return f"{text}\n              not now: {visible(why_not)}" if why_not else text
+        return f"{text}\n              unavailable: {visible(why_not)}" if why_not else text
 
     def on_key(self, event: events.Key) -> None:
         for verb, why_not in self.verbs:

@@ -39,13 +39,15 @@ class PaletteProvider(Provider):
 
     def _commands(self, *, nodes: bool) -> Iterator[tuple[str, str]]:
         console = self._console
-        yield from ((name, "a view") for name in console.places)
-        yield from ((f"mode {mode}", "what the fleet's colours mean") for mode in MODES)
-        yield from ((f"theme {name}", "colours") for name in console.themes)
+        yield from ((name, "open view") for name in console.places)
+        yield from ((f"mode {mode}", "fleet colour mode") for mode in MODES)
+        yield from ((f"theme {name}", "colour theme") for name in console.themes)
         yield from (
-            ("arm", "this console may act"),
-            ("disarm", "read-only again"),
-            ("quit", "ends the console"),
+            ("arm", "allow actions"),
+            ("disarm", "return to read-only"),
+            ("quit", "exit the console"),
         )
         if nodes:
-            yield from ((f"node {name}", "a node") for name in console.picture.nodes if visible(name) == name)
+            yield from (
+                (f"node {name}", "open node") for name in console.picture.nodes if visible(name) == name
+            )

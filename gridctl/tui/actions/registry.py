@@ -125,12 +125,10 @@ def _leaves(picture: Picture, name: str) -> str:
     if row is None:
         return _node(picture, name)
     if busy := next((run for run in picture.runs if run.node == name and run.state not in ENDS), None):
-        return f"run {busy.id} on {name} is {busy.state}: Enter on it in the list of runs"
+        return f"run {busy.id} on {name} is {busy.state}: open it in the runs view"
     if row.state == "unreachable":
-        return (
-            f"{name} does not answer, which is not the same as failed: gridctl swap plan {name} --assume-dead"
-        )
-    return "" if row.ranks else f"no rank of a job is known on {name}"
+        return f"{name} is unreachable, not necessarily failed: gridctl swap plan {name} --assume-dead"
+    return "" if row.ranks else f"no known ranks on {name}"
 
 
 def _run(picture: Picture, name: str) -> Run | None:
@@ -141,7 +139,7 @@ def _abortable(picture: Picture, name: str) -> str:
     run = _run(picture, name)
     if run is None or run.state == "running":
         return ""
-    return f"{name} is {run.state}: nothing of it goes on"
+    return f"{name} is {run.state}: nothing to abort"
 
 
 def _undoable(picture: Picture, name: str) -> str:
@@ -153,12 +151,12 @@ def _held(picture: Picture, name: str) -> str:
     run = _run(picture, name)
     if run is None or run.state in ("held", "interrupted"):
         return ""
-    return f"{name} is {run.state}: only what is held or interrupted can go on"
+    return f"{name} is {run.state}: only held or interrupted runs can be resumed"
 
 
 def _unapplied(picture: Picture, name: str) -> str:
     run = next((run for run in picture.runs if run.plan == name), None)
-    return f"run {run.id} has carried it out or does" if run else ""
+    return f"already applied by run {run.id}" if run else ""
 
 
 # Handlers
@@ -181,7 +179,7 @@ def _steer(verb: str) -> "Callable[[Client, str, Said], str]":
 
 
 def _apply(client: "Client", name: str, said: Said) -> str:
-    return f"run {client.apply(name, said.gate).id} has begun"
+    return f"run {client.apply(name, said.gate).id} started"
 
 
 def _freeze(client: "Client", name: str, said: Said) -> str:
@@ -201,12 +199,12 @@ def _reached(done: str, answers: list[dict[str, str]]) -> str:
 
 def _uncordon(client: "Client", name: str, said: Said) -> str:
     client.uncordon(name, said.gate)
-    return f"{name}: open for new work"
+    return f"{name}: uncordoned"
 
 
 def _collect(client: "Client", name: str, said: Said) -> str:
     found = client.collect(Wanted(target=name, folder=said.value, who=said.who))
-    return f"{found.node}: evidence lies in {found.file}; {len(found.lacking)} of {len(found.items)} lacking"
+    return f"{found.node}: evidence saved to {found.file}; {len(found.lacking)} of {len(found.items)} missing"
 
 
 def _nothing(_: "Client", __: str, ___: Said) -> str:
@@ -258,7 +256,7 @@ def _about(
 
 
 def _plans(name: str, key: str, on: str, text: str, command: str) -> Verb:
-    text = f"plan {text}; does nothing yet"
+    text = f"{text}; plan only"
     return Verb(name, key, on, text, LOOKS, _nothing, _bare(command), _always, opens=f"{name} {{name}}")
 
 
@@ -270,7 +268,7 @@ VERBS: tuple[Verb, ...] = (
         "swap",
         "s",
         "node",
-        "plan its ranks' move to a warm spare; does nothing yet",
+        "move its ranks to a warm spare; plan only",
         LOOKS,
         _nothing,
         _bare("swap plan"),
@@ -281,22 +279,22 @@ VERBS: tuple[Verb, ...] = (
         "reset",
         "r",
         "node",
-        "plan a GPU's reset, or a reboot; does nothing yet",
+        "reset a GPU or reboot the node; plan only",
         LOOKS,
         _nothing,
         _reset_twin,
         _node,
-        value="GPU's number, or reboot",
+        value="GPU number, or reboot",
         opens="reset {name} {value}",
     ),
-    _plans("fence", "h", "node", "that a job which hangs stops waiting for it", "recover fence"),
-    _plans("recover", "r", "job", "new processes for its dead ranks", "recover rank"),
-    _plans("rewind", "b", "job", "that it goes back to its newest snapshot", "recover rollback"),
+    _plans("fence", "h", "node", "stop a hung job from waiting for this node", "recover fence"),
+    _plans("recover", "r", "job", "replace its dead ranks with new processes", "recover rank"),
+    _plans("rewind", "b", "job", "roll back to its newest snapshot", "recover rollback"),
     Verb(
         "collect",
         "c",
         "node",
-        "take evidence of it; training is not disturbed",
+        "collect evidence; training is not disturbed",
         REVERSIBLE,
         _collect,
         _bare("collect", "--out"),
@@ -308,7 +306,7 @@ VERBS: tuple[Verb, ...] = (
         "uncordon",
         "u",
         "node",
-        "open the repaired node for new work",
+        "return the repaired node to service",
         DISRUPTIVE,
         _uncordon,
         _twin("uncordon"),
@@ -318,7 +316,7 @@ VERBS: tuple[Verb, ...] = (
         "apply",
         "a",
         "plan",
-        "carry out this plan, as it stands here",
+        "apply this plan as shown",
         DISRUPTIVE,
         _apply,
         _twin("swap apply"),
@@ -328,7 +326,7 @@ VERBS: tuple[Verb, ...] = (
         "apply",
         "a",
         "reset",
-        "carry out this plan, as it stands here: there is no way back",
+        "apply this plan as shown; cannot be undone",
         DISRUPTIVE,
         _apply,
         _twin("reset apply"),
@@ -338,7 +336,7 @@ VERBS: tuple[Verb, ...] = (
         "abort",
         "b",
         "run",
-        "stop it before its commit: the old members train on",
+        "stop before the commit; the original ranks keep training",
         DISRUPTIVE,
         _steer("abort"),
         _twin("run abort"),
@@ -348,53 +346,53 @@ VERBS: tuple[Verb, ...] = (
         "rollback",
         "k",
         "run",
-        "undo its steps, the newest first",
+        "undo its steps, newest first",
         DISRUPTIVE,
         _steer("rollback"),
         _twin("run rollback"),
         _undoable,
     ),
-    Verb("resume", "e", "run", "go on at its step", DISRUPTIVE, _steer("resume"), _twin("run resume"), _held),
+    Verb("resume", "e", "run", "continue the run", DISRUPTIVE, _steer("resume"), _twin("run resume"), _held),
     _about(
         "ack",
         "a",
-        "say that you have it in hand: nobody else is called for it",
+        "acknowledge it; nobody else is paged for it",
         "open",
-        "in the hands of {found.acked_by}",
+        "acknowledged by {found.acked_by}",
     ),
-    _about("assign", "s", "make it somebody's", "", "assigned to {found.assigned_to}", "to whom"),
-    _about("note", "n", "write a note into its timeline", "", "noted"),
-    _about("link", "l", "link a ticket, a dashboard, a document", "", "linked", "https://..."),
-    _about("close", "c", "close it, and say what it was", "", "closed, {value}", "verdict", VERDICTS),
+    _about("assign", "s", "assign it to someone", "", "assigned to {found.assigned_to}", "assignee"),
+    _about("note", "n", "add a note to its timeline", "", "noted"),
+    _about("link", "l", "link a ticket, dashboard or document", "", "linked", "https://..."),
+    _about("close", "c", "close it with a verdict", "", "closed, {value}", "verdict", VERDICTS),
     _about("reopen", "o", "open it again", "closed", "open"),
     _about(
         "merge",
         "m",
-        "close it as a part of another one",
+        "merge it into another incident",
         "",
-        "closed, a part of {value}",
-        "into which incident",
+        "closed, merged into {value}",
+        "target incident",
     ),
     Verb(
         "freeze",
         "f",
         "job",
-        "stop every action on it; training goes on",
+        "stop all actions on this job; training continues",
         DISRUPTIVE,
         _freeze,
         _twin("freeze"),
         _always,
     ),
-    Verb("thaw", "t", "job", "end that freeze", DISRUPTIVE, _thaw, _twin("thaw"), _always),
+    Verb("thaw", "t", "job", "lift this job's freeze", DISRUPTIVE, _thaw, _twin("thaw"), _always),
     Verb(
         "freeze",
         "f",
         FLEET,
-        "stop every action on all nodes; training goes on",
+        "stop all actions on all nodes; training continues",
         DISRUPTIVE,
         _freeze,
         _twin("freeze"),
         _always,
     ),
-    Verb("thaw", "t", FLEET, "end the fleet's freeze", BLAST, _thaw, _twin("thaw"), _always),
+    Verb("thaw", "t", FLEET, "lift the fleet's freeze", BLAST, _thaw, _twin("thaw"), _always),
 )

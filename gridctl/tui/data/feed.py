@@ -83,7 +83,7 @@ class Feed:
 
     def _follow(self) -> None:
         while not self._over.is_set():
-            why = "the controller has ended"
+            why = "the controller has stopped"
             try:
                 for line in self._listen():
                     if self._lull:

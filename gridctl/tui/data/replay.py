@@ -35,7 +35,7 @@ def moment(text: str, now_s: float) -> float:
     if match := _SPAN.fullmatch(text):
         span_s = float(match[2]) * _FACTORS[match[3] or "s"]
         return max(0.0, now_s + (-span_s if match[1] == "-" else span_s)) if match[1] else span_s
-    raise UsageError(f"seek {text[:40]!a}: start, end, +10m, -30s, 90s, 2:14 or 1:02:14 from its beginning")
+    raise UsageError(f"seek {text[:40]!a}: use start, end, +10m, -30s, or an offset: 90s, 2:14, 1:02:14")
 
 
 class Player:

@@ -137,7 +137,7 @@ class JobPoints:
 
 def _events(before: JobRow, now: JobRow) -> Iterable[str]:
     if now.epoch != before.epoch:
-        yield f"epoch {before.epoch} -> {now.epoch}, at step {now.step}"
+        yield f"generation {before.epoch} -> {now.epoch}, at step {now.step}"
     if now.step < before.step:
         yield f"went back from step {before.step} to {now.step}"
     if now.state != before.state:

@@ -20,7 +20,7 @@ def utc(t_unix_s: float) -> str:
 
 def day(t_unix_s: float) -> str:
     """Format the date in UTC."""
-    return time.strftime("%Y-%m-%d UTC", time.gmtime(t_unix_s)) if _told(t_unix_s) else "no time"
+    return time.strftime("%Y-%m-%d UTC", time.gmtime(t_unix_s)) if _told(t_unix_s) else "unknown date"
 
 
 def clock(t_unix_s: float) -> str:

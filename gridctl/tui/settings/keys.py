@@ -43,16 +43,16 @@ def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
     for name, keys in overrides.items():
         if name not in known:
             raise ConfigError(
-                f"{file}: nothing is called {name[:60]!a}; there are {', '.join(sorted(known))}"
+                f"{file}: unknown binding {name[:60]!a}; choose from {', '.join(sorted(known))}"
             )
         if not isinstance(keys, str) or not all(key.strip() for key in keys.split(",")):
-            raise ConfigError(f'{file}: "{name}" = {str(keys)[:60]!a} is no key: write "x", "f2" or "x,f2"')
+            raise ConfigError(f'{file}: "{name}": invalid key {str(keys)[:60]!a}; use "x", "f2" or "x,f2"')
         for key in _split(keys):
             if not _is_key(key):
-                raise ConfigError(f'{file}: "{name}": {key[:60]!a} is no key: write "x", "f2" or "ctrl+x"')
+                raise ConfigError(f'{file}: "{name}": invalid key {key[:60]!a}; use "x", "f2" or "ctrl+x"')
             if key in TAKEN:
                 raise ConfigError(
-                    f'{file}: "{name}": {key} is taken by terminals, tmux or screen: choose another'
+                    f'{file}: "{name}": {key} is reserved by terminals, tmux or screen: choose another'
                 )
     _refuse_clash(file, known, overrides)
     return {name: ",".join(_split(keys)) for name, keys in overrides.items()}
@@ -66,7 +66,7 @@ def _refuse_clash(file: Path, known: Mapping[str, Binding], said: Mapping[str, s
         for key in _split(said.get(name, binding.key)):
             for other in (group, *({_group(binding_id) for binding_id in known} if group == "" else {""})):
                 if (owner := owners.get((other, key))) is not None:
-                    raise ConfigError(f"{file}: {key} would be both {owner} and {name}")
+                    raise ConfigError(f"{file}: {key} is bound to both {owner} and {name}")
             owners[group, key] = name
 
 

@@ -31,7 +31,7 @@ class Kept:
             try:
                 self.likings = msgspec.json.decode(file.read_bytes()[:_BYTES_MAX], type=dict[str, Liking])
             except (OSError, msgspec.MsgspecError) as error:
-                self.problem = f"{file} is left aside: {error}"
+                self.problem = f"ignoring {file}: {error}"
 
     def keep(self, name: str, liking: Liking) -> None:
         """Save the layout of the list `name`."""

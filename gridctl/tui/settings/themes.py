@@ -57,7 +57,7 @@ def _theme(path: Path) -> Theme:
         states = msgspec.to_builtins(file.states)
         heat = states.pop("heat")
         if len(heat) != 8:
-            raise ValueError(f"`heat` has eight colours, not {len(heat)}")
+            raise ValueError(f"`heat` needs eight colours, not {len(heat)}")
         variables = {**states, **{f"heat-{level}": colour for level, colour in enumerate(heat)}}
         colours = msgspec.to_builtins(file.colours)
         for colour in (*colours.values(), *variables.values()):

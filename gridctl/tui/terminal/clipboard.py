@@ -11,11 +11,11 @@ BYTES_MAX = 74_994
 def copy(app: App[None], text: str) -> str:
     """Copy the text and return a status message."""
     if not text:
-        return "there is nothing to copy here"
+        return "nothing to copy here"
     fits = cut(text)
     app.copy_to_clipboard(fits)
     name = f"{len(text)} characters" if "\n" in text else text[:60]
-    rest = f", the first {len(fits)} characters of it" if fits != text else ""
+    rest = f", truncated to {len(fits)} characters" if fits != text else ""
     return f"copied: {name}{rest}{_hint()}"
 
 
@@ -27,7 +27,7 @@ def cut(text: str) -> str:
 def _hint() -> str:
     """Return a hint if tmux or screen may block the copy."""
     if os.environ.get("TMUX"):
-        return "; tmux passes it on after `set -s set-clipboard on`"
+        return "; tmux needs `set -s set-clipboard on`"
     if os.environ.get("STY"):
-        return "; screen does not pass it on"
+        return "; screen does not forward it"
     return ""

@@ -78,7 +78,7 @@ JOBS: tuple[Column[JobRow], ...] = (
     Column("state", "STATE", lambda j: j.state, room=10, tone=lambda j: tone(j.state)),
     Column("ranks", "RANKS", lambda j: j.ranks, room=5, right=True),
     Column("world_size", "WORLD", lambda j: j.world_size, room=5, right=True),
-    Column("epoch", "EPOCH", lambda j: j.epoch, room=5, right=True),
+    Column("epoch", "GEN", lambda j: j.epoch, room=5, right=True),
     Column("step", "STEP", lambda j: j.step, room=9, right=True),
     Column("step_s", "STEP TIME", lambda j: j.step_s or None, seconds, room=9, right=True),
     Column("loss", "LOSS", lambda j: j.loss, lambda v: "-" if v is None else f"{v:.4f}", room=9, right=True),
@@ -96,7 +96,7 @@ INCIDENTS: tuple[Column[IncidentRow], ...] = (
     Column("job", "JOB", lambda i: i.job, lambda text: text or "-", room=10, share=1),
     Column("decision", "DECISION", lambda i: i.decision, lambda text: text or "-", room=10),
     Column("run", "RUN", lambda i: i.run, lambda text: text or "-", room=10),
-    Column("acked_by", "IN HAND", lambda i: i.acked_by, lambda text: text or "-", room=12),
+    Column("acked_by", "ACKED BY", lambda i: i.acked_by, lambda text: text or "-", room=12),
     Column("title", "TITLE", lambda i: i.title, room=10, share=4),
 )
 SPARES: tuple[Column[Spare], ...] = (

@@ -36,15 +36,15 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
 def choice_lines(choice: "Choice", p_24h: float | None, basis: str) -> Iterator[str]:
     """Yield the recommended action, its reasons, and the cost of each alternative."""
     wanted = "" if choice.wanted == choice.action else f" (wanted: {short(choice.wanted, WORD)})"
-    yield f"  {short(choice.action, WORD)}{', by itself' * choice.automatic}{wanted}"
+    yield f"  {short(choice.action, WORD)}{', automatic' * choice.automatic}{wanted}"
     for line in choice.why:
         yield f"  because {short(line, SENTENCE)}"
     if p_24h is not None:
         yield f"  forecast: P(fault in 24 h) {p_24h:.2g}: {short(basis, SENTENCE)}"
     close = "; a close call" if choice.uncertain else ""
-    yield f"  cheapest of what is open: {short(choice.cheapest, WORD)}{close}"
+    yield f"  cheapest available: {short(choice.cheapest, WORD)}{close}"
     if choice.alternatives:
-        yield "  each, with what is expected to be lost within 24 h:"
+        yield "  alternatives, with the expected loss within 24 h:"
     for alternative in choice.alternatives:
         yield from _alternative(alternative, chosen=alternative.action == choice.action)
 
@@ -70,14 +70,14 @@ def seen_lines(found: Sequence[Seen]) -> Iterator[str]:
     for same in ordered[:SEEN_MAX]:
         yield from _seen(same[-1], len(same))
     if len(ordered) > SEEN_MAX:
-        yield f"  and {len(ordered) - SEEN_MAX} more that weigh less"
+        yield f"  and {len(ordered) - SEEN_MAX} more of equal or lower priority"
 
 
 def _seen(its: Seen, times: int) -> Iterator[str]:
     suppressed = "" if its.type == "finding" else f" ({short(its.type, WORD)}: not acted on)"
     decisive = ", decisive" if its.preempt_job else ""
     when = f"{clock(its.t_unix_s)}  " if its.t_unix_s else ""
-    repeats = f", told {times} times" if times > 1 else ""
+    repeats = f", reported {times} times" if times > 1 else ""
     what = f"{short(its.device, WORD)}: {short(its.kind, WORD)}: {short(its.severity, WORD).upper()}"
     yield f"  {when}{what}{decisive}{suppressed}{repeats}"
     for line in its.why:

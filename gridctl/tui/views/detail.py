@@ -50,8 +50,10 @@ class PageView(View):
     """
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("right_curly_bracket", "section(1)", "Next section", show=False, id="page.next_section"),
-        Binding("left_curly_bracket", "section(-1)", "Section before", show=False, id="page.section_before"),
-        Binding("o", "related", "What belongs to it", show=False, id="page.related"),
+        Binding(
+            "left_curly_bracket", "section(-1)", "Previous section", show=False, id="page.section_before"
+        ),
+        Binding("o", "related", "Related items", show=False, id="page.related"),
     ]
     hints = {**View.hints, "console.acts": "act", "page.related": "related", "console.back": "back"}
 
@@ -128,7 +130,7 @@ class PageView(View):
         if found:
             self.query_one(Chooser).offer(found)
         else:
-            self.console.say("nothing is known to belong to this")
+            self.console.say("no related items found")
 
     def on_chooser_closed(self, closed: Chooser.Closed) -> None:
         self.point()

@@ -127,7 +127,7 @@ MODES: dict[str, Callable[[Picture], Cells]] = {
     "step time": _by_step,
 }
 _LEGENDS = {
-    "verdict": "i w c f: found",
+    "verdict": "i w c f: findings",
     "risk": _span(_RISK, "of 100"),
     "temperature": _span(_TEMP_C, "°C"),
     "power": _span(_POWER_W, "W"),
@@ -140,7 +140,7 @@ def legend(picture: Picture, mode: str) -> str:
     """Return the legend of a mode."""
     if mode == "job":
         jobs = [f"{letter}: {short(job, _JOB_CELLS)}" for job, (_, letter) in _letters(picture).items()]
-        text = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no rank is at work"
+        text = " ".join(jobs[:_JOBS_MAX]) + " ..." * (len(jobs) > _JOBS_MAX) or "no active ranks"
     else:
         text = _LEGENDS[mode]
-    return f"{text}, {LETTERS['blind']}: unheard"
+    return f"{text}, {LETTERS['blind']}: no data"

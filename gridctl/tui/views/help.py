@@ -11,10 +11,10 @@ from gridctl.tui.widgets.wrapping import hanging
 from gridctl.visible import visible
 
 _SIGNS = """\
-A GPU's sign: . nothing found   i w c f a finding: info, warning, critical, fatal   ? nothing is heard of it
-A row that ends with ~ is old: nobody knows whether it still holds.
-A filter: a regex, !regex, ~letters in this order, or risk>60 & rack~=r1, as --where on the command line.
-It begins read-only. Every act asks before it is done, and shows its command.
+GPU symbols: . no findings   i w c f finding: info, warning, critical, fatal   ? unmonitored
+A row that ends with ~ is stale: it may be out of date.
+Filters: regex, !regex, ~fuzzy (letters in order), or risk>60 & rack~=r1, like --where on the command line.
+The console starts read-only. Every action asks for confirmation and shows its command.
 """
 _KEY_ROOM = 16
 
@@ -52,7 +52,7 @@ class HelpView(PageView):
     def lines(self) -> list[str]:
         lines: list[str] = []
         if self._acts:
-            lines += [Heading("What can be done to what the cursor is at"), *self._table(self._acts), ""]
+            lines += [Heading("Actions for the selection"), *self._table(self._acts), ""]
         lines += [Heading(f"Keys in {self.about or 'this view'}")]
         lines += self._table([key for key in self._keys if not key[2]])
         lines += ["", Heading("Keys that do nothing here")]
@@ -62,6 +62,6 @@ class HelpView(PageView):
     def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
         lines = []
         for keys, text, why in found:
-            words = f"{text} (not now: {why})" if why else text
+            words = f"{text} (unavailable: {why})" if why else text
             lines += hanging(f" {keys:<{_KEY_ROOM}} ", visible(words), self.room)
         return lines

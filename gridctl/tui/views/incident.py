@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from gridagent.plural import plural
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.live import IncidentRow
 from gridctl.model.live_state import Picture
@@ -77,7 +78,7 @@ def _row_lines(row: IncidentRow) -> Iterator[str]:
 def incident_lines(incident: Incident, picture: Picture) -> list[str]:
     """Return the whole page, with external text escaped and long lines truncated."""
     sections = (
-        ("What ought to be done", _choice(incident)),
+        ("Recommended action", _choice(incident)),
         ("Findings", _findings(incident)),
         ("Plans and runs", _runs(incident, picture.runs)),
         ("Evidence", evidence_lines(incident)),
@@ -100,14 +101,14 @@ def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
         ("kind", incident.kind),
         ("node", incident.node),
         ("job", incident.job),
-        ("in hand", incident.acked_by or "nobody has it in hand"),
+        ("acked by", incident.acked_by or "nobody"),
         ("assigned to", incident.assigned_to or "nobody"),
         ("opened", f"{moment(incident.opened_unix_s)}, {_ago(incident.opened_unix_s, now_unix_s)}"),
         ("closed", moment(incident.closed_unix_s) if incident.closed_unix_s else ""),
         ("reopened by", incident.reopened_by),
         ("verdict", incident.verdict.replace("_", " ")),
-        ("part of", incident.merged_into),
-        ("parts", " ".join(incident.merged[:MOMENTS_MAX])),
+        ("merged into", incident.merged_into),
+        ("includes", " ".join(incident.merged[:MOMENTS_MAX])),
     )
     return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
 
@@ -136,7 +137,7 @@ def _seen(incident: Incident) -> tuple[list[Seen], int]:
 def _findings(incident: Incident) -> Iterator[str]:
     found, unread = _seen(incident)
     if not incident.findings:
-        yield "  none: a person opened it"
+        yield "  none: opened manually"
     yield from seen_lines(found)
     if unread:
         yield f"  {unread} more cannot be read: gridctl incident show {short(incident.id, WORD)} -o json"
@@ -155,17 +156,17 @@ def _choice(incident: Incident) -> Iterator[str]:
         try:
             choice = msgspec.convert(incident.choice, Choice)
         except msgspec.ValidationError as error:
-            yield f"  what was weighed cannot be read: {short(str(error), SENTENCE)}"
+            yield f"  cannot read the assessment: {short(str(error), SENTENCE)}"
         else:
             chance = incident.choice.get("p_24h")
             known = float(chance) if isinstance(chance, int | float) else None
             yield from choice_lines(choice, known, str(incident.choice.get("basis", "")))
     if not decision and not incident.choice:
-        yield "  nothing was decided or weighed yet"
+        yield "  no decision or assessment yet"
     sources = [found for found in (decision, *incident.findings) if found]
     commands = [command_for(str(f.get("action")), incident.node, str(f.get("device"))) for f in sources]
     if command := next(filter(None, commands), ""):
-        yield f"  once nobody runs there: {short(command, SENTENCE)}"
+        yield f"  once the node is idle: {short(command, SENTENCE)}"
 
 
 def _runs(incident: Incident, runs: Iterable[Run]) -> Iterator[str]:
@@ -205,14 +206,14 @@ def evidence_lines(incident: Incident) -> Iterator[str]:
         return
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
     lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")
-    yield f"  {short(lacking or f'none was taken: gridctl collect {incident.id}', SENTENCE)}"
+    yield f"  {short(lacking or f'none collected: gridctl collect {incident.id}', SENTENCE)}"
 
 
 def _notes(incident: Incident) -> Iterator[str]:
     entries = [("note", note) for note in incident.notes] + [("link", link) for link in incident.links]
     entries.sort(key=lambda pair: _number(pair[1].get("t_unix_s")))
     if len(entries) > NOTES_MAX:
-        yield f"  {len(entries) - NOTES_MAX} older ones are left out"
+        yield f"  {plural(len(entries) - NOTES_MAX, 'older entry', 'older entries')} not shown"
     for kind, entry in entries[-NOTES_MAX:]:
         yield f"  {_moment(entry, 't_unix_s')}  {kind} by {short(str(entry.get('who', '')), WORD)}"
         if kind == "link":
@@ -227,7 +228,8 @@ def _timeline(incident: Incident) -> Iterator[str]:
     """Yield the timeline, oldest first, with a line for each day and times in UTC and local time."""
     shown = incident.timeline[-MOMENTS_MAX:]
     if len(shown) < len(incident.timeline):
-        yield f"  {len(incident.timeline) - len(shown)} older moments are left out: gridctl incident show"
+        older = plural(len(incident.timeline) - len(shown), "older event")
+        yield f"  {older} not shown: gridctl incident show"
     today = ""
     for event in shown:
         if (date := day(event.t_unix_s)) != today:

@@ -48,7 +48,7 @@ class JobView(PageView):
 
     name = "job"
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("enter", "nodes", "its nodes", show=False, id="job.nodes")
+        Binding("enter", "nodes", "list the job's nodes", show=False, id="job.nodes")
     ]
 
     def __init__(self) -> None:
@@ -93,7 +93,7 @@ class JobView(PageView):
     def lines(self) -> list[str | Content]:
         row = self._row()
         if row is None:
-            return [f"There is no job {short(self.about, WORD)} (any more)."]
+            return [f"Job {short(self.about, WORD)} does not exist, or no longer does."]
         details = self.answer.value if self.answer.about == row.name else None
         points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
         plots = _plots(
@@ -107,8 +107,8 @@ class JobView(PageView):
         sections: tuple[tuple[str, Sequence[str | Content]], ...] = (
             ("Loss and step time", [_since(points, details), *plots]),
             ("Ranks", rank_lines),
-            ("Epochs and what became of it since then", list(_events(row, points))),
-            ("Hand-overs and other runs", list(_runs(row, self.picture.runs))),
+            ("Generations and state changes", list(_events(row, points))),
+            ("Handovers and other runs", list(_runs(row, self.picture.runs))),
         )
         lines: list[str | Content] = [*([self.old(), ""] if self.old() else []), *_head(row)]
         for title, section in sections:
@@ -145,7 +145,7 @@ def drawn(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
 
 def _checkpoint(row: JobRow) -> str:
     if row.saved is None:
-        return "not known: the script tells of none (session.saved)"
+        return "unknown: the script has reported none (session.saved)"
     behind = row.step - row.saved.step
     state = "not verified" if row.saved.state in ("told", "written") else row.saved.state
     return f"step {row.saved.step}{f', {behind} behind' * (behind > 0)}, {state}: {row.saved.path}"
@@ -155,12 +155,12 @@ def _head(row: JobRow) -> Iterator[str]:
     facts = (
         ("job", row.name),
         ("state", row.state if row.state in ("training", "finished") else row.state.upper()),
-        ("ranks", f"{row.ranks} of {row.world_size} at work"),
+        ("ranks", f"{row.ranks} of {row.world_size} active"),
         ("missing", " ".join(row.missing[:RANKS_MAX])),
-        ("epoch", str(row.epoch)),
+        ("generation", str(row.epoch)),
         ("step", str(row.step)),
-        ("step time", f"{row.step_s:.3f} s, of the slowest rank" if row.step_s else "not known"),
-        ("loss", "none was told, or it is no number" if row.loss is None else f"{row.loss:.6g}"),
+        ("step time", f"{row.step_s:.3f} s (slowest rank)" if row.step_s else "unknown"),
+        ("loss", "not reported, or not a number" if row.loss is None else f"{row.loss:.6g}"),
         ("nodes", f"{len(row.nodes)}: Enter lists them; {' '.join(row.nodes[:RANKS_MAX])}"),
         ("checkpoint", _checkpoint(row)),
     )
@@ -168,10 +168,10 @@ def _head(row: JobRow) -> Iterator[str]:
 
 
 def _since(points: JobPoints, told: Told | None) -> str:
-    since = f"heard here since {moment(points.since_unix_s)}"
+    since = f"live data since {moment(points.since_unix_s)}"
     if told is not None and told.steps:
-        return f"  {since}; before, what the controller keeps: from step {told.steps[0].step} on"
-    return f"  {since}; what was before is not known here: gridctl ask, gridctl sql"
+        return f"  {since}; earlier data from the controller, from step {told.steps[0].step}"
+    return f"  {since}; for earlier data, use gridctl ask or gridctl sql"
 
 
 def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> Iterator[str]:  # noqa: A002
@@ -185,9 +185,9 @@ def _plots(points: Sequence[JobPoint], width: int, height: int, ascii: bool) -> 
         lacking = len(figures) - len(known)
         yield ""
         if not known:
-            yield f"  {title}: no figure was told yet"
+            yield f"  {title}: no values reported yet"
             continue
-        without = f"; {lacking} of {len(figures)} points have none, or what is no number" if lacking else ""
+        without = f"; {lacking} of {len(figures)} points missing or not finite" if lacking else ""
         yield f"  {title}: lowest {min(known):.6g}{unit}, highest {max(known):.6g}{unit}{without}"
         yield from plot(figures, width, lines, ascii=ascii)
         yield _ends(points, width)
@@ -225,7 +225,7 @@ def _rank(rank: Rank, now_unix_s: float) -> str:
 
 def _events(row: JobRow, points: JobPoints) -> Iterator[str]:
     if not points.events:
-        yield f"  epoch {row.epoch}; nothing has changed since {clock(points.since_unix_s)}"
+        yield f"  generation {row.epoch}; no changes since {clock(points.since_unix_s)}"
     for t_unix_s, text in points.events:
         yield f"  {clock(t_unix_s)}  {short(text, SENTENCE)}"
 
@@ -240,7 +240,7 @@ def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
         for step in run.steps:
             yield from filter(None, (_cut(value) for value in step.values if isinstance(value, dict)))
     if not job_runs:
-        yield "  none among the fleet's newest"
+        yield "  none among the fleet's recent runs"
 
 
 def _cut(value: dict[str, object]) -> str:
@@ -248,5 +248,5 @@ def _cut(value: dict[str, object]) -> str:
     pause_ms, epoch, step = (value.get(name) for name in ("cut_ms", "epoch", "boundary_step"))
     if not isinstance(pause_ms, int | float):
         return ""
-    summary = f"{short(str(value.get('outcome', '')), WORD)}: epoch {epoch} from step {step} on"
+    summary = f"{short(str(value.get('outcome', '')), WORD)}: generation {epoch} from step {step}"
     return f"      {short(summary, SENTENCE)}, pause {pause_ms / 1000:.3f} s"

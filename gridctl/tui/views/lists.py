@@ -74,10 +74,12 @@ class ListView(View):
         if shown:
             return ""
         if not known:
-            return self.none if not self.console.replaying else f"The recording tells of no {self.name}."
-        remedies = ["all of them are well, and e shows them, too"] * self.faults
-        remedies += ["/ and Enter lift the filter"] * bool(self.where and self.where.tree is not None)
-        return f"None of {known} is shown: {'; '.join(remedies)}."
+            return self.none if not self.console.replaying else f"The recording has no {self.name}."
+        remedies = ["press e to show healthy nodes too"] * self.faults
+        remedies += ["press / and Enter to clear the filter"] * bool(
+            self.where and self.where.tree is not None
+        )
+        return f"0 of {known} shown: {'; '.join(remedies)}."
 
     def notes(self) -> list[str]:
         shown, known = self.table.counts
@@ -87,7 +89,7 @@ class ListView(View):
         if self.table.sort_key:
             notes.append(f"by {self.table.sort_key}{' desc' * self.table.descending}")
         notes += [f"/{self.where}"] * bool(self.where and self.where.tree is not None)
-        return notes + ["only what is not well"] * self.faults
+        return notes + ["unhealthy only"] * self.faults
 
     def point(self) -> None:
         self.screen.set_focus(self.table)
@@ -114,7 +116,7 @@ class ListView(View):
         names = words[:-1] if descending else words
         known = [column.key for column in self.shown]
         if wrong := [name for name in names if name not in known] or (verb == "sort" and names[1:]):
-            raise UsageError(f"{verb}: {wrong[0][:40]!a} is none of {' '.join(known)}")
+            raise UsageError(f"{verb}: invalid column {wrong[0][:40]!a}; choose from {' '.join(known)}")
         if verb == "sort":
             self.table.sort_by(names[0] if names else "", descending)
         else:
@@ -180,7 +182,7 @@ class NodesView(ListView):
 
     name, command, shown = "nodes", "gridctl nodes", columns.NODES
     hints = {**ListView.hints, "console.faults": "faults"}
-    none = "The fleet has no node yet: `gridctl enroll NAME` prints what lets one join."
+    none = "No nodes yet: `gridctl enroll NAME` prints what a node needs to join."
     key, steady = attrgetter("name"), steady
 
     def subject(self) -> Subject | None:
@@ -215,7 +217,7 @@ class JobsView(ListView):
     """Every job."""
 
     name, command, shown = "jobs", "gridctl jobs", columns.JOBS
-    none = "No job is known: `gridagent exec --job NAME -- COMMAND` on a node starts ranks that are."
+    none = "No known jobs: start ranks with `gridagent exec --job NAME -- COMMAND` on a node."
     key = staticmethod(lambda job: job.name)
 
     def subject(self) -> Subject | None:
@@ -253,7 +255,7 @@ class SparesView(ListView):
     """Warm spares and their states."""
 
     name, command, shown = "spares", "gridctl spares", columns.SPARES
-    none = "No spare waits, so no rank can be moved: `gridagent park` on a free node makes it one."
+    none = "No spares, so no rank can be moved: run `gridagent park` on a free node."
     key = staticmethod(lambda spare: f"{spare.node} {spare.session}")
 
     def subject(self) -> Subject | None:
@@ -264,7 +266,7 @@ class RunsView(ListView):
     """Runs of plans."""
 
     name, command, shown = "runs", "gridctl run list", columns.RUNS
-    none = "Nothing was set going yet. It begins with a plan: on a node, a and then s."
+    none = "No runs yet. Start with a plan: select a node, then press a and s."
     key = staticmethod(lambda run: run.id)
 
     def subject(self) -> Subject | None:

@@ -9,6 +9,7 @@ import msgspec
 from textual.message import Message
 
 from gridagent.journal import Record
+from gridagent.plural import plural
 from gridctl.errors import GridctlError
 from gridctl.journal.incidents import told
 from gridctl.model.live_state import Picture
@@ -88,7 +89,7 @@ class LogView(ListView):
     """The journal, newest last; a cursor on the last row follows it. Subscribes when first opened."""
 
     name, command, shown = "log", "gridctl audit show", COLUMNS
-    none = "No record of the journal has been heard yet."
+    none = "No journal records received yet."
     key = staticmethod(lambda line: str(line.at))
 
     def __init__(self) -> None:
@@ -122,10 +123,10 @@ class LogView(ListView):
 
     def on_written(self, written: Written) -> None:
         if written.why:
-            self._gap(f"not known from here on: {written.why}")
+            self._gap(f"records may be missing from here: {written.why}")
         for record in written.records:
             if record.seq > self._seq + 1 and self._seq:
-                self._gap(f"{record.seq - self._seq - 1} records are not shown here")
+                self._gap(f"{plural(record.seq - self._seq - 1, 'record')} not shown")
             self._seq = record.seq
             self._take(line_of(record, self._at))
         if self.in_sight:
@@ -162,7 +163,7 @@ class LogView(ListView):
                             waiting = []
                         if self._over.is_set():
                             return
-                why = "the controller has ended"
+                why = "the controller has stopped"
             except GridctlError as error:
                 why = str(error)
             if not self._over.is_set():

@@ -86,7 +86,7 @@ class NodeView(PageView):
             return self.answer.old
         if row is not None and row.silent_since_unix_s:
             since = self.picture.t_unix_s - row.silent_since_unix_s
-            return f"OLD: the node does not answer, for {length(since)}; this is how it was last"
+            return f"STALE: node unreachable for {length(since)}; showing its last known state"
         return ""
 
     def show(self) -> None:
@@ -98,7 +98,7 @@ class NodeView(PageView):
     def lines(self) -> list[str | Content]:
         row = self.picture.nodes.get(self.about)
         if row is None:
-            return [f"There is no node {short(self.about, WORD)} (any more)."]
+            return [f"Node {short(self.about, WORD)} does not exist, or no longer does."]
         lines: list[str | Content] = [*([self.old(), ""] if self.old() else [])]
         lines += _head(row, self.picture.t_unix_s, self.room)
         lines += ["", Heading(_gpus_title(row, self.picture.t_unix_s))]
@@ -107,7 +107,7 @@ class NodeView(PageView):
         for title, section in self._asked(row):
             lines += ["", Heading(title), *section]
         incidents = _incidents(row.name, self.picture)
-        return [*lines, "", Heading("Its incidents, open or of the last day"), *incidents]
+        return [*lines, "", Heading("Incidents (open, or from the last day)"), *incidents]
 
     def _asked(self, row: NodeRow) -> Iterator[tuple[str, list[str | Content]]]:
         """Yield the sections that need a query; dim them if the last query failed."""
@@ -146,7 +146,7 @@ def _head(row: NodeRow, now_unix_s: float, room: int) -> Iterator[str | Content]
         ("spare", row.spare),
         ("frozen", " ".join(row.frozen)),
         ("driver", row.driver),
-        ("clock", f"{row.skew_s:+.1f} s beside the controller's" if row.skew_s else ""),
+        ("clock", f"{row.skew_s:+.1f} s relative to the controller" if row.skew_s else ""),
         ("samples", "none" + _since(row.stale_since_unix_s, now_unix_s) if row.stale_since_unix_s else ""),
     ]
     style = f"bold ${tone(row.verdict) or 'foreground'}"
@@ -166,9 +166,9 @@ def _index(row: NodeRow) -> str:
 
 
 def _gpus_title(row: NodeRow, now_unix_s: float) -> str:
-    title = f"GPUs, the last {KEPT * EVERY_S / 60:.0f} min as far as this console has heard"
+    title = f"GPUs, last {KEPT * EVERY_S / 60:.0f} min as received by this console"
     stale = row.stale_since_unix_s or row.silent_since_unix_s
-    return f"{title}: OLD, nothing is heard{_since(stale, now_unix_s)}" if stale else title
+    return f"{title}: STALE, no data{_since(stale, now_unix_s)}" if stale else title
 
 
 def _gpus(row: NodeRow, recent: Recent, room: int, ascii: bool) -> Iterator[str]:  # noqa: A002
@@ -216,7 +216,7 @@ def _elsewhere(told: Told) -> Iterator[str]:
 def _found(its: Sequence[Seen]) -> Iterator[str]:
     yield from seen_lines(its)
     if not its:
-        yield "  nothing is found there"
+        yield "  no findings"
 
 
 def _risk(told: Told) -> Iterator[str]:
@@ -230,18 +230,18 @@ def _risk(told: Told) -> Iterator[str]:
         yield f"  {short(index.device, WORD)}: {index.index} of 100"
         for part in index.parts:
             rule = f" ({short(part.rule, WORD)})" if part.rule else ""
-            yield f"      takes {part.weight:.0%}: {short(part.what, SENTENCE)}{rule}"
-    yield "  what ought to be done:"
+            yield f"      weight {part.weight:.0%}: {short(part.what, SENTENCE)}{rule}"
+    yield "  recommended action:"
     yield from choice_lines(risk.choice, risk.forecast.p_24h, risk.forecast.basis)
 
 
 def _incident(told: Told) -> Iterator[str]:
     if (incident := told.incident) is None:
-        yield "  no incident is open about it"
+        yield "  no open incident"
         return
     yield f"  {short(incident.id, WORD)}: {short(incident.title, SENTENCE)}"
     who = short(incident.acked_by, WORD) or "nobody"
-    yield f"  in hand: {who}; assigned to: {short(incident.assigned_to, WORD) or 'nobody'}"
+    yield f"  acknowledged by: {who}; assigned to: {short(incident.assigned_to, WORD) or 'nobody'}"
     yield from evidence_lines(incident)
 
 
@@ -261,6 +261,6 @@ def _incidents(node: str, picture: Picture) -> Iterator[str]:
         head = f"{clock(incident.opened_unix_s)}  {short(incident.id, WORD)}  {short(state, WORD)}"
         yield f"  {head}  {short(incident.severity, WORD)}  {short(incident.title, SENTENCE)}"
     if len(incidents) > _INCIDENTS_MAX:
-        yield f"  and {len(incidents) - _INCIDENTS_MAX} older ones"
+        yield f"  and {len(incidents) - _INCIDENTS_MAX} older"
     if not incidents:
         yield "  none"

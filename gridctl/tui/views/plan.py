@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+from gridagent.plural import plural
 from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import ENDS, Run, StepRun
 from gridctl.tui.widgets.wrapping import hanging, table
@@ -14,7 +15,7 @@ _KIB = 1024
 #: The phases of the pause, in order.
 _PARTS = ("capture", "transport", "verify", "switch")
 _IDENTITY = {
-    "yes": "yes: every later loss is that of the undisturbed run",
+    "yes": "yes: every later loss equals that of the undisturbed run",
     "unverified": "UNVERIFIED: nothing is known to differ, but not everything could be checked",
     "no": "NO, see below",
 }
@@ -23,12 +24,12 @@ _IDENTITY = {
 def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
     """Return everything to review before confirming a plan, in lines of `room` cells."""
     left_s = plan.expires_unix_s - now_unix_s
-    lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "has EXPIRED: make a new one with R"
-    facts = [("plan", f"{plan.id}, {lasts}"), ("does", plan.purpose), ("incident", plan.incident)]
+    lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "EXPIRED: press R to plan again"
+    facts = [("plan", f"{plan.id}, {lasts}"), ("purpose", plan.purpose), ("incident", plan.incident)]
     if plan.cuts:
         facts += _swap_facts(plan)
     for source in plan.sources:
-        cost = "" if source.steps_lost is None else f", {source.steps_lost} steps lost"
+        cost = "" if source.steps_lost is None else f", {plural(source.steps_lost, 'step')} lost"
         facts.append(("FROM" if source.chosen else "not from", f"{source.name}{cost}: {source.text}"))
     if plan.ranking[1:]:
         facts += [
@@ -39,7 +40,7 @@ def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
         ]
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
-    return [*_table(facts, room), "", "Steps, and what undoes each:", *_steps(plan, room)]
+    return [*_table(facts, room), "", "Steps, and how each is undone:", *_steps(plan, room)]
 
 
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
@@ -49,15 +50,15 @@ def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
         for m in plan.moves
     ]
     facts += [
-        ("epoch", f"{plan.epoch_from} -> {plan.epoch_to} of {plan.job}"),
-        ("costs", f"{cost.steps_lost} steps lost, a pause of about {_span(cost.pause_s)}"),
+        ("job", f"{plan.job}, generation {plan.epoch_from} -> {plan.epoch_to}"),
+        ("costs", f"{plural(cost.steps_lost, 'step')} lost, a pause of about {_span(cost.pause_s)}"),
         (
-            "before it",
+            "lead time",
             f"{_span(cost.preparation_s)} of preparation, while"
-            f" {'it stands' if plan.standing else 'training goes on'}",
+            f" {'the job is stalled' if plan.standing else 'training continues'}",
         ),
         ("state", _size(cost.state_bytes)),
-        ("money", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
+        ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD for the pause"),
         ("basis", cost.basis),
         ("now", f"{cost.now_gpu_h:.2g} GPU-h"),
         ("later", f"{cost.deferred_gpu_h:.2g} GPU-h, if deferred by {cost.defer_h:g} h"),
@@ -77,14 +78,14 @@ def _steps(plan: Plan, room: int) -> Iterator[str]:
         yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), room)
         yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", room)
         if step.commits:
-            text = "POINT OF NO RETURN: before it an abort, after it only a rollback"
+            text = "POINT OF NO RETURN: abort before this step; after it, only roll back"
             yield from hanging(" " * 17, text, room)
 
 
 def _inverse(step: Step) -> str:
     kinds = ", ".join(sorted({call.kind for call in step.inverse}))
     if not kinds:
-        return "nothing to undo" if not step.calls or step.verify or not step.commits else "no way back"
+        return "nothing to undo" if not step.calls or step.verify or not step.commits else "cannot be undone"
     until = f", until {step.stays_after} has begun" if step.stays_after else ""
     return visible(f"undone by {kinds}{until}")
 
@@ -129,8 +130,8 @@ def _proof(run: Run, room: int) -> list[str]:
         for rank, digests in _dict(cut.get("digests")).items()
     ]
     facts = [
-        ("hand-over", str(cut["outcome"])),
-        ("the cut", f"{_ms(cut.get('cut_ms'))} ({parts})"),
+        ("handover", str(cut["outcome"])),
+        ("cutover", f"{_ms(cut.get('cut_ms'))} ({parts})"),
         ("moved", _size(int(cut["state_bytes"])) if isinstance(cut.get("state_bytes"), int) else ""),
         *(("found", str(text)) for text in cut.get("found") or ()),
         *(("digests", line) for line in compared),
@@ -161,20 +162,22 @@ def _next(run: Run) -> str:
     """Return a hint at what the operator can do now."""
     if run.state == "running":
         return (
-            "It goes on in the controller, whatever becomes of this terminal. a: abort it, before its commit."
+            "The run continues in the controller even if this terminal closes. a: abort (before the commit)."
         )
     if run.state in ("held", "interrupted"):
-        return f"It is {run.state} and waits for a person. a: resume it, or roll it back."
+        return f"The run is {run.state} and needs an operator. a: resume or roll back."
     stays = any(step.name == "cordon" and step.state == "done" for step in run.steps)
-    cordoned = f" {visible(run.node)} stays cordoned: on it, a and then r resets it, u opens it again."
-    done = "Done, and verified: the steps above say by what."
+    cordoned = (
+        f" {visible(run.node)} stays cordoned: select it and press a, then r to reset or u to uncordon."
+    )
+    done = "Done and verified: see the steps above."
     if run.identity in ("unverified", "no"):
         done = "Done, but not verified as bit-identical: see above."
     return {
         "done": f"{done}{cordoned * stays}",
-        "aborted": "Aborted: the old members train on.",
-        "rolled-back": "Rolled back: the old members train on.",
-    }.get(run.state, "It failed: nothing goes on by itself. a: what can be done.")
+        "aborted": "Aborted: the original ranks keep training.",
+        "rolled-back": "Rolled back: the original ranks keep training.",
+    }.get(run.state, "Failed: nothing continues automatically. a: show actions.")
 
 
 def _table(facts: list[tuple[str, str]], room: int) -> list[str]:

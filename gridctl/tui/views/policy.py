@@ -58,7 +58,7 @@ def _settings(head: str, said: msgspec.Struct, usual: msgspec.Struct) -> Iterato
         if isinstance(value, msgspec.Struct):
             yield from _settings(f"{head}{name}.", value, default)
         elif name != "xid":
-            differs = "" if value == default else f" (delivered: {_word(default)})"
+            differs = "" if value == default else f" (default: {_word(default)})"
             yield Row(
                 rule=f"{head}{name}",
                 kind="setting",

@@ -70,6 +70,6 @@ class Answer(Generic[T]):
         """Return why the answer is stale or missing, or "" if it is current."""
         why = self._view.console.lost or self.refused
         if not why:
-            return "" if self.value is not None else "asking the controller"
-        when = f"; this was said at {clock(self._t_unix_s)}" if self.value is not None else ""
-        return f"OLD: {why}{when}" if self.value is not None else f"the controller does not say: {why}"
+            return "" if self.value is not None else "querying the controller"
+        when = f"; last updated at {clock(self._t_unix_s)}" if self.value is not None else ""
+        return f"STALE: {why}{when}" if self.value is not None else f"no data from the controller: {why}"

@@ -15,10 +15,10 @@ from gridctl.tui.views.plan import plan_lines, run_lines
 from gridctl.visible import visible
 
 _EMPTY = """\
-No plan and no run is open here.
+No plan or run is open.
 
-From a node: a, then s plans how its ranks move to a warm spare. Nothing is done by a plan.
-From the list of runs: Enter opens one, also one that somebody else began.
+On a node, press a, then s to plan moving its ranks to a warm spare. Planning changes nothing.
+In the runs view, press Enter to open a run, including one that someone else started.
 """
 #: Command -> its runbook, and whether its argument is a job (else a node).
 _RUNBOOKS = {
@@ -34,7 +34,7 @@ class RunbookView(PageView):
     """Plans `swap NODE` or `reset NODE gpu|reboot` when opened, or shows a plan (p-...) or run (r-...)."""
 
     name = "runbook"
-    BINDINGS: ClassVar[list[BindingType]] = [Binding("R", "again", "plan anew", id="runbook.again")]
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("R", "again", "plan again", id="runbook.again")]
 
     def __init__(self) -> None:
         super().__init__()
@@ -81,9 +81,9 @@ class RunbookView(PageView):
     def action_again(self) -> None:
         """Create a new plan like the open one."""
         if self.console.replaying:
-            self.console.say("this is a replay: what is over cannot be planned")
+            self.console.say("planning is not available in a replay")
         elif self.run is not None:
-            self.console.say("that plan was carried out; `a` says what can be done now")
+            self.console.say("this plan was already applied; press a for actions")
         elif self.plan is not None or self.about.startswith(_PLANNED):
             request = self._request() if self.plan is None else _like(self.plan, self.console.seat.who)
             self.plan = None
@@ -94,7 +94,7 @@ class RunbookView(PageView):
         if (run := self.run) is not None:
             return run_lines(run, now_unix_s, self.room)
         if self.plan is not None:
-            prompt = f"To carry it out: a, then a. You are asked to type {visible(self.plan.name)}, and why."
+            prompt = f"To apply: press a, then a. Confirm by typing {visible(self.plan.name)} and a reason."
             return [prompt, "", *plan_lines(self.plan, now_unix_s, self.room)]
         if self._refused:
             return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
@@ -112,11 +112,11 @@ class RunbookView(PageView):
             self._plan(self._request())
         elif self.about.startswith("p-"):
             name = self.about
-            self._waits = f"Asking for plan {visible(name)} ..."
+            self._waits = f"Loading plan {visible(name)} ..."
             self.ask(lambda client: client.one("plan", name, Plan), self._planned, self._no)
         elif self.run is None:
             name = self.about
-            self._waits = f"Asking for run {visible(name)} ..."
+            self._waits = f"Loading run {visible(name)} ..."
             self.ask(lambda client: client.one("run", name, Run), self._found, self._no)
         self.show()
 
@@ -133,7 +133,7 @@ class RunbookView(PageView):
     def _plan(self, request: Request) -> None:
         self._refused = []
         node = visible(request.node or request.job)
-        self._waits = f"Planning for {node}: its ranks answer at their next step; nothing is changed ..."
+        self._waits = f"Planning for {node}: waiting for its ranks' next step; nothing is changed ..."
         self.ask(lambda client: client.plan(request), self._planned, self._no)
         self.show()
 

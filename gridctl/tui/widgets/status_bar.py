@@ -7,6 +7,7 @@ from operator import attrgetter
 
 from textual.keys import format_key
 
+from gridagent.plural import plural
 from gridctl.model.live import LETTERS
 from gridctl.model.live_state import Picture
 from gridctl.tui.widgets.text import short
@@ -33,11 +34,12 @@ def counted(picture: Picture) -> str:
         for word in ("faulty", "blind", "suspect", "unknown")
         if verdicts[word]
     ]
-    wrong += [f"{unmonitored} GPUs UNHEARD"] * bool(unmonitored)
+    wrong += [f"{plural(unmonitored, 'GPU')} UNMONITORED"] * bool(unmonitored)
     unclosed = sum(incident.state == "open" for incident in picture.incidents)
     scopes = sorted(set(chain.from_iterable(map(attrgetter("frozen"), picture.nodes.values()))))
     frozen = f"FROZEN: {short(' '.join(scopes), _SCOPES_CELLS)}  " * bool(scopes)
-    return f"{frozen}{verdicts.total()} nodes: {', '.join(wrong) or 'all healthy'}  {unclosed} open incidents"
+    nodes, incidents = plural(verdicts.total(), "node"), plural(unclosed, "open incident")
+    return f"{frozen}{nodes}: {', '.join(wrong) or 'all healthy'}  {incidents}"
 
 
 def last_lines(said: str, rest: Iterable[str], room: int) -> str:
