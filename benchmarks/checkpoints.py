@@ -17,7 +17,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests"))
 
 from gridagent.wire import Schedule
-from gridctl.model.checkpoints import Checkpoint, Wish
+from gridctl.model.checkpoints import Checkpoint, CheckpointRequest
 from gridctl.model.plans import Gate, Request
 from support.fleets.crash_fleet import CrashFleet
 from support.fleets.fleet import Job
@@ -43,7 +43,7 @@ def measure(megabytes: int, rows: int, rounds: int, peers_rounds: int) -> None:
             )
             ended(client, client.apply(plan.id, Gate(who="me", digest=plan.digest, reason="-", yes=True)).id)
             assert run.ranks[0].process.wait() == 0, run.logs()
-            last = client.checkpoint("show", Wish(name=run.name), Checkpoint)
+            last = client.checkpoint("show", CheckpointRequest(name=run.name), Checkpoint)
         finally:
             client.stop()
         results = json.loads((run.folder / "results.json").read_text())

@@ -52,7 +52,7 @@ class Plain(App[None]):
     def on_mount(self) -> None:
         self.table = self.query_one(DataTable)
         for column in COLUMNS:
-            self.table.add_column(column.heading, key=column.key, width=column.room)
+            self.table.add_column(column.heading, key=column.key, width=column.column_width)
         threading.Thread(target=self.listen, daemon=True).start()
 
     def listen(self) -> None:
@@ -61,7 +61,7 @@ class Plain(App[None]):
                 self.post_message(Told(line))
 
     def on_told(self, told: Told) -> None:
-        self.picture = self.picture.told(told.line)
+        self.picture = self.picture.updated(told.line)
         for row in [self.picture.nodes[it.name] for it in (*told.line.nodes, *told.line.figures)]:
             texts = [column.text(column.value(row)) for column in COLUMNS]
             before, self.cells[row.name] = self.cells.get(row.name), texts

@@ -58,7 +58,7 @@ class Fleet:
         for at in range(nodes):
             self._tell_status(at)
         self.controller.monitor.nodes_changed(self.controller.fleet.nodes.values())
-        hear, self._hear = self._hear, self.controller._heard  # once detection hears of all of them
+        hear, self._hear = self._hear, self.controller._on_record  # once detection hears of all of them
         for at in range(nodes):
             self._tell_samples(at)
         self._hear = hear
@@ -174,12 +174,12 @@ def print_stages(home: Path, nodes: int) -> None:
 
 def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
     """CPU milliseconds of each stage from what is known to a console's picture; bytes of a line."""
-    from gridctl.control.api.live import LIVE_S, Pictures
+    from gridctl.control.api.live import LIVE_S, PictureBuilder
     from gridctl.model.live import Live
-    from gridctl.model.live_state import Picture, line_between
+    from gridctl.model.live_state import Picture, update_between
 
     fleet = Fleet(home, nodes)
-    pictures, told, shown = Pictures(fleet.controller), None, Picture()
+    pictures, told, shown = PictureBuilder(fleet.controller), None, Picture()
     spent: dict[str, float] = {}
 
     def spend(name: str, begun_s: float) -> float:
@@ -192,17 +192,17 @@ def stages(home: Path, nodes: int, times: int) -> dict[str, float]:
             fleet.turn(turn * TURNS + part)
         if turn == SETTLED:
             spent.clear()
-        pictures._made_s = time.monotonic() - LIVE_S  # a second has passed
+        pictures._built_s = time.monotonic() - LIVE_S  # a second has passed
         at_s = time.process_time()
-        now = pictures.now()
+        now = pictures.current()
         at_s = spend("picture", at_s)
-        line = line_between(told, now)
+        line = update_between(told, now)
         at_s = spend("diff", at_s)
         encoded = msgspec.json.encode(line)
         at_s = spend("encode", at_s)
         decoded = msgspec.json.decode(encoded, type=Live)
         at_s = spend("decode", at_s)
-        shown = shown.told(decoded)
+        shown = shown.updated(decoded)
         spend("told", at_s)
         spent["bytes"] = spent.get("bytes", 0) + len(encoded)
         spent["rows"] = spent.get("rows", 0) + len(line.nodes) + len(line.figures)

@@ -23,9 +23,9 @@ from gridctl.assess.skill import Outcome, skills
 from gridctl.cli.commands.detect import as_row
 from gridctl.detect.node import NodeWatch
 from gridctl.ports.recording.reader import Job, job_members
-from gridctl.replay.forecast_score import Hindsight
+from gridctl.replay.forecast_score import ForecastScorer
 from gridctl.replay.playback import TICK_S, Playback
-from gridctl.replay.score import Judge, Score, quantile, total
+from gridctl.replay.score import Scorer, Score, quantile, total
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import fleet
@@ -52,7 +52,7 @@ class Month:
         self._shape = self._playback.ingest.shape
         self._usual: dict[Hashable, list[Any]] = {}
         self._told: list[dict[str, Any]] = []
-        self.hindsight = Hindsight(tables(), who.nodes)
+        self.hindsight = ForecastScorer(tables(), who.nodes)
         self._ticked_s = 0.0
 
     def lines(self, hours: float, *, whole: bool = False) -> Iterator[dict[str, Any]]:
@@ -88,7 +88,7 @@ class Month:
     def _takes(self, node: NodeWatch, body: Any, quiet: Quiet, second: int) -> bool:
         free_mib = quiet.free_mib(second) if body.device == "node" else None
         t_s = second + quiet.lag_s
-        return node.passes_plain(body, free_mib, t_s, t_s, self._shape.busy)
+        return node.try_skip_normalized(body, free_mib, t_s, t_s, self._shape.busy)
 
     def _bodies_of(self, quiet: Quiet) -> list[Any]:
         """Of each device its usual sample in plain form; None where a rule may see samples differ."""
@@ -99,10 +99,10 @@ class Month:
     def _body_of(self, quiet: Quiet, number: int) -> Any:
         at_s = quiet.seconds[0]
         lines = [
-            self._shape.of(quiet.sample(number, at_s + later_s)) for later_s in range(0, 700_000, 14_001)
+            self._shape.to_line(quiet.sample(number, at_s + later_s)) for later_s in range(0, 700_000, 14_001)
         ]
         for line in lines:
-            self._shape.plain(line.v.v)
+            self._shape.normalize(line.v.v)
         return lines[0].v if all(line.v == lines[0].v for line in lines) else None
 
 
@@ -111,7 +111,7 @@ def month(nodes: int, days: float, seed: int, times: float) -> tuple[Score, list
     hours = days * 24.0
     story = life(who, hours, times)
     truth, run = story.truth(), Month(story)
-    judge = Judge(truth)
+    judge = Scorer(truth)
     for line in run.lines(hours):
         judge.feed(line)
         run.hindsight.line(line)

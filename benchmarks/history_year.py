@@ -32,7 +32,7 @@ import year_samples
 
 from gridctl.client.api import Client
 from gridctl.history import History
-from gridctl.history.query.ask import asked_about, compose
+from gridctl.history.query.ask import parse_options, compose
 from gridctl.history.query.ask import questions as saved
 from gridctl.home import Home
 from gridctl.model.policy import Policy
@@ -149,7 +149,7 @@ def questions(home: Path) -> None:
     known = saved(home / "questions")
     everything: list[Took] = []
     for name in QUESTIONS:
-        sql = compose(history, known[name], asked_about("", ""), Policy())
+        sql = compose(history, known[name], parse_options("", ""), Policy())
         took = timed(partial(history.query, sql), MANY)
         everything += took
         print(line(name, took), flush=True)

@@ -23,8 +23,8 @@ from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.model.slurm import SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.runbook.maintenance import Scene, plan
-from gridctl.runbook.slurm.drains import Seen
+from gridctl.runbook.maintenance import FleetView, plan
+from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.runbook.swap.selection import select
 from support.samples.runbook_world import NOW, node, rank, spare, status
 
@@ -52,12 +52,12 @@ def fleet(count: int) -> tuple[dict[str, Node], list[SlurmJob]]:
 
 def main(count: int) -> None:
     nodes, jobs = fleet(count)
-    seen = Seen(SlurmNode(name=name, state=State("ALLOCATED")) for name in nodes)
+    seen = SlurmView(SlurmNode(name=name, state=State("ALLOCATED")) for name in nodes)
     answers = [msgspec.json.encode(its.status) for its in nodes.values()]
 
     def planned(parallel: int) -> Maintenance:
         terms = Terms(nodes=f"n[0-{count - 1}]", window="now+99d", max_parallel=parallel)
-        made = plan("m", terms, Scene(NOW, nodes, Policy(), slurm=seen, slurm_jobs=jobs), [])
+        made = plan("m", terms, FleetView(NOW, nodes, Policy(), slurm=seen, slurm_jobs=jobs), [])
         assert sum(bool(visit.at_unix_s) for visit in made.visits) == count
         return made
 

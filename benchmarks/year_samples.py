@@ -13,10 +13,10 @@ from pathlib import Path
 import year
 
 from gridctl.history import History
-from gridctl.history.storage.compact import Place, working
+from gridctl.history.storage.compact import HistoryPaths, open_writer
 from gridctl.history.storage.telemetry import ORDERS
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from gridctl.simulate.machine import NIC
 from gridctl.simulate.values import Sound
 
@@ -48,8 +48,8 @@ ASOF LEFT JOIN down d ON d.node = p.node AND d.t_unix_s <= h.t_unix_s
 def write(home: Path, nodes: int, seed: str) -> int:
     """Adds them to the history of a home whose journal has the year. Returns how many rows there are."""
     usual, down = _usual(nodes, seed), History(home / "journal").query(_DOWN)[1]
-    place = Place.of(Home.at(home), Kept())
-    with working(place) as (sealer, telemetry, database):
+    place = HistoryPaths.for_home(Home.at(home), Retention())
+    with open_writer(place) as (sealer, telemetry, database):
         sealer.catalog = place.store.catalog()
         for name, columns, rows in (
             ("usual", "node, device, metric, least, levels", usual),

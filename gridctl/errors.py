@@ -15,11 +15,11 @@ class UsageError(GridctlError):
     """A command-line argument is invalid."""
 
 
-class Unanswered(GridctlError):
+class ControllerUnavailable(GridctlError):
     """The controller gave no answer."""
 
 
-class Hangs(Unanswered):
+class ControllerTimeout(ControllerUnavailable):
     """The controller is running but does not answer in time, so no other one can start."""
 
 

@@ -16,12 +16,12 @@ from gridagent.checkpoint.stores import FILE_BYTES_MAX
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.names import job_flaw
+from gridagent.names import job_name_error
 from gridagent.ops.checkpoints import Checkpoints
 from gridagent.ops.dispatcher import Dispatcher
 from gridagent.ops.evidence import CollectEvidence
 from gridagent.ops.freeze import Freezes
-from gridagent.ops.handover import Handovers, jobs_of, meet_here
+from gridagent.ops.handover import Handovers, affected_jobs, meet_here
 from gridagent.ops.lease import Lease
 from gridagent.ops.oplog import OpLog
 from gridagent.ops.snapshots import Snapshots
@@ -76,7 +76,7 @@ class Node(Protocol):
         ...
 
 
-Answerer = Callable[[web.Request, identity.Peer], Awaitable[web.StreamResponse]]
+Endpoint = Callable[[web.Request, identity.Peer], Awaitable[web.StreamResponse]]
 
 
 class Service:
@@ -88,31 +88,31 @@ class Service:
 
     def application(self) -> web.Application:
         """Build the aiohttp application. Every error response is a `Refusal`."""
-        app = web.Application(middlewares=[_refusals], client_max_size=BODY_BYTES_MAX)
+        app = web.Application(middlewares=[_error_middleware], client_max_size=BODY_BYTES_MAX)
         app.add_routes(
             [
-                web.get("/v1/status", self._for(ANY, self._status)),
-                web.get("/v1/stream", self._for(READERS, self._stream)),
-                web.get("/v1/launch", self._for(OPERATOR, self._launch)),
-                web.post("/v1/lease", self._for(OPERATOR, self._lease)),
-                web.post("/v1/freeze", self._for(OPERATOR, self._freeze)),
-                web.post("/v1/ops", self._for(OPERATOR, self._submit)),
-                web.get("/v1/ops/{id}", self._for(OPERATOR, self._op)),
-                web.get("/v1/evidence/{id}", self._for(OPERATOR, self._evidence)),
-                web.post("/v1/meet", self._for(NODE, self._meet)),
-                web.post("/v1/introduce", self._for(OPERATOR, self._introduce)),
-                web.put("/v1/snapshot/{as:kept|wanted}", self._for(NODE, self._snapshot)),
-                web.get("/v1/checkpoints/{where:node|object}", self._for(READERS, self._holdings)),
+                web.get("/v1/status", self._for_roles(ANY, self._status)),
+                web.get("/v1/stream", self._for_roles(READERS, self._stream)),
+                web.get("/v1/launch", self._for_roles(OPERATOR, self._launch)),
+                web.post("/v1/lease", self._for_roles(OPERATOR, self._lease)),
+                web.post("/v1/freeze", self._for_roles(OPERATOR, self._freeze)),
+                web.post("/v1/ops", self._for_roles(OPERATOR, self._submit)),
+                web.get("/v1/ops/{id}", self._for_roles(OPERATOR, self._op)),
+                web.get("/v1/evidence/{id}", self._for_roles(OPERATOR, self._evidence)),
+                web.post("/v1/meet", self._for_roles(NODE, self._meet)),
+                web.post("/v1/introduce", self._for_roles(OPERATOR, self._introduce)),
+                web.put("/v1/snapshot/{as:kept|wanted}", self._for_roles(NODE, self._snapshot)),
+                web.get("/v1/checkpoints/{where:node|object}", self._for_roles(READERS, self._holdings)),
                 web.get(
                     "/v1/manifest/{tier:disk|memory|erasure|object}/{path:.+}",
-                    self._for(READERS, self._items),
+                    self._for_roles(READERS, self._items),
                 ),
-                web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for(NODE, self._give)),
-                web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for(NODE, self._take)),
-                web.post("/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for(NODE, self._hook)),
-                web.post("/v1/probe", self._for(OPERATOR, self._probe)),
-                web.put("/v1/crl", self._for(OPERATOR, self._crl)),
-                web.get("/metrics", self._for(ANY, self._metrics)),
+                web.get("/v1/checkpoint/{tier:disk|memory|erasure}/{path:.+}", self._for_roles(NODE, self._get_checkpoint_file)),
+                web.put("/v1/checkpoint/{tier:memory|erasure}/{path:.+}", self._for_roles(NODE, self._put_checkpoint_file)),
+                web.post("/v1/slurm/{moment:prolog|epilog}/{job:[0-9]{1,12}}", self._for_roles(NODE, self._hook)),
+                web.post("/v1/probe", self._for_roles(OPERATOR, self._probe)),
+                web.put("/v1/crl", self._for_roles(OPERATOR, self._crl)),
+                web.get("/metrics", self._for_roles(ANY, self._metrics)),
             ]
         )
         return app
@@ -123,7 +123,7 @@ class Service:
             task.cancel()
         await asyncio.gather(*self._streams, return_exceptions=True)
 
-    def _for(self, roles: tuple[str, ...], answerer: Answerer) -> Handler:
+    def _for_roles(self, roles: tuple[str, ...], endpoint: Endpoint) -> Handler:
         async def handle(request: web.Request) -> web.StreamResponse:
             peer = self._peer(request)
             if peer.role not in roles:
@@ -131,7 +131,7 @@ class Service:
                     "forbidden",
                     f"{request.method} {request.path} requires role {' or '.join(roles)}; denied for {peer}",
                 )
-            return await answerer(request, peer)
+            return await endpoint(request, peer)
 
         return handle
 
@@ -173,7 +173,7 @@ class Service:
         return _json(spec)
 
     async def _lease(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
-        return _json(self._node.lease.ask(await _body(request, LeaseRequest)))
+        return _json(self._node.lease.acquire(await _body(request, LeaseRequest)))
 
     async def _freeze(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         freeze = await _body(request, FreezeRequest)
@@ -187,7 +187,7 @@ class Service:
 
     async def _submit(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         op = await _body(request, OpRequest)
-        jobs = jobs_of(op, self._node.sessions)
+        jobs = affected_jobs(op, self._node.sessions)
         return _json(await self._node.dispatcher.submit(op, _actor(peer), jobs))
 
     async def _op(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
@@ -213,25 +213,25 @@ class Service:
         except msgspec.ValidationError as error:
             raise Refused("bad-request", f"{request.path}: {error}") from None
         wanted = request.match_info["as"] == "wanted"
-        await self._node.snapshots.take(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
+        await self._node.snapshots.receive(peer.name, snapshot, request.content.iter_any(), wanted=wanted)
         return _json({})
 
     async def _holdings(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         job, bucket = request.query.get("job", ""), request.match_info["where"] == "object"
-        if job and (flaw := job_flaw(job)):
+        if job and (flaw := job_name_error(job)):
             raise Refused("bad-request", flaw)
         return _json(await self._node.checkpoints.holdings(job, bucket=bucket))
 
     async def _items(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         return _json(await self._node.checkpoints.items(**request.match_info))
 
-    async def _give(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
-        return web.Response(body=await self._node.checkpoints.give(**request.match_info))
+    async def _get_checkpoint_file(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+        return web.Response(body=await self._node.checkpoints.read_file(**request.match_info))
 
-    async def _take(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
+    async def _put_checkpoint_file(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
         self._node.checkpoints.admit(peer.name, request.match_info["path"])
         content = await request.clone(client_max_size=FILE_BYTES_MAX).read()
-        await self._node.checkpoints.take(**request.match_info, content=content)
+        await self._node.checkpoints.store_file(**request.match_info, content=content)
         return _json({})
 
     async def _hook(self, request: web.Request, peer: identity.Peer) -> web.StreamResponse:
@@ -272,7 +272,7 @@ class Service:
 
 
 @web.middleware
-async def _refusals(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         return await handler(request)
     except Refused as refused:

@@ -89,7 +89,7 @@ def _serve(arguments: argparse.Namespace) -> int:
 
 
 def _exec(arguments: argparse.Namespace) -> int:
-    from gridagent.launcher.command import default_job, launcher_first
+    from gridagent.launcher.command import default_job, rewrite_launcher_command
     from gridagent.launcher.detect import SUPERVISED, launcher_name
     from gridagent.launcher.spec import command_to_run, place_in_job, register
 
@@ -103,7 +103,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     exec_args = ["exec", f"--home={home.root}", *["--resume"] * arguments.resume]
     exec_args += [] if arguments.job is None else [f"--job={arguments.job}"]
     spares = [] if arguments.spares is None else [f"--spares={arguments.spares}"]
-    if launch_line := launcher_first(argv, [*exec_args, *spares]):
+    if launch_line := rewrite_launcher_command(argv, [*exec_args, *spares]):
         return _run(launch_line, dict(os.environ))
     job = default_job(os.environ, argv) if arguments.job is None else arguments.job
     if spares:
@@ -117,7 +117,7 @@ def _exec(arguments: argparse.Namespace) -> int:
     environment = register(home, config, job, argv)
     if arguments.resume:
         environment["GRIDAGENT_RESUME"] = "1"
-    if not _answers(home):
+    if not _agent_is_listening(home):
         print(
             f"gridagent: no agent is running in {home.root}: ranks here cannot move until one starts",
             file=sys.stderr,
@@ -149,7 +149,7 @@ def _park(arguments: argparse.Namespace) -> int:
     home = Home(arguments.home)
     config = home.config()
     os.environ.update(session_environment(home, config, job=""))
-    activity = "waiting for a rank" if _answers(home) else f"waiting for `gridagent serve --home {home.root}`"
+    activity = "waiting for a rank" if _agent_is_listening(home) else f"waiting for `gridagent serve --home {home.root}`"
     print(f"gridagent: spare on node {config.node}, {activity}", file=sys.stderr, flush=True)
     os.environ["GRIDAGENT_ROLE"] = "spare"
     from gridagent.train import park
@@ -166,7 +166,7 @@ def _park(arguments: argparse.Namespace) -> int:
     return status
 
 
-def _answers(home: Home) -> bool:
+def _agent_is_listening(home: Home) -> bool:
     """Return whether an agent listens on the node's socket."""
     import socket
 
@@ -186,12 +186,12 @@ def _join(arguments: argparse.Namespace) -> int:
 
 def _hook(arguments: argparse.Namespace) -> int:
     """Fail only on a cordon: Slurm drains the node on failure, which an agent restart must not cause."""
-    from gridagent.launcher.agent_client import ask
+    from gridagent.launcher.agent_client import query_agent
 
     job, moment = os.environ.get("SLURM_JOB_ID", ""), arguments.moment
     request = ("POST", f"/v1/slurm/{moment}/{job}") if moment != "health" and job.isdecimal() else ()
     try:
-        status = ask(Home(arguments.home), *request)
+        status = query_agent(Home(arguments.home), *request)
     except AgentError as error:
         print(f"gridagent: {error}", file=sys.stderr)
         return 0
@@ -201,9 +201,9 @@ def _hook(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    from gridagent.launcher.agent_client import ask
+    from gridagent.launcher.agent_client import query_agent
 
-    print(json.dumps(ask(Home(arguments.home)), indent=2))
+    print(json.dumps(query_agent(Home(arguments.home)), indent=2))
     return 0
 
 

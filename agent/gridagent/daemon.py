@@ -38,7 +38,7 @@ from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.telemetry import Source
 from gridagent.telemetry.gpu.source import Gpus
-from gridagent.telemetry.heartbeat import Beat
+from gridagent.telemetry.heartbeat import Heartbeat
 from gridagent.telemetry.host.polled import Polled
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.registry import open_source
@@ -49,7 +49,7 @@ HOUSEKEEPING_S = 1.0
 #: Interval between checks whether the certificate must be renewed.
 RENEWAL_S = 900.0
 #: How long shutdown waits for running operations.
-PATIENCE_S = 10.0
+SHUTDOWN_WAIT_S = 10.0
 PATH_CHARS_MAX = 4096
 
 
@@ -73,7 +73,7 @@ class Daemon:
         self.samples = Samples()
         self.launches = Launches(home.launch)
         successor = home.url_file.exists()
-        self.sessions = Sessions(home.socket, self.spool, self.launches, self._on_ask, successor=successor)
+        self.sessions = Sessions(home.socket, self.spool, self.launches, self._on_session_request, successor=successor)
         self.lease = Lease(home.lease_file)
         self.freezes = Freezes(home.freeze_file)
         self._cordons = Cordons(home.node_file)
@@ -93,8 +93,8 @@ class Daemon:
             gpus,
             home.reset_lock,
         )
-        self._reset.take_up(self.log)
-        self._upkeep = maintenance.Upkeep(home, config, self._reset, self._cordons, self.samples, self.spool)
+        self._reset.resolve_interrupted(self.log)
+        self._maintenance = maintenance.NodeMaintenance(home, config, self._reset, self._cordons, self.samples, self.spool)
         self._caps = PowerCaps(home.caps_file, self._boot)
         self._allow_damage = allow_damage
         self._client_tls = identity.client_context(home.trust)
@@ -124,7 +124,7 @@ class Daemon:
             "node.cordon": Cordon(self._cordons),
             "node.uncordon": Uncordon(self._cordons),
             "node.reset": self._reset,
-            **dict.fromkeys(maintenance.KINDS, self._upkeep),
+            **dict.fromkeys(maintenance.KINDS, self._maintenance),
             "gpu.cap": self._caps,
             "spare.end": SpareEnd(self.sessions),
             "supervisor.end": SupervisorEnd(self.home.launch, self.sessions),
@@ -166,7 +166,7 @@ class Daemon:
             running_op=self.dispatcher.running,
             resets=[name for name, command in commands.items() if command],
             power_caps=list(self._caps.caps.values()),
-            series=sorted(self.snapshots.shelf.series),
+            series=sorted(self.snapshots.snapshot_store.series),
             object_store=config.checkpoint_object,
             stream_seq=self.spool.seq,
             supervisors=supervisors_in(self.home.launch),
@@ -185,17 +185,17 @@ class Daemon:
         await self.sessions.start()
         parts = [
             self.spool.run(),
-            self._reset.outlived(),  # before any source reads
+            self._reset.wait_for_earlier_command(),  # before any source reads
             self.sessions.sweep(),
-            self._keep_house(),
-            self._play("beat", Beat(self._boot)),
+            self._housekeeping(),
+            self._read_source("beat", Heartbeat(self._boot)),
         ]
-        parts += [self._play(text, source) for text, source in self.sources.items()]
+        parts += [self._read_source(text, source) for text, source in self.sources.items()]
         tasks = [asyncio.ensure_future(part) for part in (stop.wait(), *parts)]
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
         print(f"gridagent: node {self._config.node} listening on {self._url}", file=sys.stderr, flush=True)
         await self._until_one_ends(stop, tasks)
-        await self.dispatcher.stop(PATIENCE_S)
+        await self.dispatcher.stop(SHUTDOWN_WAIT_S)
         await self._service.stop()
         await runner.cleanup()
         await self.sessions.stop()
@@ -225,7 +225,7 @@ class Daemon:
     async def _listen(self, runner: web.AppRunner) -> None:
         """Bind the listener. A port that the kernel chose is reused after a restart if it is still free."""
         host, port = self._config.host, self._config.port
-        choices = [*_port_before(self.home.url_file), 0] if port == 0 else [port]
+        choices = [*_previous_port(self.home.url_file), 0] if port == 0 else [port]
         for choice in choices:
             site = web.TCPSite(runner, host, choice, ssl_context=self._server_tls)
             try:
@@ -236,10 +236,10 @@ class Daemon:
                     raise ConfigError(f"cannot listen on {self._config.listen}: {error.strerror}") from None
         port = runner.addresses[0][1]
         self._url = f"https://[{host}]:{port}" if ":" in host else f"https://{host}:{port}"
-        if not _says(self.home.url_file, self._url):  # a full disk must not prevent a restart
+        if not _file_equals(self.home.url_file, self._url):  # a full disk must not prevent a restart
             identity.write_file(self.home.url_file, self._url.encode(), 0o600)
 
-    async def _play(self, name: str, source: Source) -> None:
+    async def _read_source(self, name: str, source: Source) -> None:
         """Append a source's readings to the spool. If it fails, note that there and stop reading it."""
         try:
             async for reading in source:
@@ -249,11 +249,11 @@ class Daemon:
         except (OSError, ValueError, KeyError, EOFError) as error:
             self.spool.append("note", {"text": f"source {name} failed and is no longer read: {error!r}"})
 
-    async def _keep_house(self) -> None:
+    async def _housekeeping(self) -> None:
         renew_at_s = 0.0
         while True:
             self._park.reap()
-            self._upkeep.sweep()
+            self._maintenance.sweep()
             self.freezes.save()
             self.snapshots.sweep(self.sessions)
             self.checkpoints.sweep()
@@ -278,14 +278,14 @@ class Daemon:
         else:
             self.spool.append("note", {"text": f"renewed the certificate of {peer}"})
 
-    async def _on_ask(self, session: Session, ask: Ask) -> Any:
+    async def _on_session_request(self, session: Session, ask: Ask) -> Any:
         match ask.kind:
             case "meet":
                 return await self.meetings.meet(session.id, ask.args)
             case "shelf" | "snapshot":
-                return await self.snapshots.asked(session, ask)
+                return await self.snapshots.handle_request(session, ask)
             case "vault":
-                return self.checkpoints.vault()
+                return self.checkpoints.ensure_server()
             case "saved":
                 figures = {
                     name: value for name in ("step", "bytes") if type(value := ask.args.get(name)) is int
@@ -300,14 +300,14 @@ class Daemon:
         raise OpFailed(f"unknown agent request {ask.kind!a}")
 
 
-def _says(path: Path, text: str) -> bool:
+def _file_equals(path: Path, text: str) -> bool:
     try:
         return path.read_bytes() == text.encode()
     except OSError:
         return False
 
 
-def _port_before(url_file: Path) -> list[int]:
+def _previous_port(url_file: Path) -> list[int]:
     """Return the previous run's port as a list; empty if the file is missing or malformed."""
     try:
         port = url_file.read_bytes().rpartition(b":")[2].strip()

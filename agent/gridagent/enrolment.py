@@ -35,7 +35,7 @@ from gridagent.identity import IdentityError, Peer, write_file
 
 _PREFIX = "gridjoin1."
 _TIMEOUT_S = 15.0
-_ANSWER_BYTES_MAX = 4 << 20
+_RESPONSE_BYTES_MAX = 4 << 20
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ def join(token_text: str, home: Path) -> Peer:
     token = JoinToken.decode(token_text)
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
     trust, folder = home / "trust", home / "trust.joining"
-    with _only_one(home / "join.lock"):
+    with _join_lock(home / "join.lock"):
         if trust.exists() and any(trust.iterdir()):
             raise IdentityError(
                 f"{trust} is not empty: this node is already enrolled; move the folder away to re-enrol"
@@ -127,9 +127,9 @@ def renew(home: Path, url: str = "") -> Peer:
         controller = identity.peer_of(connection.sock, trust)
         if controller.role != "operator":
             raise IdentityError(f"expected the controller at {url}, but {controller} answered")
-        answer = _ask(connection, "POST", "/v1/renew", {"csr": csr})
+        answer = _request_json(connection, "POST", "/v1/renew", {"csr": csr})
     ca = x509.load_pem_x509_certificate((trust / "ca.crt").read_bytes())
-    chain, crl, peer = _checked(answer, ca, key, own.name)
+    chain, crl, peer = _verify_response(answer, ca, key, own.name)
     try:
         with suppress(IdentityError):  # the installed revocation list is newer
             identity.install_crl(trust, crl)
@@ -155,8 +155,8 @@ def _join_into(folder: Path, token: JoinToken) -> Peer:
         controller = identity.read_peer(x509.load_der_x509_certificate(der or b""))
         if controller.role != "operator":
             raise IdentityError(f"expected the controller at {token.url}, but {controller} answered")
-        answer = _ask(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
-    chain, crl, peer = _checked(answer, ca, key, token.node)
+        answer = _request_json(connection, "POST", "/v1/join", {"secret": token.secret, "csr": csr})
+    chain, crl, peer = _verify_response(answer, ca, key, token.node)
     write_file(folder / "node.crt", chain, 0o644)
     write_file(folder / "crl.pem", crl, 0o644)
     return peer
@@ -169,7 +169,7 @@ def _pinned_ca(token: JoinToken) -> x509.Certificate:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     with _connection(token.url, context) as connection:
-        answer = _ask(connection, "GET", "/v1/ca", None)
+        answer = _request_json(connection, "GET", "/v1/ca", None)
     try:
         ca = x509.load_pem_x509_certificate(str(answer["ca"]).encode())
     except (KeyError, ValueError):
@@ -183,7 +183,7 @@ def _pinned_ca(token: JoinToken) -> x509.Certificate:
     return ca
 
 
-def _checked(
+def _verify_response(
     answer: dict[str, Any], ca: x509.Certificate, key: ec.EllipticCurvePrivateKey, node: str
 ) -> tuple[bytes, bytes, Peer]:
     """Verify the controller's response and return its chain, revocation lists and identity."""
@@ -247,13 +247,13 @@ def _connection(url: str, context: ssl.SSLContext) -> Iterator[http.client.HTTPS
         connection.close()
 
 
-def _ask(
+def _request_json(
     connection: http.client.HTTPSConnection, method: str, path: str, body: dict[str, str] | None
 ) -> dict[str, Any]:
     payload = None if body is None else json.dumps(body)
     connection.request(method, path, payload, {"Content-Type": "application/json"})
     response = connection.getresponse()
-    raw = response.read(_ANSWER_BYTES_MAX)
+    raw = response.read(_RESPONSE_BYTES_MAX)
     try:
         answer = json.loads(raw)
     except ValueError:
@@ -267,7 +267,7 @@ def _ask(
 
 
 @contextmanager
-def _only_one(path: Path) -> Iterator[None]:
+def _join_lock(path: Path) -> Iterator[None]:
     with path.open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

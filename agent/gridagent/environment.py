@@ -23,7 +23,7 @@ EXIT_REQUEUE = 75
 EXIT_LEFT = 76
 _HOLD_S = 600.0
 #: Frameworks use these to detect the cluster and their place in it, and whether to start processes.
-OF_THE_LAUNCHER = (
+LAUNCHER_VARIABLES = (
     *("LOCAL_WORLD_SIZE", "NODE_RANK", "GROUP_RANK", "GROUP_WORLD_SIZE"),
     *("ROLE_NAME", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *(f"TORCHELASTIC_{name}" for name in ("RUN_ID", "RESTART_COUNT", "MAX_RESTARTS", "USE_AGENT_STORE")),
@@ -33,11 +33,11 @@ OF_THE_LAUNCHER = (
     *(f"SLURM_{name}" for name in ("NODELIST", "JOB_NODELIST", "CPUS_PER_TASK", "GPUS_ON_NODE")),
 )
 #: Per-job settings: a spare drops its own values and takes the rank's.
-OF_THE_JOB = (
+JOB_VARIABLES = (
     *("GRIDAGENT_HOLD_S", "GRIDAGENT_CUDA_INNER", "GRIDAGENT_TENANT", "GRIDAGENT_AUTO"),
     "GRIDAGENT_RECOVERY",
     SUPERVISED,
-    *OF_THE_LAUNCHER,
+    *LAUNCHER_VARIABLES,
 )
 
 CARRIED = (
@@ -55,7 +55,7 @@ CARRIED = (
     "PYTHON*",
     "HF_*",
     *("ACCELERATE_*", "FSDP_*", "PARALLELISM_CONFIG_*"),  # the options of `accelerate launch`
-    *OF_THE_JOB,
+    *JOB_VARIABLES,
 )
 
 #: Read once, when the interpreter, libgomp or torch starts. A parked spare has already started, so these are
@@ -192,16 +192,16 @@ NOT_COMPARED = (
 )
 
 #: Compared despite `NOT_COMPARED`: a job array index or a sweep selects hyperparameters.
-CHOOSES = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY*", "SGE_TASK_ID", "LSB_JOBINDEX", "WANDB_SWEEP_*")
+ALWAYS_COMPARED = ("SLURM_ARRAY_TASK_ID", "PBS_ARRAY*", "SGE_TASK_ID", "LSB_JOBINDEX", "WANDB_SWEEP_*")
 
 _NOT_COMPARED = re.compile("|".join(map(translate, NOT_COMPARED)))  # one regex, for speed
 #: With more variables than this, a single digest is reported under `ALL`, which no variable can be named.
-TOLD_MAX = 128
+DIGESTS_MAX = 128
 ALL = "="
 _NAME_CHARS_MAX = 64
 
 
-def carried(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
+def carried_variables(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
     """Return the variables that a launch spec keeps. `also` adds patterns (`env_allow` in agent.toml).
 
     A name that looks like a secret's is never kept, even if a pattern matches it.
@@ -210,19 +210,19 @@ def carried(environ: Mapping[str, str], also: Iterable[str]) -> dict[str, str]:
     return {
         name: value
         for name, value in environ.items()
-        if not is_secret(name) and not _fits(name, READ_AT_START) and _fits(name, allow)
+        if not is_secret(name) and not _matches_any(name, READ_AT_START) and _matches_any(name, allow)
     }
 
 
-def withheld(environ: Mapping[str, str]) -> int:
+def count_withheld(environ: Mapping[str, str]) -> int:
     """Return how many variables are neither copied nor compared because they may be secrets."""
     return sum(_is_compared(name) and _may_be_secret(name, value) for name, value in environ.items())
 
 
-def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
+def variable_digests(environ: Mapping[str, str] | None) -> dict[str, str] | None:
     """Return name -> short digest of name and value for each compared variable; None if unknown.
 
-    Names are escaped to ASCII and truncated. More than `TOLD_MAX` variables get one digest together.
+    Names are escaped to ASCII and truncated. More than `DIGESTS_MAX` variables get one digest together.
     """
     if environ is None:
         return None
@@ -235,12 +235,12 @@ def told(environ: Mapping[str, str] | None) -> dict[str, str] | None:
         if _is_compared(name) and not _may_be_secret(name, value)
         if (name, value) != ("ENVIRONMENT", "BATCH")  # set by sbatch
     }
-    if len(lines) > TOLD_MAX:
+    if len(lines) > DIGESTS_MAX:
         return {ALL: _digest("\0".join(lines.values()))}
     return {name: _digest(line) for name, line in lines.items()}
 
 
-def seat_of(environ: Mapping[str, str]) -> Seat:
+def seat_from_environment(environ: Mapping[str, str]) -> Seat:
     """Build the `Seat` from the variables that Slurm, NVIDIA's tools and `gridagent exec --spares` set."""
     percent, shards = environ.get("CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"), environ.get("SLURM_SHARDS_ON_NODE")
     fractions = (
@@ -256,7 +256,7 @@ def seat_of(environ: Mapping[str, str]) -> Seat:
     )
 
 
-def status_on_leaving() -> int:
+def release_exit_status() -> int:
     """Return the exit status for a process whose rank has moved or that is no longer needed as a spare."""
     return EXIT_LEFT if os.environ.get("GRIDAGENT_SLOT") or CONTACT in os.environ else 0
 
@@ -266,7 +266,7 @@ def hold_s() -> float:
     return float(os.environ.get("GRIDAGENT_HOLD_S") or _HOLD_S)
 
 
-def started_with() -> dict[str, str] | None:
+def initial_environment() -> dict[str, str] | None:
     """Return this process's initial environment, without the script's changes; None if unreadable."""
     try:
         items = Path("/proc/self/environ").read_bytes().split(b"\0")
@@ -277,14 +277,14 @@ def started_with() -> dict[str, str] | None:
 
 
 def _is_compared(name: str) -> bool:
-    return not _NOT_COMPARED.match(name) or _fits(name, CHOOSES)
+    return not _NOT_COMPARED.match(name) or _matches_any(name, ALWAYS_COMPARED)
 
 
 def _may_be_secret(name: str, value: str) -> bool:
     return is_secret(name) or redacted_text(value) != value
 
 
-def _fits(name: str, patterns: Iterable[str]) -> bool:
+def _matches_any(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 

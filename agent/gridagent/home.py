@@ -66,7 +66,7 @@ class Home:
         self.launch = self.root / "launch"
         self.handovers = self.root / "handovers"
         self.socket = self.root / "agent.sock"
-        self.vault_socket = self.root / "vault.sock"
+        self.checkpoint_socket = self.root / "vault.sock"
         self.url_file = self.root / "url"
         self.lease_file = self.root / "lease.json"
         self.freeze_file = self.root / "freeze.json"

@@ -66,12 +66,12 @@ class RevocationLists:
     revoked: frozenset[str]
     revoked_issuers: frozenset[str]
 
-    def name(self, peer: Peer) -> bool:
+    def revokes(self, peer: Peer) -> bool:
         """Return whether the peer's certificate or its issuer is revoked."""
         return peer.serial in self.revoked or peer.issuer_serial in self.revoked_issuers
 
     @property
-    def age(self) -> tuple[int, int]:
+    def sort_key(self) -> tuple[int, int]:
         """The sort key of bundles: the root's list number takes precedence over the issuer's."""
         return (self.root_number, self.number)
 
@@ -88,7 +88,7 @@ def server_context(trust_dir: Path) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     # No session tickets: a resumed session would skip the check of the certificate chain.
     context.num_tickets = 0
-    return _mutual(context, trust_dir)
+    return _require_mutual_tls(context, trust_dir)
 
 
 def client_context(trust_dir: Path) -> ssl.SSLContext:
@@ -96,7 +96,7 @@ def client_context(trust_dir: Path) -> ssl.SSLContext:
 
     Raises `IdentityError` if the trust folder is incomplete.
     """
-    return _mutual(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), trust_dir)
+    return _require_mutual_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), trust_dir)
 
 
 def reload(context: ssl.SSLContext, trust_dir: Path) -> None:
@@ -111,7 +111,7 @@ def reload(context: ssl.SSLContext, trust_dir: Path) -> None:
         raise IdentityError(f"{crt} and {key.name} are not a usable pair: {error}; enrol again") from None
 
 
-def _mutual(context: ssl.SSLContext, trust_dir: Path) -> ssl.SSLContext:
+def _require_mutual_tls(context: ssl.SSLContext, trust_dir: Path) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.verify_mode = ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VERIFY_X509_STRICT
@@ -141,14 +141,14 @@ def peer_of(
     if not der:
         raise IdentityError("the peer presented no certificate; mutual TLS is required")
     try:
-        peer = _peer_in(der)
+        peer = _parse_peer(der)
     except ValueError as error:
         raise IdentityError(f"cannot read the peer's certificate: {error}") from None
     own, lists = _state(trust_dir)
     now = time.time() if now_unix_s is None else now_unix_s
     if peer.fleet != own.fleet:
         raise IdentityError(f"{peer} belongs to another fleet (expected {own.fleet})")
-    if lists.name(peer):
+    if lists.revokes(peer):
         raise IdentityError(f"the certificate of {peer} is revoked; re-enrol it to restore access")
     if now > peer.not_after_unix_s:
         raise IdentityError(f"the certificate of {peer} has expired; re-enrol it")
@@ -159,11 +159,11 @@ def peer_of(
 
 def is_revoked(peer: Peer, trust_dir: Path) -> bool:
     """Return whether the peer's certificate or its issuer is revoked. Raises `IdentityError`."""
-    return _state(trust_dir)[1].name(peer)
+    return _state(trust_dir)[1].revokes(peer)
 
 
 @lru_cache(maxsize=1024)
-def _peer_in(der: bytes) -> Peer:
+def _parse_peer(der: bytes) -> Peer:
     return read_peer(x509.load_der_x509_certificate(der))
 
 
@@ -211,14 +211,14 @@ def install_crl(trust_dir: Path, pem: bytes) -> bool:
     path = trust_dir / "crl.pem"
     new = read_lists(pem, _certificate(trust_dir / "ca.crt"))
     old = _state(trust_dir)[1]
-    if new.age < old.age:
+    if new.sort_key < old.sort_key:
         raise IdentityError(
-            f"{path}: list {new.age} is older than the installed list {old.age}; not replaced"
+            f"{path}: list {new.sort_key} is older than the installed list {old.sort_key}; not replaced"
         )
     if new == old:
         return False
-    if new.age == old.age:
-        raise IdentityError(f"{path}: a different list with number {old.age} is installed; not replaced")
+    if new.sort_key == old.sort_key:
+        raise IdentityError(f"{path}: a different list with number {old.sort_key} is installed; not replaced")
     write_file(path, pem, 0o644)
     return True
 
@@ -308,13 +308,13 @@ def replace_pair(trust_dir: Path, name: str, chain_pem: bytes, key_pem: bytes) -
     staging.mkdir(mode=0o700)
     write_file(staging / f"{name}.key", key_pem, 0o600)
     write_file(staging / f"{name}.crt", chain_pem, 0o644)
-    settle(trust_dir)
+    finish_replacement(trust_dir)
     os.rename(staging, ready)
     sync_folder(trust_dir)
-    settle(trust_dir)
+    finish_replacement(trust_dir)
 
 
-def settle(trust_dir: Path) -> None:
+def finish_replacement(trust_dir: Path) -> None:
     """Finish a replacement that was committed (`next` exists) but interrupted."""
     ready = trust_dir / "next"
     if not ready.is_dir():
@@ -327,7 +327,7 @@ def settle(trust_dir: Path) -> None:
 
 
 def _pair(trust_dir: Path) -> tuple[Path, Path]:
-    settle(trust_dir)
+    finish_replacement(trust_dir)
     for name in ("node", "operator"):
         crt, key = trust_dir / f"{name}.crt", trust_dir / f"{name}.key"
         if crt.exists() and key.exists():

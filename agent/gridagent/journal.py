@@ -190,11 +190,11 @@ class Journal:
             content = path.read_bytes()
             end = content.rfind(b"\n") + 1
             if path is segments[-1] and end < len(content):
-                end = self._mend(path, content, end)
+                end = self._repair_tail(path, content, end)
                 content = content[:end]
             if content:
                 start = content.rfind(b"\n", 0, end - 1) + 1
-                self._take_over(path, content[start:].rstrip(b"\n") + b"\n")
+                self._resume_from(path, content[start:].rstrip(b"\n") + b"\n")
                 break
         if segments:
             self._number = int(segments[-1].stem)
@@ -206,10 +206,10 @@ class Journal:
             with contextlib.suppress(JournalFull):  # `self.repair` still reports it
                 self.append("note", "journal", {"repair": msgspec.to_builtins(self.repair)})
 
-    def _mend(self, path: Path, content: bytes, end: int) -> int:
+    def _repair_tail(self, path: Path, content: bytes, end: int) -> int:
         """Repair the unfinished last line of `path` and return the new end of the content."""
         tail = content[end:]
-        kept = _sound(tail + b"\n") is not None
+        kept = _parse_verified(tail + b"\n") is not None
         fd = os.open(path, os.O_WRONLY)
         try:
             os.ftruncate(fd, end)
@@ -222,8 +222,8 @@ class Journal:
         self.repair = Repair(segment=path.name, bytes=len(tail), kept=kept, text=text)
         return len(content) if kept else end
 
-    def _take_over(self, path: Path, line: bytes) -> None:
-        record = _sound(line)
+    def _resume_from(self, path: Path, line: bytes) -> None:
+        record = _parse_verified(line)
         if record is None:
             raise JournalDamaged(
                 f"the last record in {path} is damaged, so nothing can be appended;"
@@ -288,7 +288,7 @@ class Tail:
         """Yield the complete records since the last call. Raises `JournalDamaged` at an invalid line."""
         segments = _segments(self._directory)
         if not self._segment:
-            segments = _from(segments, self._after + 1)
+            segments = _segments_from(segments, self._after + 1)
         for path in segments:
             if path.name < self._segment:
                 continue
@@ -336,10 +336,10 @@ def follow(directory: Path | str, after: int, wait: Callable[[], bool]) -> Itera
 
 def segments(directory: Path | str, after: int = 0) -> list[Path]:
     """Return the files with the records above `after`, in order; the first may also hold earlier ones."""
-    return _from(_segments(Path(directory)), after + 1)
+    return _segments_from(_segments(Path(directory)), after + 1)
 
 
-def sound(directory: Path | str, after: int, head: str) -> Iterator[tuple[Record, bytes]]:
+def read_verified(directory: Path | str, after: int, head: str) -> Iterator[tuple[Record, bytes]]:
     """Yield the records above `after` with their lines, verifying each hash and the chain.
 
     `head` is the hash of record `after`. Raises `JournalDamaged` at the first invalid record, after yielding
@@ -365,7 +365,7 @@ def verify(directory: Path | str) -> Verification:
     """Check every byte of a journal: hashes, chain and order. Damage is returned, never raised."""
     checker = _Checker()
     segments = _segments(Path(directory))
-    checker.foreign = _foreign(Path(directory))
+    checker.foreign = _foreign_files(Path(directory))
     for path in segments:
         offset = 0
         with path.open("rb") as file:
@@ -378,7 +378,7 @@ def verify(directory: Path | str) -> Verification:
     return checker.result("")
 
 
-def _foreign(directory: Path) -> tuple[str, ...]:
+def _foreign_files(directory: Path) -> tuple[str, ...]:
     """Return the names in a journal's folder that are neither segments nor its lock."""
     own = {"writer.lock", *(path.name for path in _segments(directory))}
     names = os.listdir(directory) if directory.is_dir() else []
@@ -403,7 +403,7 @@ class _Checker:
         expected = self.records + 1
         if record is None:
             return "the line is not a valid record: modified or truncated"
-        if _sound(line) is None:
+        if _parse_verified(line) is None:
             return "the record was modified: hash mismatch"
         if record.seq > expected:
             return f"records {expected} to {record.seq - 1} are missing or out of order"
@@ -445,7 +445,7 @@ def _parse(line: bytes) -> Record | None:
         return None
 
 
-def _sound(line: bytes) -> Record | None:
+def _parse_verified(line: bytes) -> Record | None:
     """Return the line's record if its hash matches its bytes, else None."""
     member = _HASH_MEMBER.fullmatch(line[-_HASH_MEMBER_BYTES:])
     if member is None:
@@ -464,7 +464,7 @@ def _segments(directory: Path) -> list[Path]:
     return [directory / name for name in names]
 
 
-def _from(segments: list[Path], seq: int) -> list[Path]:
+def _segments_from(segments: list[Path], seq: int) -> list[Path]:
     """Return the segments from the one that holds record `seq` onward."""
     for index in range(len(segments) - 1, 0, -1):
         with segments[index].open("rb") as file:

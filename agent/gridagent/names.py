@@ -7,7 +7,7 @@ FLEET = "fleet"
 _JOB_NAME = re.compile(r"(?!\.)[A-Za-z0-9_.:-]{1,64}")
 
 
-def job_flaw(job: str) -> str:
+def job_name_error(job: str) -> str:
     """Return why `job` is not a valid job name, or "" if it is valid."""
     if job == FLEET:
         return f"invalid job name {job}: reserved for all jobs, e.g. in `gridctl freeze {job}`"

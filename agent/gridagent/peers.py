@@ -27,7 +27,7 @@ _RETRY_S = 0.2
 _FAILURES = (aiohttp.ClientError, TimeoutError, identity.IdentityError, msgspec.MsgspecError)
 
 
-class OnlyTo(aiohttp.TCPConnector):
+class NodeConnector(aiohttp.TCPConnector):
     """A connector that sends nothing until the server's certificate proves it is the expected node."""
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, node: str) -> None:
@@ -48,7 +48,7 @@ class OnlyTo(aiohttp.TCPConnector):
         return connection
 
 
-class _NotYet(OpFailed):
+class _PeerNotReady(OpFailed):
     """The other agent is not ready: it is restarting, or does not know of this handover yet."""
 
 
@@ -61,12 +61,12 @@ class Meetings:
 
     def __init__(self, tls: ssl.SSLContext, trust: Path, handovers: Handovers) -> None:
         self._tls, self._trust, self._handovers = tls, trust, handovers
-        self._kept: dict[str, aiohttp.ClientSession] = {}
+        self._clients: dict[str, aiohttp.ClientSession] = {}
 
     async def introduce(self, urls: Mapping[str, str]) -> list[str]:
         """Open or keep connections to these nodes for `INTRODUCED_S`. Return the nodes that respond."""
-        await asyncio.gather(*(self._greet(node, url) for node, url in urls.items()))
-        return sorted(urls.keys() & self._kept.keys())
+        await asyncio.gather(*(self._preconnect(node, url) for node, url in urls.items()))
+        return sorted(urls.keys() & self._clients.keys())
 
     async def meet(self, session: str, args: dict[str, Any]) -> dict[str, Any]:
         """Send a `MeetRequest` (its fields and `url` in `args`) and return the fields of the `MeetReply`.
@@ -79,7 +79,7 @@ class Meetings:
             raise OpFailed(f"meet: {error}") from None
         node = self._handovers.check_outgoing(request, url, session).node
         url = f"{url.rstrip('/')}/v1/meet"
-        if open_client := self._kept.get(node):
+        if open_client := self._clients.get(node):
             with contextlib.suppress(OpFailed):  # an old connection's certificates may have expired
                 return await _call(open_client, url, node, request)
         until_s = time.monotonic() + MEET_DEADLINE_S
@@ -87,29 +87,29 @@ class Meetings:
             try:
                 async with self._client(node) as client:
                     return await _call(client, url, node, request)
-            except _NotYet:
+            except _PeerNotReady:
                 if time.monotonic() >= until_s:
                     raise
             await asyncio.sleep(_RETRY_S)
 
     async def close(self) -> None:
-        while self._kept:
-            await self._kept.popitem()[1].close()
+        while self._clients:
+            await self._clients.popitem()[1].close()
 
     def _client(self, node: str) -> aiohttp.ClientSession:
-        return aiohttp.ClientSession(connector=OnlyTo(self._tls, self._trust, node), timeout=_TIMEOUT)
+        return aiohttp.ClientSession(connector=NodeConnector(self._tls, self._trust, node), timeout=_TIMEOUT)
 
-    async def _greet(self, node: str, url: str) -> None:
-        if node not in self._kept:
-            self._kept[node] = self._client(node)
-        client = self._kept[node]
+    async def _preconnect(self, node: str, url: str) -> None:
+        if node not in self._clients:
+            self._clients[node] = self._client(node)
+        client = self._clients[node]
         try:
             async with client.get(f"{url.rstrip('/')}/v1/status", allow_redirects=False) as response:
                 await response.read()
                 response.raise_for_status()
         except _FAILURES:
-            if self._kept.get(node) is client:
-                del self._kept[node]
+            if self._clients.get(node) is client:
+                del self._clients[node]
             await client.close()
 
 
@@ -120,7 +120,7 @@ async def _call(client: aiohttp.ClientSession, url: str, node: str, request: Mee
             content = await response.read()
             if response.status != 200:
                 refusal = msgspec.json.decode(content, type=Refusal)
-                kind = _NotYet if refusal.code == "starting" else OpFailed
+                kind = _PeerNotReady if refusal.code == "starting" else OpFailed
                 raise kind(f"node {node} refused the channel setup: {refusal.text}")
             return plain(msgspec.json.decode(content, type=MeetReply))
     except _FAILURES as error:
@@ -128,4 +128,4 @@ async def _call(client: aiohttp.ClientSession, url: str, node: str, request: Mee
             error, aiohttp.ClientSSLError
         )
         text = f"cannot set up a channel to node {node} at {url}: {str(error) or type(error).__name__}"
-        raise (_NotYet if unreachable else OpFailed)(text) from None
+        raise (_PeerNotReady if unreachable else OpFailed)(text) from None

@@ -12,7 +12,7 @@ from gridagent.errors import Refused
 TIMEOUT_S = 1.5
 #: tcpi_rtt of struct tcp_info: the kernel's timing of the handshake, free of interpreter overhead.
 _RTT = struct.Struct("68xI")
-_NOBODY_THERE = (errno.EHOSTUNREACH, errno.EHOSTDOWN)
+_HOST_DOWN_ERRNOS = (errno.EHOSTUNREACH, errno.EHOSTDOWN)
 
 
 async def round_trip_us(host: str, port: int) -> float | None:
@@ -38,7 +38,7 @@ async def round_trip_us(host: str, port: int) -> float | None:
     except ConnectionError:
         pass
     except OSError as error:
-        if isinstance(error, TimeoutError) or error.errno in _NOBODY_THERE:
+        if isinstance(error, TimeoutError) or error.errno in _HOST_DOWN_ERRNOS:
             return None
         raise Refused("failed", f"cannot probe {address} from this node: {error}") from None
     return round((time.perf_counter() - start_s) * 1e6, 1)

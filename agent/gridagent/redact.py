@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 SECRET_NAMES = ("*KEY*", "*TOKEN*", "*SECRET*", "*PASS*", "*CRED*", "*AUTH*")
-GONE = "[redacted]"
+REDACTED = "[redacted]"
 
 _BLOCK_CHARS = 1 << 16
 #: A longer value may be split in two if its line is longer than a block.
@@ -49,7 +49,7 @@ _LOGIN = re.compile(
     r"""(://)(?:[^\s"'<>/:@]{0,256}:(?![0-9]{1,5}(?![^\s/"']))(?:(?!://)[^\s"'<>]){0,256}|[^\s"'<>/]{0,512})@"""
 )
 #: AWS, GitHub, Hugging Face, GitLab, Slack, OpenAI and the like, JSON web tokens.
-_FORMED = re.compile(
+_KNOWN_TOKENS = re.compile(
     r"\b(?:(?:AKIA|ASIA)[0-9A-Z]{16}|(?:gh[pousr]|hf)_[A-Za-z0-9]{20,}|(?:github_pat_|glpat-|nvapi-|xox[abeoprs]-)"
     r"[\w-]{20,}|sk-(?:proj-|ant-)?[A-Za-z0-9_]{20,}|eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]{8,})"
 )
@@ -59,8 +59,8 @@ _OPEN = re.compile(rf"""(?:{_WORD}){_REST}["']?[ \t]{{0,8}}(?:=>|:=|=|:)[ \t]{{0
 _BEGIN = re.compile(r"-----BEGIN [A-Z0-9 ]{0,30}PRIVATE KEY(?: BLOCK)?-----")
 _END = re.compile(r"-----END [A-Z0-9 ]{0,30}PRIVATE KEY")
 _PRIVATE = re.compile(rf"({_BEGIN.pattern})(?:(?!-----END).){{0,16384}}", re.DOTALL)
-_OF_A_KEY = re.compile(r"[A-Za-z0-9+/]{20,}={0,2}")
-_CUT = re.compile(rf"{_WORD}|://|Bearer|Basic", re.IGNORECASE)
+_KEY_LINE = re.compile(r"[A-Za-z0-9+/]{20,}={0,2}")
+_SPLIT_POINT = re.compile(rf"{_WORD}|://|Bearer|Basic", re.IGNORECASE)
 
 
 def is_secret(name: str) -> bool:
@@ -70,26 +70,26 @@ def is_secret(name: str) -> bool:
 
 def redacted_text(text: str) -> str:
     """Return the text without secret values, logins in URLs and private keys."""
-    text = _PRIVATE.sub(rf"\1{GONE}", _without_torn_key(text))
-    return "".join(_of_lines(block) for block in _blocks(text))
+    text = _PRIVATE.sub(rf"\1{REDACTED}", _redact_truncated_key(text))
+    return "".join(_redact_lines(block) for block in _blocks(text))
 
 
-def _without_torn_key(text: str) -> str:
+def _redact_truncated_key(text: str) -> str:
     """Redact the remainder of a private key whose BEGIN line was cut off."""
     end, begin = _END.search(text), _BEGIN.search(text)
     if end is None or (begin is not None and begin.start() < end.start()):
         return text
     lines = text[: end.start()].split("\n")
     first = len(lines) - 1
-    while first and len(lines) - first < _KEY_LINES_MAX and _is_of_a_key(lines[first - 1]):
+    while first and len(lines) - first < _KEY_LINES_MAX and _is_key_line(lines[first - 1]):
         first -= 1
-    return "\n".join([*lines[:first], GONE, lines[-1] + text[end.start() :]])
+    return "\n".join([*lines[:first], REDACTED, lines[-1] + text[end.start() :]])
 
 
-def _is_of_a_key(line: str) -> bool:
+def _is_key_line(line: str) -> bool:
     """Return whether a line may belong to a private key, ignoring any log prefix."""
     words = line.split()[-1:]
-    return bool(words and (_OF_A_KEY.fullmatch(words[0]) or words == [line.strip()]))
+    return bool(words and (_KEY_LINE.fullmatch(words[0]) or words == [line.strip()]))
 
 
 class SplitSecrets:
@@ -105,13 +105,13 @@ class SplitSecrets:
         named, open_ = self._named, _OPEN.search(text[-_OPEN_CHARS:])
         self._named = open_[0] if open_ else ""
         if named and text.strip() and (named.endswith("\\") or text[0] in " \t" or " " not in text):
-            return line[: line.rfind(text)] + GONE
+            return line[: line.rfind(text)] + REDACTED
         if begin := _BEGIN.search(line):
             self._left = 0 if _END.search(line, begin.end()) else _KEY_LINES_MAX
         elif self._left:
             self._left = 0 if _END.search(line) else self._left - 1
-            if self._left and _is_of_a_key(line):
-                return GONE
+            if self._left and _is_key_line(line):
+                return REDACTED
         return line
 
 
@@ -124,19 +124,19 @@ def _blocks(text: str) -> Iterator[str]:
             line = text.rfind("\n", start, end) + 1
             while line and text[line] in " \t":  # it may be the value of the line before
                 line = text.rfind("\n", start, line - 1) + 1
-            names = _CUT.search(text, max(start + 1, end - _VALUE_CHARS), end + 16)
+            names = _SPLIT_POINT.search(text, max(start + 1, end - _VALUE_CHARS), end + 16)
             end = line or (names.start() if names else end)
         yield text[start:end]
         start = end
 
 
-def _of_lines(text: str) -> str:
-    text = _HEADER.sub(rf"\1{GONE}", text)
-    text = _SET.sub(rf"\1{GONE}", text)
-    text = _OPTION.sub(rf"\1{GONE}", text)
-    text = _BEARER.sub(rf"\1{GONE}", text)
-    text = _LOGIN.sub(rf"\1{GONE}@", text)
-    return _FORMED.sub(GONE, text)
+def _redact_lines(text: str) -> str:
+    text = _HEADER.sub(rf"\1{REDACTED}", text)
+    text = _SET.sub(rf"\1{REDACTED}", text)
+    text = _OPTION.sub(rf"\1{REDACTED}", text)
+    text = _BEARER.sub(rf"\1{REDACTED}", text)
+    text = _LOGIN.sub(rf"\1{REDACTED}@", text)
+    return _KNOWN_TOKENS.sub(REDACTED, text)
 
 
 def redacted_argv(argv: Sequence[str]) -> list[str]:
@@ -147,9 +147,9 @@ def redacted_argv(argv: Sequence[str]) -> list[str]:
         name, equals, _ = word.partition("=")
         option = word.startswith("-")
         if hide and not word.startswith("--"):
-            found.append(GONE)
+            found.append(REDACTED)
         elif equals and " " not in name and is_secret(name):
-            found.append(f"{name}={GONE}")
+            found.append(f"{name}={REDACTED}")
         else:
             found.append(redacted_text(word))
         hide = option and not equals and is_secret(word)
@@ -160,7 +160,7 @@ def redacted(value: Any) -> Any:
     """Redact nested builtins: search strings, and replace non-numeric members that have a secret's name."""
     if isinstance(value, dict):
         return {
-            key: GONE
+            key: REDACTED
             if is_secret(str(key)) and isinstance(item, str | list | tuple | dict)
             else redacted(item)
             for key, item in value.items()

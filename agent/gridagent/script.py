@@ -5,14 +5,14 @@ import re
 from collections.abc import Sequence
 
 #: Interpreter options without effect on the computation: no buffering, no .pyc files, no banner.
-_IDLE = ("-u", "-B", "-q")
+_HARMLESS_OPTIONS = ("-u", "-B", "-q")
 _PYTHON = re.compile(r"python[0-9.]*t?")
 
 
-def script_of(argv: Sequence[str]) -> list[str]:
+def script_args(argv: Sequence[str]) -> list[str]:
     """Return SCRIPT or -m MODULE and its arguments from `python ...`; [] for any other command line."""
     words = list(argv[1:])
-    while words and words[0] in _IDLE:
+    while words and words[0] in _HARMLESS_OPTIONS:
         del words[0]
     module = words[:1] == ["-m"] and len(words) > 1
     return words if module or (words and not words[0].startswith("-")) else []
@@ -25,7 +25,7 @@ def is_python(program: str) -> bool:
 
 def with_auto(argv: Sequence[str]) -> list[str]:
     """Return the command line that runs `python ...` under `gridagent.train.auto`; [] for any other."""
-    words = script_of(argv)
+    words = script_args(argv)
     if not words or not is_python(argv[0]):
         return []
     return [*argv[: -len(words)], "-m", "gridagent.train.auto", *words]

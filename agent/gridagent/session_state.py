@@ -23,14 +23,14 @@ class Session:
         self.gpus: list[int] = []
         self.digests: dict[str, str] = {}
         self.state = "parked"
-        self.greet(hello)
+        self.apply_hello(hello)
 
-    def greet(self, hello: Hello) -> None:
+    def apply_hello(self, hello: Hello) -> None:
         """Update the session from the process's latest `Hello`."""
         self.role, self.job, self.rank = hello.role, hello.job, hello.rank
         self.world_size, self.epoch, self.step = hello.world_size, hello.epoch, hello.step
         self.facts, self.environment, self.seat = hello.facts, hello.environment, hello.seat
-        self.ward, self.protection, self.following = hello.ward, hello.protection, hello.following
+        self.buddy_of, self.protection, self.following = hello.ward, hello.protection, hello.following
         self.gpus = hello.gpus or self.gpus
         if hello.role == "rank":
             self.state = hello.state or "training"
@@ -62,7 +62,7 @@ class Session:
             step=self.step,
             connected=self.connected,
             state=self.state,
-            ward=self.ward,
+            ward=self.buddy_of,
             t_step_unix_s=self.t_step_unix_s,
             step_s_median=statistics.median(self.steps_s) if self.steps_s else 0.0,
             loss=self.loss,

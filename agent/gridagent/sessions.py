@@ -21,7 +21,7 @@ import msgspec
 from gridagent.errors import OpFailed, SessionLost
 from gridagent.framing import Unframer, WireError, frame
 from gridagent.launcher.spec import LaunchError, Launches
-from gridagent.names import job_flaw
+from gridagent.names import job_name_error
 from gridagent.session_state import Session
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import (
@@ -68,13 +68,13 @@ class Sessions:
     """
 
     def __init__(
-        self, path: Path, spool: Spool, launches: Launches, on_ask: AskHandler, *, successor: bool
+        self, path: Path, spool: Spool, launches: Launches, on_request: AskHandler, *, successor: bool
     ) -> None:
         self._path = path
         self._marks = path.parent / "marks"
         self._spool = spool
         self._launches = launches
-        self._on_ask = on_ask
+        self._on_request = on_request
         self._server: asyncio.Server | None = None
         self._complete_at_s = time.monotonic() + RECONNECT_S if successor else 0.0
         self._by_id: dict[str, Session] = {}
@@ -82,7 +82,7 @@ class Sessions:
         self._next_id = time.time_ns()
         self._waiting: dict[int, tuple[str, str, asyncio.Future[Reply]]] = {}  #: id -> session, kind, reply
         self._tasks: set[asyncio.Task[None]] = set()
-        self._complaint = ""
+        self._last_warning = ""
 
     async def start(self) -> None:
         """Delete stale marks and listen on a socket that only its owner can use."""
@@ -142,7 +142,7 @@ class Sessions:
     def _mark(self, session: str) -> str:
         """Return a process's last fingerprint (`train/state/fingerprint.py`); "" if there is none."""
         try:
-            with open(self._marks / session, "rb", opener=_open_at_once) as file:
+            with open(self._marks / session, "rb", opener=_open_nonblocking) as file:
                 mark = file.read(MARK_BYTES_MAX).decode("ascii", errors="replace").strip()
         except OSError:
             return ""
@@ -220,11 +220,11 @@ class Sessions:
                     for message in unframer.feed(data):
                         session = self._admit(session, message, pid, writer)
                         hello_timeout.reschedule(None)
-                        self._take(session, message)
+                        self._handle_message(session, message)
         except TimeoutError:
-            _complain("a process connected but did not identify itself")
+            _warn("a process connected but did not identify itself")
         except WireError as error:
-            self._closed(f"a session's connection was closed: {error}")
+            self._log_close(f"a session's connection was closed: {error}")
         except ConnectionError:
             pass  # the same as an end of the stream
         finally:
@@ -232,11 +232,11 @@ class Sessions:
                 session.writer, session.lost_since_s = None, time.monotonic()
             writer.close()
 
-    def _closed(self, why: str) -> None:
+    def _log_close(self, why: str) -> None:
         """Log why a connection was closed, once for a process that keeps retrying."""
-        if why != self._complaint:
-            self._complaint = why
-            _complain(why)
+        if why != self._last_warning:
+            self._last_warning = why
+            _warn(why)
 
     def _admit(
         self, session: Session | None, message: Message, pid: int, writer: asyncio.StreamWriter
@@ -257,36 +257,36 @@ class Sessions:
             _check_job(message.job, pid)
         if known and known.pid != pid:
             raise WireError(f"process {pid} claims the session of process {known.pid}")
-        return self._greet(known, message, pid, writer)
+        return self._attach(known, message, pid, writer)
 
-    def _greet(self, known: Session | None, hello: Hello, pid: int, writer: asyncio.StreamWriter) -> Session:
+    def _attach(self, known: Session | None, hello: Hello, pid: int, writer: asyncio.StreamWriter) -> Session:
         if known is None or known.ended:
             session = self._by_id[hello.session] = Session(hello, pid)
             session.gpus = session.gpus or (known.gpus if known else [])
-            if session.role == "spare" and self._launches.promised(session.id):
+            if session.role == "spare" and self._launches.is_assigned(session.id):
                 session.state = "specialising"  # an earlier agent gave it a rank
             self._forget_ended()
         else:
             session = known
-            session.greet(hello)
+            session.apply_hello(hello)
         if session.writer and session.writer is not writer:
             session.writer.close()
         session.writer = writer
-        self._spool.append("session", {"event": "hello", "state": session.state, **_who(session)})
+        self._spool.append("session", {"event": "hello", "state": session.state, **_session_fields(session)})
         if session.state == "standing":
-            self._spool.hurry()
+            self._spool.flush_now()
         if session.role == "rank":
-            self._settle_launch(session)
+            self._register_launch(session)
         return session
 
-    def _take(self, session: Session, message: Message) -> None:
+    def _handle_message(self, session: Session, message: Message) -> None:
         match message:
             case Progress():
                 self._progress(session, message)
             case Phase():
                 detail = {"handover": message.handover, "phase": message.phase}
                 detail["detail"] = _builtin(message.detail)
-                self._spool.append("phase", {**_who(session), **detail}, message.t_unix_s)
+                self._spool.append("phase", {**_session_fields(session), **detail}, message.t_unix_s)
             case Reply():
                 waiting = self._waiting.get(message.id)
                 if waiting and waiting[0] == session.id and not waiting[2].done():
@@ -307,7 +307,7 @@ class Sessions:
         session.epoch = max(session.epoch, message.epoch)  # an older generation's steps may follow a hello
         session.advance(message.entries)
         if moved:
-            self._settle_launch(session)
+            self._register_launch(session)
         for entry in message.entries:
             values = {
                 "job": message.job,
@@ -320,14 +320,14 @@ class Sessions:
             }
             self._spool.append("progress", values, entry.t_unix_s)
 
-    def _settle_launch(self, session: Session) -> None:
+    def _register_launch(self, session: Session) -> None:
         """Register the rank's launch spec on this node, including that of a former spare."""
         try:
             spec = self._launches.take(session.id, session.gpus) or self._launches.get(
                 session.job, session.rank
             )
         except (LaunchError, OSError) as error:
-            _complain(f"cannot register the launch spec of rank {session.rank}: {error}")
+            _warn(f"cannot register the launch spec of rank {session.rank}: {error}")
             return
         if spec:
             session.gpus = session.gpus or spec.gpus
@@ -343,7 +343,7 @@ class Sessions:
     def _end(self, session: Session, state: str, reason: str) -> None:
         session.state = state
         event = {"event": state, "reason": reason, "step": session.step, "digests": session.digests}
-        self._spool.append("session", {**_who(session), **event})
+        self._spool.append("session", {**_session_fields(session), **event})
         try:
             if state == "finished" or not _alive(session.pid):  # else it may come back with its rank
                 self._launches.forget(session.id)
@@ -356,7 +356,7 @@ class Sessions:
             if reason == "released" and (session.job, session.rank) not in live_ranks:
                 self._launches.drop(session.job, session.rank)
         except (LaunchError, OSError) as error:
-            _complain(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}")
+            _warn(f"cannot remove the launch spec of {session.job} rank {session.rank}: {error}")
         for command, (owner, kind, future) in self._waiting.items():
             if owner != session.id or future.done():
                 continue
@@ -372,7 +372,7 @@ class Sessions:
 
     async def _answer(self, session: Session, ask: Ask) -> None:
         try:
-            answer = Answer(id=ask.id, ok=True, value=await self._on_ask(session, ask))
+            answer = Answer(id=ask.id, ok=True, value=await self._on_request(session, ask))
         except (OpFailed, OSError) as error:
             answer = Answer(id=ask.id, ok=False, error=str(error))
         if session.writer:
@@ -380,13 +380,13 @@ class Sessions:
                 await _send(session.writer, answer)
 
 
-def _open_at_once(path: str, flags: int) -> int:
+def _open_nonblocking(path: str, flags: int) -> int:
     """Open without blocking, so that a FIFO at the path cannot hang the agent."""
     return os.open(path, flags | os.O_NONBLOCK | os.O_CLOEXEC)
 
 
 def _check_job(job: str, pid: int) -> None:
-    if flaw := job_flaw(job):
+    if flaw := job_name_error(job):
         raise WireError(f"process {pid} trains without this agent: {flaw}")
 
 
@@ -398,7 +398,7 @@ def _builtin(value: Any) -> Any:
         raise WireError(f"an unsupported value: {error}") from None
 
 
-def _who(session: Session) -> dict[str, Any]:
+def _session_fields(session: Session) -> dict[str, Any]:
     keys = ("role", "job", "rank", "epoch", "pid")
     return {"session": session.id, **{key: getattr(session, key) for key in keys}}
 
@@ -424,5 +424,5 @@ def _alive(pid: int) -> bool:
     return stat.rpartition(")")[2].split()[0] not in ("Z", "X")
 
 
-def _complain(text: str) -> None:
+def _warn(text: str) -> None:
     print(f"gridagent: {ascii(text)[1:-1]}", file=sys.stderr, flush=True)

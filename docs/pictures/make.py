@@ -24,7 +24,7 @@ from gridctl.model.plans import Plan
 from gridctl.model.runs import Run
 from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
 
@@ -103,7 +103,7 @@ def at_the_console(client: Client, _: Plan, folder: Path) -> str:
             yield from controller.live()
 
     async def play() -> None:
-        app = ConsoleApp(listen, lambda: ensure(home), themes(home.config / "themes"), Seat("ann@ops"))
+        app = ConsoleApp(listen, lambda: ensure(home), themes(home.config / "themes"), Preferences("ann@ops"))
         async with app.run_test(size=SIZE) as pilot:
             see = Photographer(pilot, app, folder)
             await see.until(lambda: "n2" in app.picture.nodes and app.picture.nodes["n2"].verdict == "faulty")

@@ -44,7 +44,7 @@ def faults(report: LoadReport, gpus: int) -> Iterator[str]:
         if device not in report.after:
             yield f"{device} stopped reporting"
         else:
-            yield from (f"{device}: {what}" for what in _of_device(before, report.after[device]))
+            yield from (f"{device}: {what}" for what in _device_faults(before, report.after[device]))
 
 
 def counters(report: LoadReport) -> int:
@@ -52,13 +52,13 @@ def counters(report: LoadReport) -> int:
     return sum(f"{name}_total" in values for values in report.after.values() for name in _RISE_MAX)
 
 
-def _of_device(before: Mapping[str, float], after: Mapping[str, float]) -> Iterator[str]:
+def _device_faults(before: Mapping[str, float], after: Mapping[str, float]) -> Iterator[str]:
     yield from (f"{name} is {after[name]:g}" for name in _FLAGS if after.get(name))
     if after.get("pcie_width", math.inf) < after.get("pcie_width_max", 0):
         yield f"{after['pcie_width']:g} of {after['pcie_width_max']:g} PCIe lanes"
-    for name, most in _RISE_MAX.items():
+    for name, limit in _RISE_MAX.items():
         was, now = before.get(f"{name}_total"), after.get(f"{name}_total")
         if was is not None and now is None:
             yield f"{name} is no longer reported"
-        elif was is not None and now is not None and not 0 <= now - was <= most:
+        elif was is not None and now is not None and not 0 <= now - was <= limit:
             yield f"{name} went from {was:g} to {now:g}"

@@ -56,7 +56,7 @@ def daly_s(mtti_s: float, stall_s: float) -> float:
     )
 
 
-def advise(its: Conditions, now_s: float, uniform: Callable[[], float]) -> list[Advice]:
+def advise(conditions: Conditions, now_s: float, uniform: Callable[[], float]) -> list[Advice]:
     """Return the costs of Young's, Daly's, the best simulated and the current interval.
 
     All are simulated with the same faults. The formulas ignore `write_s`; the best simulated interval is
@@ -67,30 +67,30 @@ def advise(its: Conditions, now_s: float, uniform: Callable[[], float]) -> list[
         now_s: The current interval, or 0 if there is none.
         uniform: Draws a random number from [0, 1).
     """
-    lives = _lives(its, uniform)
-    daly = daly_s(its.mtti_s, its.stall_s)
-    best = min({max(daly * factor, its.write_s) for factor in _FACTORS}, key=lambda s: _lost(its, s, lives))
-    intervals = {"young": young_s(its.mtti_s, its.stall_s), "daly": daly, "monte-carlo": best, "now": now_s}
+    lifetimes = _draw_lifetimes(conditions, uniform)
+    daly = daly_s(conditions.mtti_s, conditions.stall_s)
+    best = min({max(daly * factor, conditions.write_s) for factor in _FACTORS}, key=lambda s: _lost_share(conditions, s, lifetimes))
+    intervals = {"young": young_s(conditions.mtti_s, conditions.stall_s), "daly": daly, "monte-carlo": best, "now": now_s}
     found = []
     for by, interval_s in intervals.items():
         if interval_s:
-            gpu_h = (share := _lost(its, interval_s, lives)) * 24 * its.gpus
-            found.append(Advice(by, interval_s, share, gpu_h, gpu_h * its.usd_per_gpu_h or None))
+            gpu_h = (share := _lost_share(conditions, interval_s, lifetimes)) * 24 * conditions.gpus
+            found.append(Advice(by, interval_s, share, gpu_h, gpu_h * conditions.usd_per_gpu_h or None))
     return found
 
 
-def _lives(its: Conditions, uniform: Callable[[], float]) -> list[tuple[float, float]]:
+def _draw_lifetimes(conditions: Conditions, uniform: Callable[[], float]) -> list[tuple[float, float]]:
     """Draw stratified times between faults, each with its own fault rate, as (time, rate) pairs."""
-    sigma, normal = math.log(its.spread) / (2 * _Z90), statistics.NormalDist()
+    sigma, normal = math.log(conditions.spread) / (2 * _Z90), statistics.NormalDist()
     found = []
     for stratum in range(_FAULTS):
-        rate = math.exp(sigma * normal.inv_cdf(uniform() or 0.5) - sigma**2 / 2) / its.mtti_s
+        rate = math.exp(sigma * normal.inv_cdf(uniform() or 0.5) - sigma**2 / 2) / conditions.mtti_s
         found.append((-math.log1p(-(stratum + uniform()) / _FAULTS) / rate, rate))
     return found
 
 
-def _lost(its: Conditions, interval_s: float, lives: Sequence[tuple[float, float]]) -> float:
+def _lost_share(conditions: Conditions, interval_s: float, lifetimes: Sequence[tuple[float, float]]) -> float:
     """Return the share of wall time lost. Only intervals checkpointed before the next fault are kept."""
-    period_s = max(interval_s, its.write_s) + its.stall_s
-    kept = sum(rate * (max(0.0, life_s - its.restart_s - its.write_s) // period_s) for life_s, rate in lives)
-    return 1 - kept * interval_s / sum(rate * life_s for life_s, rate in lives)
+    period_s = max(interval_s, conditions.write_s) + conditions.stall_s
+    kept = sum(rate * (max(0.0, life_s - conditions.restart_s - conditions.write_s) // period_s) for life_s, rate in lifetimes)
+    return 1 - kept * interval_s / sum(rate * life_s for life_s, rate in lifetimes)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from gridagent.wire import CHECKPOINT_TIERS, MEMORY_KEPT, PARTS, Copy, Item, Schedule, Vitals
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import GOOD, Catalog, Checkpoint, Difference, Removal
-from gridctl.model.fleet import several
+from gridctl.model.fleet import join_names
 
 #: Rules whose findings suggest that a job's state is corrupt. Each message begins "the loss of JOB".
 _SUSPICIOUS = ("progress.no-number", "progress.loss-spike")
@@ -32,7 +32,7 @@ class Marks:
         self.rewinds: dict[str, list[tuple[int, int, int]]] = {}  #: by series started in this journal
         self.retired: set[str] = set()  #: escrow keys
         self.reading: dict[str, str] = {}  #: by job: the checkpoint being verified
-        self.asked: set[str] = set()  #: sessions for which a restore was started
+        self.restore_sessions: set[str] = set()  #: sessions for which a restore was started
 
     def take(self, kind: str, data: Mapping[str, Any]) -> None:
         """Apply one journal record."""
@@ -44,7 +44,7 @@ class Marks:
         elif kind == "audit" and data.get("what") in ("checkpoint-pin", "checkpoint-unpin"):
             (self.pinned.add if data["what"] == "checkpoint-pin" else self.pinned.discard)(data["id"])
         elif kind == "audit" and data.get("what") == "checkpoint-restore":
-            self.asked.add(data["session"])
+            self.restore_sessions.add(data["session"])
             self.rewinds.update(data.get("rewinds", {}))
         elif kind == "audit" and data.get("what") == "key-retired":
             self.retired.update(data["keys"])
@@ -72,15 +72,15 @@ def assemble(copies: Iterable[Copy], marks: Marks) -> list[Checkpoint]:
     found = []
     for series in by_series(_checkpoint(name, group, marks) for name, group in named.items()):
         trusted = [c.copies[0].shard.order for c in series if c.state != "untrusted"]
-        pasts = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
-        rewinds = max(pasts, key=lambda past: past[-1][1] if past else -1)  # the latest rewind wins
+        histories = [marks.rewinds.get(series[0].series, []), *(order.rewinds for order in trusted)]
+        rewinds = max(histories, key=lambda history: history[-1][1] if history else -1)  # the latest rewind wins
         marked = [
             replace(
                 c, abandoned=any(first <= c.epoch <= last and c.step > step for first, last, step in rewinds)
             )
             for c in series
         ]
-        kept = dict(_spared(marked, marks))
+        kept = dict(_protected(marked, marks))
         found += [replace(checkpoint, kept=kept.get(checkpoint.id, "")) for checkpoint in marked]
     return found
 
@@ -151,7 +151,7 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
     if len({copy.sha256 for copy in copies}) > size:
         return "incomplete", "two processes wrote the same rank's shard"
     if not seen and (revoked := {copy.shard.node for copy in copies if copy.revoked}):
-        return "untrusted", f"signed by revoked node {several(revoked)}, and not seen before the revocation"
+        return "untrusted", f"signed by revoked node {join_names(revoked)}, and not seen before the revocation"
     if len(replicas := {copy.shard.replicas for copy in copies}) > len(dict(replicas)):
         return "rejected", "parameters or optimizer state differ between ranks that should be replicas"
     for rank, group in ranks.items():
@@ -164,7 +164,7 @@ def _state(ranks: Mapping[int, list[Copy]], tried: tuple[str, str], *, seen: boo
 # ----------------------------------------------------------------------------------------- retention
 
 
-def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, str]]:
+def _protected(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, str]]:
     """Yield (id, reason) of the checkpoints that retention must keep.
 
     Checkpoints that were complete earlier count as well as those complete now: their node may return soon.
@@ -177,8 +177,8 @@ def _spared(series: Sequence[Checkpoint], marks: Marks) -> Iterator[tuple[str, s
         before = [c for c in among if suspect and (c.epoch, c.step) < (suspect.epoch, suspect.step)][-1:]
         for t_unix_s in (*suspicions[:1], *suspicions[-_SUSPICIONS:]):
             earlier = [c for c in among if c.t_unix_s < t_unix_s]
-            sure = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
-            before += (sure[-1:] or earlier[:1]) + earlier[-1:]
+            certainly_earlier = [c for c in earlier if c.t_unix_s + _LAG_STEPS * c.copies[0].shard.step_s < t_unix_s]
+            before += (certainly_earlier[-1:] or earlier[:1]) + earlier[-1:]
         yield from ((c.id, "last before a suspect step") for c in before)
     for among in (good, [c for c in series if c.state != "retired"]):
         yield from [(c.id, "newest verified") for c in among if c.id in marks.verified][-1:]
@@ -206,13 +206,13 @@ def removals(catalog: Catalog, keep: int = 0) -> list[Removal]:
         trusted = [c for c in series if c.state != "untrusted"]
         for tier in CHECKPOINT_TIERS:
             count = MEMORY_KEPT if tier == "memory" else keep or schedule_of(series).keep
-            there = [c for c in trusted if any(copy.tier == tier for copy in c.copies)]
-            good = [c for c in there if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
-            oldest = there.index(good[0]) if len(good) == count else 0
-            parts = [c for c in there[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")]
+            in_tier = [c for c in trusted if any(copy.tier == tier for copy in c.copies)]
+            good = [c for c in in_tier if c.state in GOOD and tier in c.tiers and not c.abandoned][-count:]
+            oldest = in_tier.index(good[0]) if len(good) == count else 0
+            parts = [c for c in in_tier[oldest:] if not catalog.blind and c.state in ("incomplete", "rejected")]
             found += [
                 Removal(c.id, tier, sorted({copy.holder for copy in c.copies if copy.tier == tier}))
-                for c in (*there[:oldest], *parts[:-count])
+                for c in (*in_tier[:oldest], *parts[:-count])
                 if not c.kept
             ]
     return found
@@ -226,7 +226,7 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
 
     Raises `Refused` if the name is unknown or ambiguous.
     """
-    found = [c for c in catalog.checkpoints if c.is_called(name)]
+    found = [c for c in catalog.checkpoints if c.matches_name(name)]
     if not found:
         blind = f" ({catalog.blind[0]})" if catalog.blind else ""
         raise Refused(
@@ -235,11 +235,11 @@ def named(catalog: Catalog, name: str) -> list[Checkpoint]:
     if "@" not in name:
         return [c for c in reversed(found) if c.series == found[-1].series]
     if len(found) > 1:
-        raise Refused("bad-request", f"{name} is ambiguous: specify one of {several(c.id for c in found)}")
+        raise Refused("bad-request", f"{name} is ambiguous: specify one of {join_names(c.id for c in found)}")
     return found
 
 
-def objection(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
+def reason_unusable(checkpoint: Checkpoint, name: str, *, force: bool = False) -> str:
     """Return why a checkpoint must not be tried, or "".
 
     A damaged one is tried: tiers with damage in different chunks may add up to a complete copy.
@@ -264,8 +264,8 @@ def magnitude(vitals: Sequence[Vitals]) -> float:
     return sum(rank.magnitude * rank.count for rank in vitals) / max(1, sum(rank.count for rank in vitals))
 
 
-def nonsense(
-    vitals: Sequence[Vitals], before: float | None, least: float, ratios: tuple[float, float]
+def sanity_problem(
+    vitals: Sequence[Vitals], before: float | None, min_magnitude: float, ratios: tuple[float, float]
 ) -> str:
     """Return why a checkpoint with valid digests is unusable, or "".
 
@@ -274,7 +274,7 @@ def nonsense(
     for rank in vitals:
         if rank.diverged:
             return f"{rank.diverged} contains NaN or infinity"
-        if rank.faintest and rank.faintest_magnitude < least:
+        if rank.faintest and rank.faintest_magnitude < min_magnitude:
             return f"{rank.faintest} has collapsed: its mean magnitude is {rank.faintest_magnitude:.1e}"
     now = magnitude(vitals)
     if any(rank.count for rank in vitals) and not now:

@@ -13,7 +13,7 @@ import msgspec
 
 from gridagent.plural import plural
 
-HOURS_A_DAY = 24.0
+HOURS_PER_DAY = 24.0
 BASE_RATE = "base rate"
 
 
@@ -122,10 +122,10 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
 
 def priors() -> Priors:
     """Return the built-in priors."""
-    return msgspec.convert(tomllib.loads(packaged("priors.toml")), Priors)
+    return msgspec.convert(tomllib.loads(read_data_file("priors.toml")), Priors)
 
 
-def packaged(name: str) -> str:
+def read_data_file(name: str) -> str:
     """Return the text of a data file in this package."""
     content = pkgutil.get_data(__name__, name)
     assert content is not None, f"{name} is a part of this package"
@@ -144,7 +144,7 @@ def base_rate(
     rate = prior.fault.per_1000_node_days if per_1000_node_days is None else per_1000_node_days
     if repaired_days_ago is not None and repaired_days_ago <= 7:
         rate *= prior.repeat.factor_7d
-    return -math.expm1(-rate / 1000 * nodes * hours / HOURS_A_DAY)
+    return -math.expm1(-rate / 1000 * nodes * hours / HOURS_PER_DAY)
 
 
 def compare(situation: Situation, prior: Priors) -> Comparison:
@@ -154,8 +154,8 @@ def compare(situation: Situation, prior: Priors) -> Comparison:
         p_fault, basis = situation.p_fault, situation.p_fault_basis or "given"
         range_of_p = list(situation.p_fault_range or (p_fault,))
     else:
-        p_fault, basis = _from_base(situation, prior, None), _base_text(situation, prior)
-        range_of_p = [_from_base(situation, prior, rate) for rate in (prior.fault.low, prior.fault.high)]
+        p_fault, basis = _base_probability(situation, prior, None), _base_text(situation, prior)
+        range_of_p = [_base_probability(situation, prior, rate) for rate in (prior.fault.low, prior.fault.high)]
     now = _now(situation, prior)
     deferred = _deferred(situation, prior, p_fault, basis)
     outcomes = {_cheaper(now, _deferred(situation, prior, p, basis)) for p in range_of_p}
@@ -187,7 +187,7 @@ def _check(situation: Situation) -> None:
             raise ValueError(f"{p} is not a probability")
 
 
-def _from_base(situation: Situation, prior: Priors, rate: float | None) -> float:
+def _base_probability(situation: Situation, prior: Priors, rate: float | None) -> float:
     return base_rate(
         prior,
         situation.defer_h,
@@ -207,7 +207,7 @@ def _base_text(situation: Situation, prior: Priors) -> str:
 def _now(situation: Situation, prior: Priors) -> Cost:
     pause_h = situation.pause_s / 3600
     recovery_h, why = _recovery(situation, prior, situation.p_after_basis)
-    spare_fails = priced(
+    spare_fails = cost_item(
         situation.usd_per_gpu_h,
         "recovery if the spare fails",
         situation.p_after * recovery_h * situation.job_gpus,
@@ -217,14 +217,14 @@ def _now(situation: Situation, prior: Priors) -> Cost:
     )
     return total(
         [
-            priced(
+            cost_item(
                 situation.usd_per_gpu_h,
                 "pause",
                 situation.job_gpus * pause_h,
                 f"{plural(situation.job_gpus, 'GPU')} x {situation.pause_s:g} s",
                 "estimate of the pause",
             ),
-            priced(
+            cost_item(
                 situation.usd_per_gpu_h,
                 "spare in use earlier",
                 situation.spare_gpus * situation.defer_h,
@@ -249,14 +249,14 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
     chance = f"P(fault in {situation.defer_h:g} h) {p_fault:.2g}"
     return total(
         [
-            priced(
+            cost_item(
                 situation.usd_per_gpu_h,
                 "recovery if it fails first",
                 p_fault * recovery_h * situation.job_gpus,
                 f"{chance} x {recovery_h:g} h x {plural(situation.job_gpus, 'GPU')}",
                 why,
             ),
-            priced(
+            cost_item(
                 situation.usd_per_gpu_h,
                 "the same pause later",
                 (1 - p_fault) * pause_h * situation.job_gpus,
@@ -267,7 +267,7 @@ def _deferred(situation: Situation, prior: Priors, p_fault: float, basis: str) -
     )
 
 
-def priced(usd_per_gpu_h: float | None, name: str, gpu_h: float, how: str, basis: str) -> Part:
+def cost_item(usd_per_gpu_h: float | None, name: str, gpu_h: float, how: str, basis: str) -> Part:
     """Return a cost item, with its value in USD if the price is known."""
     usd = None if usd_per_gpu_h is None else gpu_h * usd_per_gpu_h
     return Part(name=name, gpu_h=gpu_h, usd=usd, how=how, basis=basis)

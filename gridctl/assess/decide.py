@@ -10,7 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from gridagent.plural import plural
-from gridctl.assess.costs import BASE_RATE, Cost, Part, priced, total
+from gridctl.assess.costs import BASE_RATE, Cost, Part, cost_item, total
 from gridctl.assess.forecast import DAY_H, NOT_THE_NODE, Forecast
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import SEVERITIES, Finding
@@ -33,9 +33,9 @@ AUTOMATIC = ("evacuate_device", "swap_now")
 HORIZON_H = 24.0
 _LATER = ("after_job", "after_restart", "window", "before_admission")
 #: Fault domains that moving to another node would not help.
-_NOT_LEFT = (*NOT_THE_NODE, "environment", "fabric")
+_SWAP_WONT_HELP = (*NOT_THE_NODE, "environment", "fabric")
 #: Actions that affect only one device.
-_OF_A_DEVICE = ("evacuate_and_reset_gpu", "evacuate_and_replace_gpu", "drain_and_reset_gpu")
+_DEVICE_ACTIONS = ("evacuate_and_reset_gpu", "evacuate_and_replace_gpu", "drain_and_reset_gpu")
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,7 +103,7 @@ def decide(case: Case) -> Choice:
     return Choice(
         action=action,
         wanted=wanted,
-        why=[*_by_person(case, action), *because, *why],
+        why=[*_operator_reasons(case, action), *because, *why],
         automatic=_automatic(case, action),
         cheapest=cheapest,
         uncertain=_uncertain(case, cheapest),
@@ -123,7 +123,7 @@ def decisive(case: Case) -> bool:
 
 def _by_evidence(case: Case) -> tuple[str, list[str]]:
     """Return the action that the findings call for, and their reasons."""
-    rungs = [(_rung(finding), finding) for finding in case.findings]
+    rungs = [(_action_for(finding), finding) for finding in case.findings]
     worst = max((rung for rung, _ in rungs), key=LADDER.index, default="none")
     why = [line for rung, finding in rungs if rung == worst for line in finding.why] or [
         "no significant findings"
@@ -139,13 +139,13 @@ def _by_evidence(case: Case) -> tuple[str, list[str]]:
     return worst, why
 
 
-def _rung(finding: Finding) -> str:
+def _action_for(finding: Finding) -> str:
     """Return the action that one non-decisive finding calls for."""
     severity = SEVERITIES.index(finding.severity)
     if finding.fault in NOT_THE_NODE or severity < SEVERITIES.index("warning"):
         return "none"
     critical = severity >= SEVERITIES.index("critical")
-    if finding.fault in _NOT_LEFT:
+    if finding.fault in _SWAP_WONT_HELP:
         return "ask" if critical else "watch"
     if finding.when in _LATER:
         return "reset_after_job"
@@ -154,7 +154,7 @@ def _rung(finding: Finding) -> str:
 
 def _by_cost(case: Case, cheapest: str) -> str:
     """Return the action that the costs call for: "none" without a significant finding."""
-    seen = any(_rung(finding) != "none" and finding.fault not in _NOT_LEFT for finding in case.findings)
+    seen = any(_action_for(finding) != "none" and finding.fault not in _SWAP_WONT_HELP for finding in case.findings)
     if case.ranks and seen and case.forecast.p_24h > case.forecast.base_24h:
         return cheapest
     return "none"
@@ -166,10 +166,10 @@ def _allowed(case: Case, wanted: str) -> tuple[str, list[str]]:
         return "watch", [f"{case.held}: gridctl leaves the decision to whoever holds the node"]
     if wanted not in LEAVING:
         return wanted, []
-    if wanted == "swap_now" and 0 < case.device_ranks <= case.spares < case.ranks and _one_device(case):
-        few = [f"too few spares for all {case.ranks} ranks, and only one device is faulty"]
-        return ("ask", case.caps) if case.caps else ("evacuate_device", few)
-    if refused := _refused(case, wanted):
+    if wanted == "swap_now" and 0 < case.device_ranks <= case.spares < case.ranks and _is_single_device(case):
+        reasons = [f"too few spares for all {case.ranks} ranks, and only one device is faulty"]
+        return ("ask", case.caps) if case.caps else ("evacuate_device", reasons)
+    if refused := _why_unavailable(case, wanted):
         return "ask", [f"{wanted} is blocked: {refused}"]
     if wanted in AUTOMATIC and not decisive(case):
         return "ask", ["a forecast alone never moves a job: an operator must decide"]
@@ -180,24 +180,24 @@ def _automatic(case: Case, action: str) -> bool:
     return case.armed and action in AUTOMATIC and not case.person
 
 
-def _by_person(case: Case, action: str) -> list[str]:
+def _operator_reasons(case: Case, action: str) -> list[str]:
     """Return the reason, if any, why an otherwise automatic action waits for an operator."""
     waits = case.armed and action in AUTOMATIC and case.person
     return [f"an operator must apply the plan: {case.person}"] if waits else []
 
 
-def _one_device(case: Case) -> bool:
+def _is_single_device(case: Case) -> bool:
     """Return whether all decisive findings concern one GPU and can be fixed on that GPU alone."""
     causes = [finding for finding in case.findings if finding.preempt_job]
     devices = {finding.device for finding in causes}
     return (
         len(devices) == 1
         and devices.pop().startswith("gpu:")
-        and all(finding.action in _OF_A_DEVICE for finding in causes)
+        and all(finding.action in _DEVICE_ACTIONS for finding in causes)
     )
 
 
-def _refused(case: Case, action: str) -> str:
+def _why_unavailable(case: Case, action: str) -> str:
     """Return why an action is unavailable, or "" if it is available."""
     if action not in LEAVING:
         return ""
@@ -227,16 +227,16 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
         park = "park one (`gridagent park` on a free node); the job is waiting"
         action, because = "ask", [f"{ranks}, {plural(case.spares, 'spare')} available: {park}"]
     pause = f"{plural(case.job_gpus, 'GPU')} x {case.pause_s:g} s"
-    again = f"{case.recovery_h:g} h x {plural(case.job_gpus, 'GPU')}"
-    recovery = _line(
-        case, "restart once the ranks stop waiting", case.recovery_h * case.job_gpus, again,
+    restart_formula = f"{case.recovery_h:g} h x {plural(case.job_gpus, 'GPU')}"
+    recovery = _cost_item(
+        case, "restart once the ranks stop waiting", case.recovery_h * case.job_gpus, restart_formula,
         case.recovery_basis or BASE_RATE,
     )  # fmt: skip
-    moved = _line(case, "pause", case.pause_s / 3600 * case.job_gpus, pause, "estimate of the pause")
+    moved = _cost_item(case, "pause", case.pause_s / 3600 * case.job_gpus, pause, "estimate of the pause")
     return Choice(
         action=action,
         wanted=wanted,
-        why=[*_by_person(case, action), *because, *(line for finding in dead for line in finding.why)],
+        why=[*_operator_reasons(case, action), *because, *(line for finding in dead for line in finding.why)],
         automatic=_automatic(case, action),
         cheapest=wanted,
         uncertain=False,
@@ -252,13 +252,13 @@ def _recover(case: Case, dead: list[Finding]) -> Choice:
 def alternatives(case: Case) -> list[Alternative]:
     """Return the possible actions with their expected costs, least disruptive first."""
     if not case.ranks:
-        idle = total([priced(case.usd_per_gpu_h, "no rank runs there", 0.0, "no job is paused", "given")])
+        idle = total([cost_item(case.usd_per_gpu_h, "no rank runs there", 0.0, "no job is paused", "given")])
         return [Alternative(action=rung, cost=idle) for rung in ("none", "watch", "quarantine")]
     rungs = ["watch", "reset_after_job", "swap_in_window", "swap_now"]
     if case.device_ranks:
         rungs.insert(3, "evacuate_device")
     return [
-        Alternative(action=rung, cost=_cost(case, rung, case.forecast.p), refused=_refused(case, rung))
+        Alternative(action=rung, cost=_cost(case, rung, case.forecast.p), refused=_why_unavailable(case, rung))
         for rung in rungs
     ]
 
@@ -277,15 +277,15 @@ def _cost(case: Case, rung: str, p: Callable[[float], float]) -> Cost:
         return total(
             [
                 _recovery(case, "recovery if it fails first", first, window_h, case.forecast),
-                _line(case, "pause in the window", left * pause_gpu_h, how, "estimate of the pause"),
+                _cost_item(case, "pause in the window", left * pause_gpu_h, how, "estimate of the pause"),
                 _recovery(case, "recovery if the spare fails", left * spare, later_h, case.spare),
             ]
         )
     earlier = f"{plural(case.spare_gpus, 'GPU')} x {window_h:g} h"
     return total(
         [
-            _line(case, "pause", pause_gpu_h, pause, "estimate of the pause"),
-            _line(case, "spare in use earlier", case.spare_gpus * window_h, earlier, "given"),
+            _cost_item(case, "pause", pause_gpu_h, pause, "estimate of the pause"),
+            _cost_item(case, "spare in use earlier", case.spare_gpus * window_h, earlier, "given"),
             _recovery(case, "recovery if the spare fails", case.spare.p(HORIZON_H), HORIZON_H, case.spare),
         ]
     )
@@ -295,11 +295,11 @@ def _recovery(case: Case, name: str, p: float, hours: float, about: Forecast) ->
     lost = f", about {case.recovery_h * 3600 / case.step_s:.0f} steps" if case.step_s else ""
     how = f"P {p:.2g} in {hours:g} h x {case.recovery_h:g} h{lost} x {plural(case.job_gpus, 'GPU')}"
     basis = f"{about.basis}; recovery: {case.recovery_basis or BASE_RATE}"
-    return _line(case, name, p * case.recovery_h * case.job_gpus, how, basis)
+    return _cost_item(case, name, p * case.recovery_h * case.job_gpus, how, basis)
 
 
-def _line(case: Case, name: str, gpu_h: float, how: str, basis: str) -> Part:
-    return priced(case.usd_per_gpu_h, name, gpu_h, how, basis)
+def _cost_item(case: Case, name: str, gpu_h: float, how: str, basis: str) -> Part:
+    return cost_item(case.usd_per_gpu_h, name, gpu_h, how, basis)
 
 
 def _cheapest(case: Case, p: Callable[[float], float]) -> str:

@@ -107,7 +107,7 @@ def forecast(
     live = [f for f in findings if f.fault not in NOT_THE_NODE]
     decisive = next((f for f in live if f.preempt_job), None)
     factor = _history(base, node, gpus)
-    history_basis = _words(node, factor)
+    history_basis = _history_basis(node, factor)
     reach = [factor.cumulative(hours) for hours in HORIZONS_H]
     parts, total_per_h, low, high = [], 0.0, 0.0, 0.0
     for fault_class in base.known.classes.values():
@@ -123,7 +123,7 @@ def forecast(
         )
         total_per_h += boost * per_h
         chances = [-math.expm1(-boost * per_h * hours) for hours in reach]
-        parts.append(_of_class(fault_class.name, chances, per_h, basis or history_basis))
+        parts.append(_class_forecast(fault_class.name, chances, per_h, basis or history_basis))
     hazard = factor.times(total_per_h)
     found = Forecast(
         p_1h=hazard.p(1),
@@ -137,13 +137,13 @@ def forecast(
         hazard=hazard,
     )
     if decisive or faulty:
-        return _come(found, decisive)
+        return _already_failed(found, decisive)
     if signals := dict.fromkeys(f.kind for f in live if f.kind in base.known.signals):
         return msgspec.structs.replace(found, basis=f"signals: {', '.join(signals)}; else {history_basis}")
     return found
 
 
-def _come(found: Forecast, cause: Finding | None) -> Forecast:
+def _already_failed(found: Forecast, cause: Finding | None) -> Forecast:
     return msgspec.structs.replace(
         found,
         p_1h=1.0,
@@ -156,7 +156,7 @@ def _come(found: Forecast, cause: Finding | None) -> Forecast:
     )
 
 
-def _of_class(name: str, chances: Sequence[float], base_per_h: float, basis: str) -> ClassForecast:
+def _class_forecast(name: str, chances: Sequence[float], base_per_h: float, basis: str) -> ClassForecast:
     p_1h, p_6h, p_24h = chances
     return ClassForecast(
         name=name,
@@ -186,7 +186,7 @@ def _history(base: Base, node: NodeHistory, gpus: int) -> Hazard:
     return Hazard(tail=frail, pieces=pieces)
 
 
-def _words(node: NodeHistory, factor: Hazard) -> str:
+def _history_basis(node: NodeHistory, factor: Hazard) -> str:
     reasons = []
     if factor.pieces and node.repaired_h_ago is not None:
         reasons.append(f"repaired {node.repaired_h_ago:.0f} h ago")
@@ -196,7 +196,7 @@ def _words(node: NodeHistory, factor: Hazard) -> str:
 
 
 def _boost(
-    base: Base, its: FaultClass, expected: float, live: Sequence[Finding], coverage: float
+    base: Base, fault_class: FaultClass, expected: float, live: Sequence[Finding], coverage: float
 ) -> tuple[float, str]:
     """Return the factor by which current findings raise a class's hazard, and its basis.
 
@@ -207,19 +207,19 @@ def _boost(
     best, basis = base_24h, ""
     for kind in dict.fromkeys(finding.kind for finding in live):
         signal = base.known.signals.get(kind)
-        if signal is None or signal.class_name != its.name:
+        if signal is None or signal.class_name != fault_class.name:
             continue
         weight = base.known.priors.signal.weight
         p_24h = signal_p_24h(signal, base_24h, coverage, base.signals, weight)
         if p_24h > best:
-            best, basis = p_24h, _signal_words(signal, its, base)
+            best, basis = p_24h, _signal_basis(signal, fault_class, base)
     return (-math.log1p(-best) / expected, basis) if best > base_24h else (1.0, "")
 
 
-def _signal_words(signal: Signal, its: FaultClass, base: Base) -> str:
+def _signal_basis(signal: Signal, fault_class: FaultClass, base: Base) -> str:
     observed = base.signals.get(signal.kind)
     figures = (
-        "figures partly guessed" if "guess" in (signal.basis, its.coverage_basis) else "published figures"
+        "figures partly guessed" if "guess" in (signal.basis, fault_class.coverage_basis) else "published figures"
     )
     text = f"signal {signal.kind} ({figures})"
     return (

@@ -10,13 +10,13 @@ from collections.abc import Mapping
 
 import msgspec
 
-from gridctl.assess.costs import After, Priors, Repeat, packaged, priors
+from gridctl.assess.costs import After, Priors, Repeat, read_data_file, priors
 from gridctl.errors import ConfigError
 from gridctl.rules.tables import parse_table
 
-HOURS_A_YEAR = 8766.0
+HOURS_PER_YEAR = 8766.0
 #: Assumed for a node whose GPU count is unknown.
-GPUS_A_NODE = 8
+GPUS_PER_NODE = 8
 #: A class whose `coverage` is at most this counts as having no precursor.
 COVERAGE_MIN = 0.05
 #: Ranges run from the 5th to the 95th percentile: this many standard deviations to either side.
@@ -120,7 +120,7 @@ class Base(msgspec.Struct, frozen=True, kw_only=True):
 
     def per_node_h(self, name: str, gpus: int) -> float:
         """Return the hourly rate of a fault class for a node with `gpus` GPUs (0: unknown)."""
-        return self.per_gpu_h[name] * (gpus or GPUS_A_NODE)
+        return self.per_gpu_h[name] * (gpus or GPUS_PER_NODE)
 
     def expected(self, gpus: int, hours: float) -> float:
         """Return the expected number of faults, of any class, of one node in `hours`."""
@@ -165,8 +165,8 @@ def _quantile(shape: float, p: float) -> float:
 
 def tables() -> Tables:
     """Return the built-in tables. Raises `ConfigError` if they contradict each other."""
-    classes = {row.name: row for row in parse_table(packaged("classes.tsv"), FaultClass, "classes.tsv")}
-    signals = {row.kind: row for row in parse_table(packaged("signals.tsv"), Signal, "signals.tsv")}
+    classes = {row.name: row for row in parse_table(read_data_file("classes.tsv"), FaultClass, "classes.tsv")}
+    signals = {row.kind: row for row in parse_table(read_data_file("signals.tsv"), Signal, "signals.tsv")}
     return checked(Tables(priors=priors(), classes=classes, signals=signals))
 
 
@@ -188,10 +188,10 @@ def prior_of(low: float, central: float, high: float) -> Gamma:
     return Gamma(shape=shape, rate=shape / central)
 
 
-def class_rate(its: FaultClass, fleet: FleetHistory) -> Gamma:
+def class_rate(fault_class: FaultClass, fleet: FleetHistory) -> Gamma:
     """Return the posterior of a class's faults per 1000 GPU-years, given the fleet's history."""
-    prior = prior_of(its.low, its.central, its.high)
-    return prior.updated(fleet.faults.get(its.name, 0), fleet.gpu_years / 1000)
+    prior = prior_of(fault_class.low, fault_class.central, fault_class.high)
+    return prior.updated(fleet.faults.get(fault_class.name, 0), fleet.gpu_years / 1000)
 
 
 def base_of(known: Tables, fleet: FleetHistory) -> Base:
@@ -199,7 +199,7 @@ def base_of(known: Tables, fleet: FleetHistory) -> Base:
     rate = known.priors.fault
     total = prior_of(rate.low, rate.per_1000_node_days, rate.high).updated(sum(fleet.faults.values()), 0.0)
     per_gpu_h = {
-        fault_class.name: class_rate(fault_class, fleet).mean / 1000 / HOURS_A_YEAR
+        fault_class.name: class_rate(fault_class, fleet).mean / 1000 / HOURS_PER_YEAR
         for fault_class in known.classes.values()
     }
     return Base(

@@ -14,8 +14,8 @@ import msgspec
 
 from gridctl.assess.forecast import DAY_H, NodeHistory, forecast
 from gridctl.assess.rates import (
-    GPUS_A_NODE,
-    HOURS_A_YEAR,
+    GPUS_PER_NODE,
+    HOURS_PER_YEAR,
     FleetHistory,
     Repeated,
     Seen,
@@ -70,7 +70,7 @@ class FleetRecord:
         if data.get("action") == RECOVER:
             return  # a dead process is not evidence of a node fault
         if kind == "finding":
-            self._seen(node, data, t)
+            self._apply_finding(node, data, t)
         elif kind == "decision" and data.get("type") == "decision":
             node.given_up = True
             if not node.faults or abs(t - node.faults[-1][0]) >= HOUR_S:
@@ -78,11 +78,11 @@ class FleetRecord:
         elif kind == "audit" and data.get("what") == "uncordon":
             if data.get("repaired", True):
                 bisect.insort(node.repairs, t)
-            self._sound(node)
+            self._mark_healthy(node)
 
-    def _seen(self, node: _Node, data: Mapping[str, Any], t: float) -> None:
+    def _apply_finding(self, node: _Node, data: Mapping[str, Any], t: float) -> None:
         if data.get("type") == "verdict" and data.get("kind") == "healthy":
-            self._sound(node)
+            self._mark_healthy(node)
         if data.get("type") != "finding":
             return
         try:
@@ -94,7 +94,7 @@ class FleetRecord:
         if found.kind in self.known.signals and (last is None or t - last >= DAY_S):
             bisect.insort(node.signals, (t, found.kind))
 
-    def _sound(self, node: _Node) -> None:
+    def _mark_healthy(self, node: _Node) -> None:
         node.live.clear()
         node.given_up = False
 
@@ -119,9 +119,9 @@ class FleetRecord:
         node = self._nodes.get(name)
         return [] if node is None else [fault for fault in node.faults if fault[0] > t_unix_s]
 
-    def came(self, name: str, from_unix_s: float, until_unix_s: float) -> set[str]:
+    def faults_between(self, name: str, from_unix_s: float, until_unix_s: float) -> set[str]:
         """Return the classes of a node's faults in a time range."""
-        return {of_class for t, of_class in self.faults_since(name, from_unix_s) if t <= until_unix_s}
+        return {class_name for t, class_name in self.faults_since(name, from_unix_s) if t <= until_unix_s}
 
     def given_up(self, name: str) -> bool:
         """Return whether a node had a fault and has not been healthy or uncordoned since."""
@@ -137,16 +137,16 @@ class FleetRecord:
         signals: dict[str, Seen] = {}
         gpu_h = 0.0
         for name, node in self._nodes.items():
-            gpu_h += max(0.0, now_unix_s - node.first_unix_s) / HOUR_S * (gpus.get(name) or GPUS_A_NODE)
-            for _, of_class in node.faults:
-                faults[of_class] = faults.get(of_class, 0) + 1
+            gpu_h += max(0.0, now_unix_s - node.first_unix_s) / HOUR_S * (gpus.get(name) or GPUS_PER_NODE)
+            for _, class_name in node.faults:
+                faults[class_name] = faults.get(class_name, 0) + 1
             for t, kind in node.signals:
                 followed = self._followed(node, t, kind)
                 if followed or t + DAY_S <= now_unix_s:
                     before = signals.get(kind, Seen())
                     signals[kind] = Seen(seen=before.seen + 1, followed=before.followed + followed)
         return FleetHistory(
-            gpu_years=gpu_h / HOURS_A_YEAR,
+            gpu_years=gpu_h / HOURS_PER_YEAR,
             faults=faults,
             signals=signals,
             repeats=self._repeats(now_unix_s, gpus),
@@ -157,7 +157,7 @@ class FleetRecord:
         edges = [0.0, *(after.until_h for after in self.known.priors.repeat.after)]
         hours, faults = [0.0] * (len(edges) - 1), [0] * (len(edges) - 1)
         for name, node in self._nodes.items():
-            size = gpus.get(name) or GPUS_A_NODE
+            size = gpus.get(name) or GPUS_PER_NODE
             for repair, following in itertools.pairwise([*node.repairs, now_unix_s]):
                 failed = next((at for at, _ in node.faults if repair < at <= following), None)
                 age_h = ((following if failed is None else failed) - repair) / HOUR_S
@@ -166,21 +166,21 @@ class FleetRecord:
                     faults[index] += failed is not None and begin < age_h <= end
         return [Repeated(gpu_h=h, faults=n) for h, n in zip(hours, faults, strict=True)]
 
-    def _followed(self, its: _Node, t: float, kind: str) -> bool:
-        of_class = self.known.signals[kind].class_name
-        return any(of_class == name and LEAD_MIN_S <= at - t <= DAY_S for at, name in its.faults)
+    def _followed(self, node: _Node, t: float, kind: str) -> bool:
+        class_name = self.known.signals[kind].class_name
+        return any(class_name == name and LEAD_MIN_S <= at - t <= DAY_S for at, name in node.faults)
 
 
 #: (node, from, until) -> the classes of the node's faults in that time.
-Came = Callable[[str, float, float], set[str]]
+FaultsBetween = Callable[[str, float, float], set[str]]
 
 
 def hindcast(
-    entries: Iterable[Entry], known: Tables, gpus: Mapping[str, int], came: Came | None = None
+    entries: Iterable[Entry], known: Tables, gpus: Mapping[str, int], faults_between: FaultsBetween | None = None
 ) -> Iterator[Outcome]:
     """Yield each day's forecast, made from the records up to its start, with its outcome.
 
-    Skips an unfinished last day and nodes that had already failed. `came` supplies the ground truth;
+    Skips an unfinished last day and nodes that had already failed. `faults_between` supplies the ground truth;
     without it, the journal's decisions count as the faults.
     """
     ordered = sorted(entries, key=lambda entry: entry.t_unix_s)
@@ -195,11 +195,11 @@ def hindcast(
         while index < len(ordered) and ordered[index].t_unix_s <= now:
             then.take(ordered[index].kind, ordered[index].data, ordered[index].t_unix_s)
             index += 1
-        yield from _day(then, came or complete.came, known, gpus, now)
+        yield from _day_outcomes(then, faults_between or complete.faults_between, known, gpus, now)
 
 
-def _day(
-    then: FleetRecord, came: Came, known: Tables, gpus: Mapping[str, int], now: float
+def _day_outcomes(
+    then: FleetRecord, faults_between: FaultsBetween, known: Tables, gpus: Mapping[str, int], now: float
 ) -> Iterator[Outcome]:
     base = base_of(known, then.fleet(now, gpus))
     for name in then.nodes():
@@ -207,7 +207,7 @@ def _day(
         found = forecast(base, live, gpus=gpus.get(name, 0), node=history, faulty=then.given_up(name))
         if found.present:
             continue
-        happened = came(name, now, now + DAY_H * HOUR_S)
+        happened = faults_between(name, now, now + DAY_H * HOUR_S)
         for by_class in found.classes:
             yield Outcome(
                 name=by_class.name,

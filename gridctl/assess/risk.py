@@ -11,7 +11,7 @@ from collections.abc import Iterable
 import msgspec
 
 from gridagent.plural import plural
-from gridctl.assess.costs import packaged
+from gridctl.assess.costs import read_data_file
 from gridctl.assess.forecast import NOT_THE_NODE
 from gridctl.model.findings import Finding
 
@@ -35,7 +35,7 @@ class _History(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     source: str
 
 
-class _Unseen(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _Unmonitored(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     blind: float
     source: str
 
@@ -45,7 +45,7 @@ class Weights(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     severity: _Severity
     history: _History
-    unseen: _Unseen
+    unseen: _Unmonitored
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,12 +75,12 @@ class Known(msgspec.Struct, frozen=True, kw_only=True):
 
 def weights() -> Weights:
     """Return the built-in weights."""
-    return msgspec.convert(tomllib.loads(packaged("risk.toml")), Weights)
+    return msgspec.convert(tomllib.loads(read_data_file("risk.toml")), Weights)
 
 
 def indices(findings: Iterable[Finding], known: Known, by: Weights) -> list[Index]:
     """Return the node's index, which includes all parts, then that of each device with a finding."""
-    parts = [_of_finding(finding, by) for finding in findings] + _of_history(known, by)
+    parts = [_finding_part(finding, by) for finding in findings] + _history_parts(known, by)
     devices = sorted({part.device for part in parts} - {NODE})
     return [_index(NODE, parts), *(_index(d, [p for p in parts if p.device == d]) for d in devices)]
 
@@ -91,7 +91,7 @@ def _index(device: str, parts: list[Part]) -> Index:
     return Index(device=device, index=round(100 * (1 - left)), parts=shown)
 
 
-def _of_finding(finding: Finding, by: Weights) -> Part:
+def _finding_part(finding: Finding, by: Weights) -> Part:
     if finding.fault in NOT_THE_NODE:
         why = f"{finding.kind}: not a node fault ({finding.fault})"
         return Part(device=finding.device, weight=0.0, what=why, rule=finding.rule)
@@ -100,7 +100,7 @@ def _of_finding(finding: Finding, by: Weights) -> Part:
     return Part(device=finding.device, weight=weight, what=what, rule=finding.rule)
 
 
-def _of_history(known: Known, by: Weights) -> list[Part]:
+def _history_parts(known: Known, by: Weights) -> list[Part]:
     parts = []
     if counted := min(known.faults_30d, by.history.faults_max):
         weight = 1 - (1 - by.history.fault) ** counted

@@ -34,13 +34,13 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
 
 def rank(source: Candidate, spares: Iterable[Candidate]) -> list[Ranked]:
     """Rank `spares` for the node `source`, best first. Excluding a spare is up to the pre-flight check."""
-    weighed = [(list(_reasons(source, spare)), spare.place.node) for spare in spares]
-    weighed.sort(key=lambda entry: ([weight for weight, _ in entry[0]], entry[1]))
+    scored = [(list(_reasons(source, spare)), spare.place.node) for spare in spares]
+    scored.sort(key=lambda entry: ([weight for weight, _ in entry[0]], entry[1]))
     found = []
-    for at, (reasons, node) in enumerate(weighed):
+    for at, (reasons, node) in enumerate(scored):
         worse = (
             current[1]
-            for current, previous in zip(reasons, weighed[at - 1][0], strict=True)
+            for current, previous in zip(reasons, scored[at - 1][0], strict=True)
             if current[0] != previous[0]
         )
         texts = [text for _, text in reasons if text]
@@ -56,11 +56,11 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     yield left < 0, f"has spares for {spare.processes} of {source.processes} ranks" * (left < 0)
     yield (0, "same machine") if there.node == here.node else (1, "another machine")
     yield {"healthy": 0, "blind": 1, "suspect": 2}.get(spare.verdict, 3), spare.verdict
-    yield _same("driver", source.driver, spare.driver)
+    yield _compare("driver", source.driver, spare.driver)
     yield (0, "attested") if spare.attested else (1, "not attested")
-    yield _same("rack", here.rack, there.rack)
-    yield _same("NVLink domain", here.nvlink_domain, there.nvlink_domain)
-    yield _same("switch", here.switch, there.switch)
+    yield _compare("rack", here.rack, there.rack)
+    yield _compare("NVLink domain", here.nvlink_domain, there.nvlink_domain)
+    yield _compare("switch", here.switch, there.switch)
     yield _cooling(here, there)
     # Bucket the load by tenths and the risk by powers of two, so that noise does not mask later criteria.
     share = there.uplink_share
@@ -72,10 +72,10 @@ def _reasons(source: Candidate, spare: Candidate) -> Iterator[Reason]:
     yield abs(left), f"spare surplus {left:+d}" if left else "fits exactly"
 
 
-def _same(what: str, ours: str, its: str) -> Reason:
+def _compare(what: str, ours: str, theirs: str) -> Reason:
     if not ours:
         return 0, ""
-    return (0, f"same {what}") if ours == its else (1, f"{what} {its or 'unknown'}")
+    return (0, f"same {what}") if ours == theirs else (1, f"{what} {theirs or 'unknown'}")
 
 
 def _cooling(here: Place, there: Place) -> Reason:

@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 import msgspec
 
 
-class Stop(msgspec.Struct, frozen=True, kw_only=True):
+class DueNode(msgspec.Struct, frozen=True, kw_only=True):
     """A node that is due for maintenance."""
 
     node: str
@@ -20,7 +20,7 @@ class Stop(msgspec.Struct, frozen=True, kw_only=True):
     parks: bool = True  #: after maintenance it offers one spare for each process it had
 
 
-def order(stop: Stop) -> tuple[float, bool, int, str]:
+def order(stop: DueNode) -> tuple[float, bool, int, str]:
     """Return the sort key of a node.
 
     First the largest saving for its cost; then nodes without ranks, so that a rank moves only once, onto a
@@ -30,8 +30,8 @@ def order(stop: Stop) -> tuple[float, bool, int, str]:
 
 
 def rounds(
-    stops: Iterable[Stop], spares: Mapping[Hashable, int], max_parallel: int, per_rack: int
-) -> Iterator[tuple[Stop, int | None]]:
+    stops: Iterable[DueNode], spares: Mapping[Hashable, int], max_parallel: int, per_rack: int
+) -> Iterator[tuple[DueNode, int | None]]:
     """Yield each node with its round (from 0), or None if spares are too few.
 
     `spares` counts all parked spares by kind.
@@ -50,11 +50,11 @@ def rounds(
                 continue
             needs.append((("spares", stop.kind), taken, pool[stop.kind]))
         at = max(first[limit, count] for limit, count, _ in needs)
-        while any(used[limit, at] + count > most for limit, count, most in needs):
+        while any(used[limit, at] + count > capacity for limit, count, capacity in needs):
             at += 1
-        for limit, count, most in needs:
+        for limit, count, capacity in needs:
             used[limit, at] += count
-            while used[limit, first[limit, count]] + count > most:
+            while used[limit, first[limit, count]] + count > capacity:
                 first[limit, count] += 1
         pool[stop.kind] -= 0 if stop.parks else taken
         yield stop, at

@@ -11,13 +11,13 @@ from gridctl.model.topology import Place, Switch, Zone
 def places(
     nodes: Sequence[Node],
     samples: Mapping[str, Mapping[str, Sample]],
-    plugged: Mapping[str, str],
+    switch_of: Mapping[str, str],
     switches: Iterable[Switch],
     zones: Iterable[Zone],
 ) -> Iterator[Place]:
     """Yield each node's location, with its power, cooling head-room and link load.
 
-    `samples` is by node and device; `plugged` maps a node to its switch. A node that reports no power is
+    `samples` is by node and device; `switch_of` maps a node to its switch. A node that reports no power is
     assumed to draw as much as the highest-drawing node of its zone.
     """
     reported = {node.name: samples[node.name] if node.reachable else {} for node in nodes}
@@ -27,7 +27,7 @@ def places(
     carried: dict[str, list[tuple[float, float]]] = defaultdict(list)
     for node in nodes:
         drawn_w[node.status.cooling_zone if node.status else ""].append(power_w[node.name])
-        carried[plugged.get(node.name, "")] += links[node.name]
+        carried[switch_of.get(node.name, "")] += links[node.name]
     headroom_w = {
         zone.name: zone.capacity_w - sum(known) - max(known) * drawn_w[zone.name].count(None)
         for zone in zones
@@ -38,7 +38,7 @@ def places(
         name: _share(switch_links, uplink_gbps.get(name)) for name, switch_links in carried.items() if name
     }
     for node in nodes:
-        zone, switch = node.status.cooling_zone if node.status else "", plugged.get(node.name, "")
+        zone, switch = node.status.cooling_zone if node.status else "", switch_of.get(node.name, "")
         split = (
             device.removeprefix("gpu:")
             for device, sample in reported[node.name].items()
@@ -87,5 +87,5 @@ def _links(devices: Mapping[str, Sample]) -> list[tuple[float, float]]:
     ]
 
 
-def _share(links: Sequence[tuple[float, float]], most_gbps: float | None = None) -> float | None:
-    return sum(used for used, _ in links) / (most_gbps or sum(rate for _, rate in links)) if links else None
+def _share(links: Sequence[tuple[float, float]], capacity_gbps: float | None = None) -> float | None:
+    return sum(used for used, _ in links) / (capacity_gbps or sum(rate for _, rate in links)) if links else None

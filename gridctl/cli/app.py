@@ -12,7 +12,7 @@ from typer.core import TyperGroup
 import gridctl
 from gridctl.cli.context import READ_ONLY, Console
 from gridctl.cli.exits import Exit, code_for
-from gridctl.cli.output import on_terminal, open_streams, say
+from gridctl.cli.output import on_terminal, open_streams, print_notice
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 
@@ -82,27 +82,27 @@ _TASKS = {
         "version": ("about:version", "Print the version."),
     },
 }
-_COMMANDS = {name: place for commands in _TASKS.values() for name, (place, _) in commands.items()}
+_COMMANDS = {name: location for commands in _TASKS.values() for name, (location, _) in commands.items()}
 
 
 class _Commands(Mapping[str, Any]):
     """Commands by name, loaded lazily: importing them all takes longer than most of them run."""
 
     def __init__(self) -> None:
-        self._made: dict[str, Any] = {}
+        self._loaded: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self._made:
+        if name not in self._loaded:
             module, _, member = _COMMANDS[name].partition(":")
             file = import_module(f"gridctl.cli.commands.{module}")
             found = getattr(file, member)
-            maker = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
+            wrapper = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
             if isinstance(found, typer.Typer):
-                maker.add_typer(found, name=name)
+                wrapper.add_typer(found, name=name)
             else:
-                maker.command(name, cls=getattr(file, "OwnParsing", None))(found)
-            self._made[name] = typer.main.get_group(maker).commands[name]
-        return self._made[name]
+                wrapper.command(name, cls=getattr(file, "OwnParsing", None))(found)
+            self._loaded[name] = typer.main.get_group(wrapper).commands[name]
+        return self._loaded[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(_COMMANDS)
@@ -134,8 +134,8 @@ root = typer.Typer(
 )
 
 
-def _tell_version(asked: bool) -> None:
-    if asked:
+def _print_version(requested: bool) -> None:
+    if requested:
         print(f"gridctl {gridctl.__version__}")
         raise typer.Exit
 
@@ -148,17 +148,17 @@ def _root(
     ] = False,
     version: Annotated[
         bool,
-        typer.Option("--version", help="Print the version and exit.", callback=_tell_version, is_eager=True),
+        typer.Option("--version", help="Print the version and exit.", callback=_print_version, is_eager=True),
     ] = False,
 ) -> None:
     context.obj = Console(Home.find(), read_only=read_only)
     context.meta["run"] = run  # for `tui --plain`
     context.call_on_close(context.obj.close)
     if context.invoked_subcommand is None:
-        _alone(context)
+        _run_without_command(context)
 
 
-def _alone(context: typer.Context) -> None:
+def _run_without_command(context: typer.Context) -> None:
     """Handle a bare `gridctl`: open the console on a terminal, otherwise print the help."""
     if not on_terminal():
         print(context.get_help(), file=sys.stderr)
@@ -181,17 +181,17 @@ def run(words: list[str]) -> NoReturn:
     try:
         root(args=words, prog_name="gridctl")
     except GridctlError as error:
-        say(f"gridctl: {error}")  # always one line, even if it quotes user input
+        print_notice(f"gridctl: {error}")  # always one line, even if it quotes user input
         for note in getattr(error, "__notes__", ()):
             for line in note.splitlines():
-                say(line)
+                print_notice(line)
         if isinstance(error, Refused):
             for line in dict.fromkeys(
                 f"  {b.code}: {b.text}" for b in error.blockers if b.text != error.text
             ):
-                say(line)
+                print_notice(line)
         sys.exit(code_for(error))
     except OSError as error:
-        say(f"gridctl: {error.strerror or error}" + (f": {error.filename}" if error.filename else ""))
+        print_notice(f"gridctl: {error.strerror or error}" + (f": {error.filename}" if error.filename else ""))
         sys.exit(Exit.ERROR)
     sys.exit(Exit.OK)

@@ -11,7 +11,7 @@ from pathlib import Path
 from gridctl.home import Home
 
 #: Timeout for the controller's reply; the shell blocks meanwhile.
-BOUND_S = 0.3
+TIMEOUT_S = 0.3
 #: A cache younger than this is reused, so pressing Tab three times sends one query.
 FRESH_S = 3.0
 #: A cache older than this is ignored.
@@ -20,20 +20,20 @@ STALE_S = 3600.0
 _BYTES_MAX = 4 << 20
 
 
-def _names(view: str, member: str) -> Callable[[str], list[str]]:
+def _completer(view: str, field: str) -> Callable[[str], list[str]]:
     def complete(incomplete: str) -> list[str]:
         with contextlib.suppress(Exception):  # never print errors at the shell prompt
-            return [name for name in _known(Home.find(), view, member) if name.startswith(incomplete)]
+            return [name for name in _cached_names(Home.find(), view, field) if name.startswith(incomplete)]
         return []
 
     return complete
 
 
-nodes = _names("nodes", "name")
-jobs = _names("jobs", "name")
-plans = _names("plans", "id")
-runs = _names("runs", "id")
-incidents = _names("incidents", "id")
+nodes = _completer("nodes", "name")
+jobs = _completer("jobs", "name")
+plans = _completer("plans", "id")
+runs = _completer("runs", "id")
+incidents = _completer("incidents", "id")
 
 
 def nodes_or_incidents(incomplete: str) -> list[str]:
@@ -41,22 +41,22 @@ def nodes_or_incidents(incomplete: str) -> list[str]:
     return [*nodes(incomplete), *incidents(incomplete)]
 
 
-def _known(home: Home, view: str, member: str) -> list[str]:
+def _cached_names(home: Home, view: str, field: str) -> list[str]:
     cache = home.state / f"completion-{view}.json"
     age_s = _age_s(cache)
     if age_s > FRESH_S:
         try:
-            items = json.loads(_get(home.socket, f"/v1/view/{view}", time.monotonic() + BOUND_S))
+            items = json.loads(_get(home.socket, f"/v1/view/{view}", time.monotonic() + TIMEOUT_S))
         except (OSError, ValueError):
             if age_s > STALE_S:
                 return []
         else:
-            _keep(cache, [name for item in items if _typeable(name := str(item[member]))])
+            _write_cache(cache, [name for item in items if _is_shell_safe(name := str(item[field]))])
     found: list[str] = json.loads(cache.read_text(encoding="utf-8"))
     return found
 
 
-def _typeable(name: str) -> bool:
+def _is_shell_safe(name: str) -> bool:
     """Return whether `name` is safe in a shell: no whitespace, control or special characters."""
     return bool(name) and name.isprintable() and not set(name) & set(" \t'\"`$\\;&|<>()*?[]{}!~#")
 
@@ -68,28 +68,28 @@ def _age_s(path: Path) -> float:
         return float("inf")
 
 
-def _keep(path: Path, names: list[str]) -> None:
-    draft = path.with_suffix(f".{os.getpid()}")
-    draft.write_text(json.dumps(names), encoding="utf-8")
-    draft.replace(path)
+def _write_cache(path: Path, names: list[str]) -> None:
+    temporary = path.with_suffix(f".{os.getpid()}")
+    temporary.write_text(json.dumps(names), encoding="utf-8")
+    temporary.replace(path)
 
 
 def _get(path: Path, target: str, deadline_s: float) -> bytes:
     """GET `target` over the controller's socket, giving up at `deadline_s` (monotonic clock)."""
     with socket.socket(socket.AF_UNIX) as connection:
 
-        def bounded() -> None:
+        def apply_deadline() -> None:
             left_s = deadline_s - time.monotonic()
             if left_s <= 0:
                 raise TimeoutError
             connection.settimeout(left_s)
 
-        bounded()
+        apply_deadline()
         connection.connect(os.fspath(path))
         connection.sendall(f"GET {target} HTTP/1.0\r\nHost: gridctl\r\n\r\n".encode())
         answer = bytearray()
         while len(answer) < _BYTES_MAX:
-            bounded()
+            apply_deadline()
             piece = connection.recv(1 << 16)
             if not piece:
                 break

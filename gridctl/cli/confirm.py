@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import typer
 
-from gridctl.cli.output import say
+from gridctl.cli.output import print_notice
 from gridctl.errors import Refused
 
 
@@ -30,7 +30,7 @@ def who() -> str:
     return f"{user}@{socket.gethostname()}"
 
 
-def refuse_unaskable(*, yes: bool, reason: str) -> None:
+def check_can_confirm(*, yes: bool, reason: str) -> None:
     """Raise now if `consent` would fail without prompting; call this before lengthy preparation."""
     if yes and not reason.strip():
         raise typer.BadParameter("--yes needs --reason, which is recorded in the journal")
@@ -47,20 +47,20 @@ def consent(name: str, *, yes: bool, reason: str) -> Consent:
         typer.BadParameter: --yes was given without a reason.
         Refused: stdin is not a terminal, or the user did not confirm.
     """
-    refuse_unaskable(yes=yes, reason=reason)
+    check_can_confirm(yes=yes, reason=reason)
     if yes:
         return Consent(who=who(), reason=reason.strip(), yes=True)
-    say(f"To confirm, type {name} (anything else cancels).")
-    typed = asked("name: ")
+    print_notice(f"To confirm, type {name} (anything else cancels).")
+    typed = prompt_line("name: ")
     if typed != name:
         raise Refused("not-confirmed", f"{typed!r} does not match {name!r}; nothing was changed")
-    reason = reason.strip() or asked("reason: ")
+    reason = reason.strip() or prompt_line("reason: ")
     if not reason:
         raise Refused("not-confirmed", "a reason is required for the journal; nothing was changed")
     return Consent(who=who(), reason=reason, typed=typed)
 
 
-def asked(prompt: str) -> str:
+def prompt_line(prompt: str) -> str:
     """Prompt for one line of input. The prompt goes to stderr because stdout is for data."""
     print(prompt, end="", file=sys.stderr, flush=True)
     line = sys.stdin.readline()

@@ -65,14 +65,14 @@ class Console:
     @property
     def read_only(self) -> bool:
         """Whether the flag, environment or fleet.toml sets read-only. Raises `ConfigError` for a bad file."""
-        return bool(self.why_read_only())
+        return bool(self.read_only_reason())
 
-    def may_act(self, what: str) -> None:
+    def require_writable(self, what: str) -> None:
         """Raise `Refused` in read-only mode."""
-        if why := self.why_read_only():
+        if why := self.read_only_reason():
             raise Refused("read-only", f"cannot {what}: {why}")
 
-    def why_read_only(self) -> str:
+    def read_only_reason(self) -> str:
         """Return why changes are forbidden, or "" if they are not. Raises `ConfigError` for a bad file."""
         from gridctl.config import load_fleet
 
@@ -83,6 +83,6 @@ class Console:
         return ""
 
 
-def gate(agreed: Consent, digest: str = "") -> Gate:
+def to_gate(confirmation: Consent, digest: str = "") -> Gate:
     """Convert a `Consent` to the `Gate` that the controller expects."""
-    return Gate(digest=digest, who=agreed.who, reason=agreed.reason, typed=agreed.typed, yes=agreed.yes)
+    return Gate(digest=digest, who=confirmation.who, reason=confirmation.reason, typed=confirmation.typed, yes=confirmation.yes)

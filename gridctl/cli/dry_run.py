@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from gridctl.cli.output import Column, flat
-from gridctl.cli.page import Page, full
+from gridctl.cli.output import Column, flatten
+from gridctl.cli.page import Page, to_full_builtins
 from gridctl.model.plans import DryCall
 
 CALLS = (
@@ -16,10 +16,10 @@ CALLS = (
 )
 CALLS_SHOWN = (
     *CALLS[:2],
-    Column("call", lambda c: " ".join(filter(None, (c.method, c.url, c.kind, flat(c.args)))), wraps=True),
+    Column("call", lambda c: " ".join(filter(None, (c.method, c.url, c.kind, flatten(c.args)))), wraps=True),
 )
 
 
 def calls_page(calls: Sequence[DryCall]) -> Page:
     """Return a page with one row per call, in order."""
-    return Page(data=[full(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN)
+    return Page(data=[to_full_builtins(call) for call in calls], columns=CALLS, items=calls, shown=CALLS_SHOWN)

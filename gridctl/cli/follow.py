@@ -7,12 +7,12 @@ from collections.abc import Callable
 import typer
 
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, gate
+from gridctl.cli.context import Console, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Page, duration, full, local, present, tell
-from gridctl.errors import Refused, Unanswered
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Page, duration, to_full_builtins, local_time, present, print_preview
+from gridctl.errors import Refused, ControllerUnavailable
 from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Run, StepRun
 
@@ -42,17 +42,17 @@ def run_page(run: Run) -> Page:
         ("node", run.node),
         ("job", run.job),
         ("who", run.who),
-        ("started", local(run.started_unix_s)),
-        ("ended", local(run.ended_unix_s) if run.ended_unix_s else ""),
+        ("started", local_time(run.started_unix_s)),
+        ("ended", local_time(run.ended_unix_s) if run.ended_unix_s else ""),
         ("bit-identical", "NO" if run.identity == "no" else run.identity),
         *(("verified", text) for text in run.verified),
         *(("unverified", text) for text in run.unverified),
         *(("differs", text) for text in run.differs),
     ]
-    return Page(data=full(run), columns=STEPS, items=run.steps, facts=facts)
+    return Page(data=to_full_builtins(run), columns=STEPS, items=run.steps, facts=facts)
 
 
-def carry_out(
+def confirm_and_apply(
     console: Console,
     plan_id: str,
     runbook: str,
@@ -66,8 +66,8 @@ def carry_out(
 ) -> None:
     """Show a plan of `runbook` with `page`, ask for confirmation, apply it and follow its run."""
     if not dry_run:
-        console.may_act("apply a plan")
-    plan = console.controller.one("plan", plan_id, Plan)
+        console.require_writable("apply a plan")
+    plan = console.controller.get("plan", plan_id, Plan)
     if (plan.runbook == "reset") != (runbook == "reset"):
         raise Refused(
             "bad-request", f"wrong command for plan {plan.id} ({plan.purpose}); use `{plan.apply_command}`"
@@ -76,9 +76,9 @@ def carry_out(
         present(calls_page(console.controller.dry_run(plan.id)), form)
         return
     if not yes and sys.stdin.isatty():
-        tell(page(plan))
-    agreed = consent(plan.name, yes=yes, reason=reason)
-    run = console.controller.apply(plan.id, gate(agreed, plan.digest))
+        print_preview(page(plan))
+    confirmation = consent(plan.name, yes=yes, reason=reason)
+    run = console.controller.apply(plan.id, to_gate(confirmation, plan.digest))
     follow(console, run, form, detach=detach)
 
 
@@ -91,7 +91,7 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
     """
     if detach:
         present(run_page(run), form)
-        say(f"The run continues. To follow it: gridctl run attach {run.id}")
+        print_notice(f"The run continues. To follow it: gridctl run attach {run.id}")
         return
     reported: dict[str, str] = {}
     try:
@@ -99,20 +99,20 @@ def follow(console: Console, run: Run, form: Format, *, detach: bool = False) ->
             for step in run.steps:
                 if step.state != "planned" and reported.get(step.name) != step.state:
                     reported[step.name] = step.state
-                    say(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
+                    print_notice(f"{step.name}: {step.state}" + (f" ({step.error})" if step.error else ""))
             if run.state in ENDS or run.state in ("held", "interrupted"):
                 break
             time.sleep(POLL_S)
-            run = console.controller.one("run", run.id, Run)
+            run = console.controller.get("run", run.id, Run)
     except KeyboardInterrupt:
-        say(f"The run continues. To follow it again: gridctl run attach {run.id}")
+        print_notice(f"The run continues. To follow it again: gridctl run attach {run.id}")
         raise typer.Exit(Exit.INTERRUPTED) from None
-    except Unanswered:
-        say(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
+    except ControllerUnavailable:
+        print_notice(f"The state of run {run.id} is unknown. To check it: gridctl run show {run.id}")
         raise
     present(run_page(run), form)
     if run.state == "done":
         return
     if run.state not in ENDS:
-        say(f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}")
+        print_notice(f"The run is {run.state}. Use gridctl run resume {run.id}, or gridctl run rollback {run.id}")
     raise typer.Exit(Exit.RUN_ABORTED)

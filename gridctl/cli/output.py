@@ -80,69 +80,69 @@ class Column:
         Escaped, because column names can come from user SQL.
         """
         name = self.title.removesuffix("_unix_s").removesuffix("_s") if self.show else self.title
-        return clean(self.label or name.replace("_", " "))
+        return escape(self.label or name.replace("_", " "))
 
     def text(self, item: Any) -> str:
         """Return the item's cell text, escaped for a terminal."""
         value = self.value(item)
-        return clean(self.show(value) if self.show else flat(value)) or "-"
+        return escape(self.show(value) if self.show else flatten(value)) or "-"
 
 
-def clean(text: object) -> str:
+def escape(text: object) -> str:
     """Escape control characters, direction marks and line breaks in untrusted text."""
     return visible(str(text))
 
 
-def cells(text: str) -> int:
+def display_width(text: str) -> int:
     """Return the width of `text` in terminal columns."""
-    return len(text) if text.isascii() else sum(map(_cell, text))
+    return len(text) if text.isascii() else sum(map(_char_width, text))
 
 
-def _cell(character: str) -> int:
+def _char_width(character: str) -> int:
     if unicodedata.combining(character):
         return 0
     return 2 if unicodedata.east_asian_width(character) in "WF" else 1
 
 
-def cut(text: str, room: int) -> str:
+def truncate(text: str, max_width: int) -> str:
     """Truncate `text` to `room` columns, ending in an ellipsis if anything is dropped."""
-    if cells(text) <= room:
+    if display_width(text) <= max_width:
         return text
-    return _head(text, room - 1) + ELLIPSIS
+    return _head(text, max_width - 1) + ELLIPSIS
 
 
-def _head(text: str, room: int) -> str:
+def _head(text: str, max_width: int) -> str:
     """Return the longest prefix of `text` that fits in `room` columns."""
     used = 0
     for count, character in enumerate(text):
-        used += _cell(character)
-        if used > room:
+        used += _char_width(character)
+        if used > max_width:
             return text[:count]
     return text
 
 
-def wrap(text: str, room: int) -> list[str]:
+def wrap(text: str, max_width: int) -> list[str]:
     """Wrap `text` to `room` columns, breaking between words where possible."""
     lines, line = [], ""
     for word in text.split(" "):
         joined = f"{line} {word}" if line else word
-        if cells(joined) <= room:
+        if display_width(joined) <= max_width:
             line = joined
             continue
         if line:
             lines.append(line)
         line = word
-        while cells(line) > room:
-            head = _head(line, room) or line[0]
+        while display_width(line) > max_width:
+            head = _head(line, max_width) or line[0]
             lines.append(head)
             line = line[len(head) :]
     return [*lines, line] if line or not lines else lines
 
 
-def fit(widths: Sequence[int], room: int) -> list[int]:
+def fit(widths: Sequence[int], max_width: int) -> list[int]:
     """Narrow the widest columns until all fit or none is wider than `CELL_MIN`."""
     fitted = list(widths)
-    while fitted and sum(fitted) + len(GAP) * (len(fitted) - 1) > room:
+    while fitted and sum(fitted) + len(GAP) * (len(fitted) - 1) > max_width:
         widest = max(range(len(fitted)), key=fitted.__getitem__)
         if fitted[widest] <= CELL_MIN:
             break
@@ -156,7 +156,7 @@ def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None,
         return ""
     rows = [[column.text(item) for column in columns] for item in items]
     titles = [column.heading.upper() for column in columns]
-    widths = [max(map(cells, texts)) for texts in zip(titles, *rows, strict=True)]
+    widths = [max(map(display_width, texts)) for texts in zip(titles, *rows, strict=True)]
     if width is not None:
         widths = fit(widths, width)
     numeric = [all(isinstance(c.value(item), int | float | None) for item in items) for c in columns]
@@ -165,12 +165,12 @@ def table(columns: Sequence[Column], items: Sequence[Any], *, width: int | None,
     for row in rows:
         last = wrap(row[-1], widths[-1]) if columns[-1].wraps else [row[-1]]
         line = _line([*row[:-1], last[0]], widths, numeric, width)
-        lines.append(_painted_cell(line, row, widths, state) if colour and state is not None else line)
+        lines.append(_colour_state_cell(line, row, widths, state) if colour and state is not None else line)
         lines += [_line([*[""] * (len(row) - 1), more], widths, numeric, width) for more in last[1:]]
     return "\n".join(lines) + "\n"
 
 
-def flat(value: Any) -> Any:
+def flatten(value: Any) -> Any:
     """Flatten a value into one cell: a list is space-separated, a dict is JSON, None is empty."""
     if value is None:
         return ""
@@ -185,25 +185,25 @@ def flat(value: Any) -> Any:
 
 def _line(texts: Sequence[str], widths: Sequence[int], numeric: Sequence[bool], width: int | None) -> str:
     parts = []
-    for text, room, right in zip(texts, widths, numeric, strict=True):
-        shown = cut(text, room)
-        blank = " " * (room - cells(shown))
+    for text, column_width, right in zip(texts, widths, numeric, strict=True):
+        shown = truncate(text, column_width)
+        blank = " " * (column_width - display_width(shown))
         parts.append(blank + shown if right else shown + blank)
     line = GAP.join(parts).rstrip()
-    return line if width is None else cut(line, width)
+    return line if width is None else truncate(line, width)
 
 
-def _painted_cell(line: str, row: Sequence[str], widths: Sequence[int], state: int) -> str:
+def _colour_state_cell(line: str, row: Sequence[str], widths: Sequence[int], state: int) -> str:
     """Colour the state cell of `line`, unless it was truncated."""
     start = 0
-    for text, room in zip(row[:state], widths[:state], strict=True):
-        shown = cut(text, room)
-        start += len(shown) + room - cells(shown) + len(GAP)
+    for text, column_width in zip(row[:state], widths[:state], strict=True):
+        shown = truncate(text, column_width)
+        start += len(shown) + column_width - display_width(shown) + len(GAP)
     end = start + len(row[state])
-    return line[:start] + paint(row[state]) + line[end:] if line[start:end] == row[state] else line
+    return line[:start] + colour_state(row[state]) + line[end:] if line[start:end] == row[state] else line
 
 
-def paint(word: str) -> str:
+def colour_state(word: str) -> str:
     """Return a state word in its colour."""
     for sgr, words in _SGR.items():
         if word in words:
@@ -236,12 +236,12 @@ def as_csv(columns: Sequence[Column], items: Sequence[Any], *, header: bool = Tr
     out = io.StringIO()
     writer = csv.writer(out, lineterminator="\n")
     if header:
-        writer.writerow([_inert(clean(column.title)) for column in columns])
-    writer.writerows([[_inert(clean(flat(column.value(item)))) for column in columns] for item in items])
+        writer.writerow([_quote_formula(escape(column.title)) for column in columns])
+    writer.writerows([[_quote_formula(escape(flatten(column.value(item)))) for column in columns] for item in items])
     return out.getvalue()
 
 
-def _inert(text: str) -> str:
+def _quote_formula(text: str) -> str:
     """Quote text that a spreadsheet would run as a formula (OWASP, CSV injection); leave numbers alone."""
     if not text.startswith(("=", "+", "-", "@")):
         return text
@@ -257,23 +257,23 @@ def emit(text: str) -> None:
     _write(sys.stdout, text)
 
 
-def leave() -> None:
+def discard_blocked_output() -> None:
     """Discard buffered output if stdout is not writable, so that a stalled reader cannot block the exit."""
     ready = select.poll()
     ready.register(sys.stdout, select.POLLOUT)
     if not ready.poll(0):
-        _silence(sys.stdout)
+        _redirect_to_devnull(sys.stdout)
 
 
-def say(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print a message, never data, to stderr.
 
     A write error such as a full disk loses only the message; the exit code still reports the outcome.
     """
     try:
-        _write(sys.stderr, clean(text) + "\n")
+        _write(sys.stderr, escape(text) + "\n")
     except OSError:
-        _silence(sys.stderr)
+        _redirect_to_devnull(sys.stderr)
 
 
 def _write(stream: TextIO, text: str) -> None:
@@ -281,11 +281,11 @@ def _write(stream: TextIO, text: str) -> None:
         stream.write(encodable(text, stream.encoding or "utf-8"))
         stream.flush()
     except BrokenPipeError:
-        _silence(stream)
+        _redirect_to_devnull(stream)
         raise SystemExit(Exit.BROKEN_PIPE) from None
 
 
-def _silence(stream: TextIO) -> None:
+def _redirect_to_devnull(stream: TextIO) -> None:
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())  # the interpreter flushes again at exit
 
 
@@ -315,6 +315,6 @@ def terminal_width() -> int | None:
     return shutil.get_terminal_size().columns if sys.stdout.isatty() else None
 
 
-def in_colour() -> bool:
+def use_colour() -> bool:
     """Return whether to use colour: only on a terminal, and honouring NO_COLOR (https://no-color.org)."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"

@@ -18,11 +18,11 @@ from gridctl.cli.output import (
     as_csv,
     as_json,
     as_yaml,
-    clean,
+    escape,
     emit,
-    in_colour,
-    paint,
-    say,
+    use_colour,
+    colour_state,
+    print_notice,
     table,
     terminal_width,
 )
@@ -35,7 +35,7 @@ Output = Annotated[Format, typer.Option("-o", "--output", help="Set the output f
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Print again on every change, until Ctrl-C.")]
 
 
-def where_over(columns: Sequence[Column]) -> Any:
+def where_option(columns: Sequence[Column]) -> Any:
     """Return the --where option for a list with these columns; pass its value to `listing`."""
 
     def names(incomplete: str) -> list[str]:
@@ -60,38 +60,38 @@ class Page:
     facts: Sequence[tuple[str, object]] = ()
     below: Sequence["Page"] = field(default=())  #: further tables, not part of CSV
     title: str = ""  #: printed above the table
-    upright: bool = False  #: a single item, printed as one line per column
+    vertical: bool = False  #: a single item, printed as one line per column
     shown: Sequence[Column] = ()  #: the table's columns, if they differ from the CSV's
     empty: str = ""  #: printed to stderr if the table has no rows
 
     def text(self, width: int | None, colour: bool) -> str:
         """Render the page as text."""
-        if self.upright:
+        if self.vertical:
             columns = self.shown or self.columns
             return _facts([(c.heading, c.text(self.items[0])) for c in columns], colour)
         rows = table(self.shown or self.columns, self.items, width=width, colour=colour)
         if rows and self.title:
-            rows = f"{clean(self.title)}\n{rows}"
+            rows = f"{escape(self.title)}\n{rows}"
         texts = [_facts(self.facts, colour), rows, *(page.text(width, colour) for page in self.below)]
         return "\n".join(text for text in texts if text)
 
 
 def _facts(facts: Sequence[tuple[str, object]], colour: bool) -> str:
-    room = max((len(name) for name, _ in facts), default=0) + 2
-    shown = [(name, clean(value)) for name, value in facts if value not in ("", None)]
+    label_width = max((len(name) for name, _ in facts), default=0) + 2
+    shown = [(name, escape(value)) for name, value in facts if value not in ("", None)]
     if colour:
-        shown = [(name, paint(text) if name == STATE else text) for name, text in shown]
-    return "".join(f"{name and name + ':':<{room}}{text}\n" for name, text in shown)
+        shown = [(name, colour_state(text) if name == STATE else text) for name, text in shown]
+    return "".join(f"{name and name + ':':<{label_width}}{text}\n" for name, text in shown)
 
 
-def full(value: Any) -> Any:
+def to_full_builtins(value: Any) -> Any:
     """Convert a struct to builtins, including default-valued fields so that scripts see a fixed shape."""
     if isinstance(value, msgspec.Struct):
-        return {name: full(getattr(value, name)) for name in value.__struct_fields__}
+        return {name: to_full_builtins(getattr(value, name)) for name in value.__struct_fields__}
     if isinstance(value, dict):
-        return {str(key): full(item) for key, item in value.items()}
+        return {str(key): to_full_builtins(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [full(item) for item in value]
+        return [to_full_builtins(item) for item in value]
     return msgspec.to_builtins(value)
 
 
@@ -100,20 +100,20 @@ def listing(
     columns: Sequence[Column],
     empty: str,
     where: str = "",
-    whole: Callable[[Any], Any] = lambda item: item,
+    to_data: Callable[[Any], Any] = lambda item: item,
 ) -> Page:
     """Return a page of the items that match `where`. `whole` maps an item to its JSON value.
 
     Raises `WhereError`.
     """
-    every = list(items)
-    left = kept(every, columns, where)
-    if every and not left:
-        empty = f"no match for {where} in {plural(len(every), 'row')}"
-    return Page(data=[full(whole(item)) for item in left], columns=columns, items=left, empty=empty)
+    all_items = list(items)
+    matching = filter_items(all_items, columns, where)
+    if all_items and not matching:
+        empty = f"no match for {where} in {plural(len(all_items), 'row')}"
+    return Page(data=[to_full_builtins(to_data(item)) for item in matching], columns=columns, items=matching, empty=empty)
 
 
-def kept(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[Any]:
+def filter_items(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[Any]:
     """Return the items that match a filter on column titles and raw values. Raises `WhereError`."""
     if not where:
         return list(items)
@@ -129,27 +129,27 @@ def kept(items: Iterable[Any], columns: Sequence[Column], where: str) -> list[An
     return [item for item in items if matches(item)]
 
 
-def present(page: Page, form: Format, *, again: bool = False) -> None:
-    """Print a page once. `again` is for --watch: JSON on one line, YAML as a further document."""
+def present(page: Page, form: Format, *, streaming: bool = False) -> None:
+    """Print a page once. `streaming` is for --watch: JSON on one line, YAML as a further document."""
     if form is Format.json:
-        emit(as_json(page.data, indent=None if again else 2))
+        emit(as_json(page.data, indent=None if streaming else 2))
     elif form is Format.yaml:
-        emit(("---\n" if again else "") + as_yaml(page.data))
+        emit(("---\n" if streaming else "") + as_yaml(page.data))
     elif form is Format.csv:
         emit(as_csv(page.columns, page.items))
     else:
-        emit(page.text(terminal_width(), in_colour()))
+        emit(page.text(terminal_width(), use_colour()))
         if not page.items and page.empty:
-            say(page.empty)
+            print_notice(page.empty)
 
 
-def tell(page: Page) -> None:
+def print_preview(page: Page) -> None:
     """Print a page to stderr, ahead of a confirmation prompt."""
     for line in page.text(None, False).splitlines():
-        say(line)
+        print_notice(line)
 
 
-def read(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch: bool = False) -> T:
+def fetch_and_present(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch: bool = False) -> T:
     """Fetch and print a value. With `watch`, poll forever and print again whenever the data changes."""
     value = fetch()
     if not watch:
@@ -162,7 +162,7 @@ def read(fetch: Callable[[], T], page: Callable[[T], Page], form: Format, watch:
         if shown.data != last:
             last = shown.data
             emit("\x1b[H\x1b[2J" if redraw else "")
-            present(shown, form, again=True)
+            present(shown, form, streaming=True)
         time.sleep(WATCH_S)
         value = fetch()
 
@@ -187,7 +187,7 @@ def age(t_unix_s: float) -> str:
     return duration(time.time() - t_unix_s) if t_unix_s else "-"
 
 
-def local(t_unix_s: float) -> str:
+def local_time(t_unix_s: float) -> str:
     """Format a timestamp in local time, with the UTC offset."""
     return time.strftime("%Y-%m-%d %H:%M:%S %z", time.localtime(t_unix_s)) if t_unix_s else "-"
 

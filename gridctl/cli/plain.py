@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import emit, say
+from gridctl.cli.output import emit, print_notice
 
 _HELP = """\
 current state: fleet, nodes, nodes FILTER, node NAME, jobs, job NAME, incidents, incident ID, spares, runs,
@@ -16,7 +16,7 @@ other input runs as a gridctl command: swap plan NODE, incident ack ID --yes --r
 quit or end of input exits; every command asks for confirmation before it changes anything
 """
 #: Console command -> the gridctl command that prints the same view.
-_WORDS: dict[str, Callable[[list[str]], list[str]]] = {
+_ALIASES: dict[str, Callable[[list[str]], list[str]]] = {
     "nodes": lambda rest: ["nodes", *(["--where", " ".join(rest)] if rest else [])],
     "node": lambda rest: ["nodes", *rest],
     "job": lambda rest: ["jobs", *rest],
@@ -30,16 +30,16 @@ _WORDS: dict[str, Callable[[list[str]], list[str]]] = {
 def plain(run: Callable[[list[str]], object]) -> Exit:
     """Read commands until the input ends. `run` executes one and raises `SystemExit`."""
     os.environ["NO_COLOR"] = "1"
-    say("gridctl line mode. Type help to list commands. Output does not refresh automatically.")
+    print_notice("gridctl line mode. Type help to list commands. Output does not refresh automatically.")
     try:
-        while line := _asked():
+        while line := _read_line():
             words = _split(line)
             if words[:1] in (["quit"], ["q"], ["exit"]):
                 return Exit.OK
             if words == ["help"]:
                 emit(_HELP)
             elif words:
-                _carry_out(run, words)
+                _run_command(run, words)
     except KeyboardInterrupt:
         return Exit.INTERRUPTED
     return Exit.OK
@@ -48,10 +48,10 @@ def plain(run: Callable[[list[str]], object]) -> Exit:
 def command(words: list[str]) -> list[str]:
     """Translate a console or shell command into gridctl arguments."""
     words = words[1:] if words[0] == "gridctl" else words
-    return _WORDS[words[0]](words[1:]) if words and words[0] in _WORDS else words
+    return _ALIASES[words[0]](words[1:]) if words and words[0] in _ALIASES else words
 
 
-def _asked() -> str:
+def _read_line() -> str:
     if sys.stdin.isatty():
         print("gridctl> ", end="", file=sys.stderr, flush=True)
     return sys.stdin.readline()
@@ -65,13 +65,13 @@ def _split(line: str) -> list[str]:
     try:
         return shlex.split(line)
     except ValueError as error:
-        say(f"{line.strip()[:60]!a}: {error}")
+        print_notice(f"{line.strip()[:60]!a}: {error}")
         return []
 
 
-def _carry_out(run: Callable[[list[str]], object], words: list[str]) -> None:
+def _run_command(run: Callable[[list[str]], object], words: list[str]) -> None:
     try:
         run(command(words))
     except SystemExit as ended:
         if ended.code:
-            say(f"exit code {ended.code}")
+            print_notice(f"exit code {ended.code}")

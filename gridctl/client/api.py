@@ -11,17 +11,17 @@ import msgspec
 
 from gridagent.journal import Record
 from gridagent.wire import Blocker
-from gridctl.errors import ConfigError, GridctlError, Hangs, Refused, Unanswered
+from gridctl.errors import ConfigError, GridctlError, ControllerTimeout, Refused, ControllerUnavailable
 from gridctl.home import Home
-from gridctl.model.checkpoints import Wish
-from gridctl.model.evidence import Collected, Wanted
+from gridctl.model.checkpoints import CheckpointRequest
+from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.fleet import Node
 from gridctl.model.live import Live
-from gridctl.model.maintenance import UpkeepWish
-from gridctl.model.notices import NotifyStatus, Silence, SilenceWanted
+from gridctl.model.maintenance import MaintenanceRequest
+from gridctl.model.notices import NotifyStatus, Silence, SilenceRequest
 from gridctl.model.plans import DryCall, Gate, Plan, Request
-from gridctl.model.runs import Act, Incident, Run
-from gridctl.model.slurm import SlurmWish
+from gridctl.model.runs import IncidentAction, Incident, Run
+from gridctl.model.slurm import SlurmRequest
 from gridctl.model.topology import Latency
 from gridctl.ports.lines import Lines
 
@@ -44,7 +44,7 @@ NAME_CHARS_MAX = 256
 _READ_BYTES = 1 << 16
 
 
-def listens(home: Home) -> bool:
+def is_listening(home: Home) -> bool:
     """Return whether a process listens on the controller's socket. Connects, but sends no request."""
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(CONNECT_S)
@@ -71,7 +71,7 @@ class _Connection(HTTPConnection):
         self.sock.settimeout(self._read_s)
 
 
-class _Answer(msgspec.Struct):
+class _ErrorBody(msgspec.Struct):
     code: str = "failed"
     text: str = ""
     blockers: list[Blocker] = []
@@ -102,7 +102,7 @@ class Client:
             connection.close()
 
     def health(self) -> dict[str, Any]:
-        return self._ask("GET", "/v1/health", dict[str, Any])
+        return self._call("GET", "/v1/health", dict[str, Any])
 
     def view(self, what: str, kind: type[T], limit: int = 0) -> list[T]:
         """Return a list of `model` or `assess` structs.
@@ -111,79 +111,79 @@ class Client:
             what: nodes, jobs, spares, incidents, open-incidents, plans, runs or risk.
             limit: for incidents, how many of the newest to return; 0 for all.
         """
-        return self._ask("GET", f"/v1/view/{what}?limit={limit}", list[kind])  # type: ignore[valid-type]
+        return self._call("GET", f"/v1/view/{what}?limit={limit}", list[kind])  # type: ignore[valid-type]
 
-    def one(self, what: str, name: str, kind: type[T]) -> T:
+    def get(self, what: str, name: str, kind: type[T]) -> T:
         """Return a run, plan or incident by id; or a node's risk or findings, or a job's steps, by name."""
-        return self._ask("GET", f"/v1/{what}/{_path(name)}", kind)
+        return self._call("GET", f"/v1/{what}/{_path(name)}", kind)
 
     def plan(self, request: Request) -> Plan:
-        return self._ask("POST", "/v1/plan", Plan, request, PLAN_S)
+        return self._call("POST", "/v1/plan", Plan, request, PLAN_S)
 
     def dry_run(self, plan: str) -> list[DryCall]:
-        return self._ask("POST", "/v1/apply", list[DryCall], {"plan": plan, "dry_run": True})
+        return self._call("POST", "/v1/apply", list[DryCall], {"plan": plan, "dry_run": True})
 
     def apply(self, plan: str, gate: Gate) -> Run:
         """Start a run and return at once. Follow it with `one("run", ...)` or `events`."""
-        return self._ask("POST", "/v1/apply", Run, {"plan": plan, "gate": gate}, PLAN_S)
+        return self._call("POST", "/v1/apply", Run, {"plan": plan, "gate": gate}, PLAN_S)
 
     def abort(self, run: str, gate: Gate) -> Run:
-        return self._ask("POST", f"/v1/run/{_path(run)}/abort", Run, gate, PLAN_S)
+        return self._call("POST", f"/v1/run/{_path(run)}/abort", Run, gate, PLAN_S)
 
     def rollback(self, run: str, gate: Gate) -> Run:
-        return self._ask("POST", f"/v1/run/{_path(run)}/rollback", Run, gate, PLAN_S)
+        return self._call("POST", f"/v1/run/{_path(run)}/rollback", Run, gate, PLAN_S)
 
     def resume(self, run: str, gate: Gate) -> Run:
-        return self._ask("POST", f"/v1/run/{_path(run)}/resume", Run, gate, PLAN_S)
+        return self._call("POST", f"/v1/run/{_path(run)}/resume", Run, gate, PLAN_S)
 
-    def dry_steer(self, run: str, verb: str) -> list[DryCall]:
+    def dry_run_action(self, run: str, verb: str) -> list[DryCall]:
         """Return the calls that abort, rollback or resume would make."""
-        return self._ask("POST", f"/v1/run/{_path(run)}/{verb}?dry_run=1", list[DryCall])
+        return self._call("POST", f"/v1/run/{_path(run)}/{verb}?dry_run=1", list[DryCall])
 
     def freeze(self, scope: str, gate: Gate) -> list[dict[str, str]]:
         """Freeze `scope` and return one {"node", "answer"} per node.
 
         The answer is "ok" or why the node gets the freeze later; with a "refused" key, why it never will.
         """
-        return self._ask("POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
+        return self._call("POST", "/v1/freeze", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
 
     def thaw(self, scope: str, gate: Gate) -> list[dict[str, str]]:
-        return self._ask("POST", "/v1/thaw", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
+        return self._call("POST", "/v1/thaw", list[dict[str, str]], {"scope": scope, "gate": gate}, FREEZE_S)
 
     def notify(self) -> NotifyStatus:
         """Return who is notified of incidents, what is overdue, and the active silences."""
-        return self._ask("GET", "/v1/notify", NotifyStatus)
+        return self._call("GET", "/v1/notify", NotifyStatus)
 
-    def silence(self, wanted: SilenceWanted) -> Silence:
-        return self._ask("POST", "/v1/silence", Silence, wanted)
+    def silence(self, request: SilenceRequest) -> Silence:
+        return self._call("POST", "/v1/silence", Silence, request)
 
     def unsilence(self, name: str, gate: Gate) -> Silence:
-        return self._ask("POST", f"/v1/silence/{_path(name)}/end", Silence, gate)
+        return self._call("POST", f"/v1/silence/{_path(name)}/end", Silence, gate)
 
-    def collect(self, wanted: Wanted) -> Collected:
+    def collect(self, request: EvidenceRequest) -> CollectedEvidence:
         """Collect evidence from a node, or from an incident's node."""
-        return self._ask("POST", "/v1/evidence", Collected, wanted, EVIDENCE_S)
+        return self._call("POST", "/v1/evidence", CollectedEvidence, request, EVIDENCE_S)
 
-    def checkpoint(self, verb: str, wish: Wish, answer: type[T]) -> T:
+    def checkpoint(self, verb: str, request: CheckpointRequest, answer: type[T]) -> T:
         """Run a `gridctl checkpoint` subcommand. Restores and removals are serialized per job."""
         read_s = 2 * PLAN_S if verb in ("ls", "show", "diff") else RESTORE_S
-        return self._ask("POST", f"/v1/checkpoint/{verb}", answer, wish, read_s)
+        return self._call("POST", f"/v1/checkpoint/{verb}", answer, request, read_s)
 
-    def slurm(self, verb: str, wish: SlurmWish, answer: type[T]) -> tuple[T, str]:
+    def slurm(self, verb: str, request: SlurmRequest, answer: type[T]) -> tuple[T, str]:
         """Run a `gridctl slurm` subcommand; return its result and why slurmrestd was skipped, if it was."""
-        return self._ask("POST", f"/v1/slurm/{verb}", tuple[answer, str], wish, 2 * PLAN_S)  # type: ignore[valid-type]
+        return self._call("POST", f"/v1/slurm/{verb}", tuple[answer, str], request, 2 * PLAN_S)  # type: ignore[valid-type]
 
-    def upkeep(self, verb: str, wish: UpkeepWish, answer: type[T]) -> T:
+    def maintenance(self, verb: str, request: MaintenanceRequest, answer: type[T]) -> T:
         """Run `maintain/VERB` or `quarantine/VERB`."""
-        return self._ask("POST", f"/v1/{verb}", answer, wish, 2 * PLAN_S)
+        return self._call("POST", f"/v1/{verb}", answer, request, 2 * PLAN_S)
 
     def latencies(self) -> list[Latency]:
         """Measure latencies now."""
-        return self._ask("POST", "/v1/latency", list[Latency], None, EVIDENCE_S)
+        return self._call("POST", "/v1/latency", list[Latency], None, EVIDENCE_S)
 
-    def act(self, incident: str, verb: str, act: Act) -> Incident:
+    def act(self, incident: str, verb: str, act: IncidentAction) -> Incident:
         """Apply note, link, ack, assign, close, reopen or merge, and return the updated incident."""
-        return self._ask("POST", f"/v1/incident/{_path(incident)}/{verb}", Incident, act)
+        return self._call("POST", f"/v1/incident/{_path(incident)}/{verb}", Incident, act)
 
     def records(self, nodes: Sequence[str]) -> Iterator[bytes]:
         """Yield the lines of GET /v1/records: a `Beginning`, then records, and an empty line every second."""
@@ -196,11 +196,11 @@ class Client:
 
     def uncordon(self, node: str, gate: Gate) -> Node:
         """Uncordon a repaired node and return its new state."""
-        return self._ask("POST", f"/v1/node/{_path(node)}/uncordon", Node, gate, PLAN_S)
+        return self._call("POST", f"/v1/node/{_path(node)}/uncordon", Node, gate, PLAN_S)
 
     def stop(self) -> None:
         """Stop the controller. Runs in progress are interrupted and can be resumed."""
-        self._ask("POST", "/v1/stop", dict[str, Any])
+        self._call("POST", "/v1/stop", dict[str, Any])
 
     def events(self, after: int = 0) -> Iterator[Record]:
         """Yield journal records after seq `after`, then follow new ones until the controller exits."""
@@ -208,15 +208,15 @@ class Client:
             yield msgspec.json.decode(line, type=Record)
 
     def _lines(self, target: str, read_s: float | None) -> Iterator[bytes]:
-        """Yield the lines of a streaming endpoint. Raises `Hangs` after `read_s` without data."""
+        """Yield the lines of a streaming endpoint. Raises `ControllerTimeout` after `read_s` without data."""
         lines = Lines()
-        with self._answered("GET", target, None, read_s) as response:
+        with self._send("GET", target, None, read_s) as response:
             while chunk := response.read1(_READ_BYTES):
                 yield from lines.feed(chunk)
 
-    def _ask(self, method: str, target: str, answer: type[T], body: Any = None, read_s: float = READ_S) -> T:
+    def _call(self, method: str, target: str, answer: type[T], body: Any = None, read_s: float = READ_S) -> T:
         content = None if body is None else msgspec.json.encode(body)
-        with self._answered(method, target, content, read_s) as response:
+        with self._send(method, target, content, read_s) as response:
             payload = response.read()
         try:
             return msgspec.json.decode(payload, type=answer)
@@ -224,7 +224,7 @@ class Client:
             raise GridctlError(f"the controller runs a different version: {error}; restart it") from None
 
     @contextmanager
-    def _answered(
+    def _send(
         self, method: str, target: str, content: bytes | None, read_s: float | None
     ) -> Iterator[HTTPResponse]:
         """Send a request and yield the unread response. Raises on an error status."""
@@ -243,13 +243,13 @@ class Client:
             self._open.discard(connection)
             connection.close()
 
-    def _unanswered(self, error: Exception) -> Unanswered:
+    def _unanswered(self, error: Exception) -> ControllerUnavailable:
         path = self._home.socket
         if not isinstance(error, TimeoutError | BlockingIOError):  # the latter: the backlog is full
             why = "its response was cut off" if isinstance(error, IncompleteRead) else error
-            return Unanswered(f"no controller answers on {path}: {why}")
+            return ControllerUnavailable(f"no controller answers on {path}: {why}")
         pid = _pid(self._home) or "PID"
-        return Hangs(
+        return ControllerTimeout(
             f"the controller (process {pid}) timed out on {path}: it is suspended or hung."
             f" `kill -CONT {pid}` resumes a suspended one; after `kill -9`, the next command starts a new one"
             " and any run in progress waits for `gridctl run resume`"
@@ -273,7 +273,7 @@ def _path(name: str) -> str:
 
 def _refusal(status: int, body: bytes) -> GridctlError:
     try:
-        answer = msgspec.json.decode(body, type=_Answer)
+        answer = msgspec.json.decode(body, type=_ErrorBody)
     except msgspec.MsgspecError:
         return GridctlError(f"the controller returned HTTP {status} without a reason")
     if status >= 500:

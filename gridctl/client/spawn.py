@@ -6,8 +6,8 @@ import os
 import sys
 import time
 
-from gridctl.client.api import Client, listens
-from gridctl.errors import GridctlError, Hangs, Unanswered
+from gridctl.client.api import Client, is_listening
+from gridctl.errors import GridctlError, ControllerTimeout, ControllerUnavailable
 from gridctl.home import Home
 
 #: Time to import, read the journal and poll every node once, on a loaded machine.
@@ -34,7 +34,7 @@ def ensure_running(home: Home) -> Client:
     try:
         child = _spawn(home)
     except OSError as error:
-        raise Unanswered(f"cannot start a controller in {home.state}: {error.strerror}") from None
+        raise ControllerUnavailable(f"cannot start a controller in {home.state}: {error.strerror}") from None
     until_s = time.monotonic() + START_S
     while time.monotonic() < until_s:
         if running := _running(home):
@@ -44,25 +44,25 @@ def ensure_running(home: Home) -> Client:
             if not _locked(home):  # otherwise another controller won the race and is starting
                 break
         time.sleep(POLL_S)
-    failure = Unanswered(f"the controller did not come up; last lines of {home.log}:")
+    failure = ControllerUnavailable(f"the controller did not come up; last lines of {home.log}:")
     failure.add_note(_tail(home, before))
     raise failure
 
 
 def _running(home: Home) -> Client | None:
-    """Return a client of the running controller, or None. Raises `Hangs`."""
+    """Return a client of the running controller, or None. Raises `ControllerTimeout`."""
     try:
         return connect_running(home)
-    except Hangs:
+    except ControllerTimeout:
         raise
-    except Unanswered:
+    except ControllerUnavailable:
         return None
 
 
 def connect_running(home: Home) -> Client:
-    """Return a client of the running controller. Raises `Unanswered` or `Hangs`."""
-    if not listens(home):
-        raise Unanswered(
+    """Return a client of the running controller. Raises `ControllerUnavailable` or `ControllerTimeout`."""
+    if not is_listening(home):
+        raise ControllerUnavailable(
             f"no controller listens on {home.socket}; `gridctl watch` starts one, as do most other commands"
         )
     client = Client(home)
@@ -86,13 +86,13 @@ def _spawn(home: Home) -> int:
     return os.posix_spawn(sys.executable, command, os.environ, file_actions=streams, setsid=True)
 
 
-def take_lock(home: Home, patience_s: float = 0.0) -> int:
+def take_lock(home: Home, timeout_s: float = 0.0) -> int:
     """Take the lock that allows one controller per home, and return its descriptor.
 
-    Raises `GridctlError` if another controller still holds it after `patience_s`.
+    Raises `GridctlError` if another controller still holds it after `timeout_s`.
     """
     fd = os.open(home.lock, os.O_RDWR | os.O_CREAT, 0o600)
-    until_s = time.monotonic() + patience_s
+    until_s = time.monotonic() + timeout_s
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

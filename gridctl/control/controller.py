@@ -29,7 +29,7 @@ from gridctl.control.runs.autopilot import Autopilot
 from gridctl.control.runs.manager import RunManager
 from gridctl.control.runs.placement import candidates
 from gridctl.control.runs.planner import Planner
-from gridctl.control.services import turn_for_ever
+from gridctl.control.services import run_forever
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError
 from gridctl.home import Home
@@ -44,26 +44,26 @@ class Controller:
         self.fleet: FleetState = FleetState(
             home,
             read_only=read_only,
-            on_policy=lambda policy: self.monitor.follow(detect_policy(policy)),
+            on_policy=lambda policy: self.monitor.set_policy(detect_policy(policy)),
             on_lease_lost=lambda code, text: self.runs.halt(code, text),
         )
         fleet = self.fleet
         self.monitor: IncidentMonitor = IncidentMonitor(
-            fleet.ledger,
+            fleet.state,
             fleet.steps,
             lambda incident, decision: self.autopilot.propose(incident, decision),
             detect_policy(fleet.policy),
         )
         self.assessor = Assessor(fleet, self.monitor)
         self.notifier = Notifier(fleet)
-        self.signer = JournalSigner(home, fleet.ledger)
+        self.signer = JournalSigner(home, fleet.state)
         self.checkpoint_manager = CheckpointManager(fleet)
-        self.alarm = PollTimer(fleet.poll, lambda: self.monitor.nodes_changed(fleet.nodes.values()))
-        self.peer_probes = PeerProbes(fleet.agents, self.monitor.unheard_s)
+        self.poll_timer = PollTimer(fleet.poll, lambda: self.monitor.nodes_changed(fleet.nodes.values()))
+        self.peer_probes = PeerProbes(fleet.agents, self.monitor.silence_s)
         self.preconnector = Preconnector(fleet.agents)
-        self.taps = Taps(self._heard)
-        self.keeper = TelemetryArchiver(home, self.taps)
-        self.followers = NodeStreams(fleet.agents, self.taps.feed)
+        self.taps = Taps(self._on_record)
+        self.archiver = TelemetryArchiver(home, self.taps)
+        self.streams = NodeStreams(fleet.agents, self.taps.feed)
 
         spares = partial(candidates, fleet, self.monitor, self.assessor)
         planner = Planner(fleet, self.monitor, self.assessor, spares)
@@ -73,97 +73,97 @@ class Controller:
 
         plans, quarantine = MaintenancePlans(fleet, self.scheduler), QuarantineRecords(fleet)
         node_maintenance = partial(
-            NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.followers
+            NodeMaintenance, fleet, plans, quarantine, self.runs, self.scheduler, self.monitor, self.streams
         )
         self.maintenance_manager = MaintenanceManager(fleet, plans, quarantine, node_maintenance)
         self.quarantine_manager = QuarantineManager(fleet, plans, quarantine)
-        self._turning: asyncio.Task[None] | None = None
+        self._service_loop: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Start polling the nodes, wait for the first answers, then start the periodic services."""
-        for run, (plan, _) in self.fleet.ledger.runs.items():
-            known = self.fleet.ledger.plans[plan]
+        for run, (plan, _) in self.fleet.state.runs.items():
+            known = self.fleet.state.plans[plan]
             self.monitor.expect(known.handover, known.incident, run)
-        self.fleet.poll.keep(self.fleet.config.node)
-        await self.fleet.poll.first()
-        self.keeper.start()
+        self.fleet.poll.set_members(self.fleet.config.node)
+        await self.fleet.poll.wait_first_poll()
+        self.archiver.start()
         services = (
             ("following node streams", self._follow),
-            ("maintaining certificates", self._tend_trust),
+            ("maintaining certificates", self._maintain_trust),
             (
                 "relaying freezes",
-                lambda: relay_missed(self.fleet.agents, self.fleet.ledger, self.fleet.nodes),
+                lambda: relay_missed(self.fleet.agents, self.fleet.state, self.fleet.nodes),
             ),
-            ("resuming interrupted runs", self.autopilot.take_up),
-            ("running periodic checks", self._let_time_pass),
-            ("sending notifications", self.notifier.turn),
-            ("signing the journal", self.signer.turn),
-            ("managing checkpoints", self.checkpoint_manager.turn),
-            ("mirroring cordons to Slurm", self.scheduler.turn),
-            ("running maintenances", self.maintenance_manager.turn),
-            ("managing quarantines", self.quarantine_manager.turn),
-            ("archiving the history", self.keeper.turn),
+            ("resuming interrupted runs", self.autopilot.resume_interrupted),
+            ("running periodic checks", self._run_periodic_checks),
+            ("sending notifications", self.notifier.tick),
+            ("signing the journal", self.signer.tick),
+            ("managing checkpoints", self.checkpoint_manager.tick),
+            ("mirroring cordons to Slurm", self.scheduler.tick),
+            ("running maintenances", self.maintenance_manager.tick),
+            ("managing quarantines", self.quarantine_manager.tick),
+            ("archiving the history", self.archiver.tick),
         )
-        self._turning = asyncio.create_task(turn_for_ever(services, POLL_S))
+        self._service_loop = asyncio.create_task(run_forever(services, POLL_S))
 
-    async def until(self, stop: asyncio.Event) -> None:
+    async def wait_until(self, stop: asyncio.Event) -> None:
         """Wait until `stop` is set. Raises `GridctlError` if the service loop ends first."""
-        assert self._turning is not None
+        assert self._service_loop is not None
         stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait([stopped, self._turning], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([stopped, self._service_loop], return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
         if not stop.is_set():
             raise GridctlError(
-                f"the controller's main loop exited; please report this bug: {self._turning!r}"
+                f"the controller's main loop exited; please report this bug: {self._service_loop!r}"
             )
 
     async def close(self) -> None:
         """Stop all services. Runs in progress stay unfinished in the journal, i.e. interrupted."""
-        if self._turning:
-            self._turning.cancel()
+        if self._service_loop:
+            self._service_loop.cancel()
         await self.maintenance_manager.close()  # before the runs, which it would resume
         await self.quarantine_manager.close()
         await self.runs.close()
-        if self._turning:
-            await asyncio.gather(self._turning, return_exceptions=True)
+        if self._service_loop:
+            await asyncio.gather(self._service_loop, return_exceptions=True)
         await self.notifier.close()
         await self.checkpoint_manager.close()
         await self.scheduler.close()
         await self.fleet.poll.close()
         await self.peer_probes.close()
         await self.preconnector.close()
-        await self.followers.close()
-        await self.alarm.close()
-        await self.keeper.close()
+        await self.streams.close()
+        await self.poll_timer.close()
+        await self.archiver.close()
         await self.monitor.close()
         await self.fleet.agents.close()
-        self.fleet.ledger.close()
+        self.fleet.state.close()
 
-    def _heard(self, record: StreamRecord) -> None:
-        self.alarm.feed(record)
+    def _on_record(self, record: StreamRecord) -> None:
+        self.poll_timer.feed(record)
         self.fleet.devices.feed(record)
         self.monitor.feed(record)
 
     async def _follow(self) -> None:
         self.fleet.refresh()
         self.monitor.nodes_changed(self.fleet.nodes.values())
-        self.followers.keep(self.fleet.nodes)
+        self.streams.sync(self.fleet.nodes)
         if not self.fleet.read_only:
-            self.preconnector.turn(self.fleet.nodes)
-        journal_facts(self.fleet.ledger, self.fleet.devices, self.fleet.nodes.values())
+            self.preconnector.tick(self.fleet.nodes)
+        journal_facts(self.fleet.state, self.fleet.devices, self.fleet.nodes.values())
 
-    async def _tend_trust(self) -> None:
-        for action in self.fleet.tls_identity.acts():
-            if tuple(action["key"]) not in self.fleet.ledger.said:
-                self.fleet.ledger.append("audit", action)
-        await self.fleet.tls_identity.turn(
+    async def _maintain_trust(self) -> None:
+        for action in self.fleet.tls_identity.audit_records():
+            if tuple(action["key"]) not in self.fleet.state.journaled_keys:
+                self.fleet.state.append("audit", action)
+        await self.fleet.tls_identity.tick(
             self.fleet.agents, list(self.fleet.nodes.values()), read_only=bool(self.fleet.read_only)
         )
 
-    async def _let_time_pass(self) -> None:
-        self.peer_probes.turn(self.fleet.nodes)
-        self.fleet.ledger.settle()
+    async def _run_periodic_checks(self) -> None:
+        self.peer_probes.tick(self.fleet.nodes)
+        self.fleet.state.flush_unwritten()
         self.monitor.tick()
-        self.assessor.turn()
-        for incident in self.fleet.ledger.incidents.forgotten(time.time(), self.fleet.ledger.plans):
-            close_incident(self.fleet.ledger, incident.id, "all its plans expired without being applied")
+        self.assessor.tick()
+        for incident in self.fleet.state.incidents.abandoned(time.time(), self.fleet.state.plans):
+            close_incident(self.fleet.state, incident.id, "all its plans expired without being applied")

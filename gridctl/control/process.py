@@ -18,7 +18,7 @@ from gridctl.home import Home
 if TYPE_CHECKING:
     from gridctl.control.controller import Controller
 
-LOOK_S = 2.0
+POLL_S = 2.0
 #: A controller that was just killed may hold its lock for a moment longer.
 LOCK_S = 2.0
 
@@ -32,7 +32,7 @@ def serve(home: Home, *, read_only: bool, listen: str) -> None:
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # two descriptors per node
     home.make_state()
-    lock = take_lock(home, patience_s=LOCK_S)
+    lock = take_lock(home, timeout_s=LOCK_S)
     os.chdir(home.state)  # the folder where it was started may be unmounted
     try:
         asyncio.run(_serve(home, lock, read_only, listen))
@@ -57,7 +57,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
     try:
         await controller.start()
         if listen:
-            stop_joining = await _let_join(controller, listen)
+            stop_joining = await _serve_joins(controller, listen)
         await runner.setup()
         with contextlib.suppress(FileNotFoundError):  # what a killed controller left behind
             home.socket.unlink()
@@ -68,8 +68,8 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
             os.umask(before)
         logging.getLogger("gridctl.control").info("controller %s listening on %s", os.getpid(), home.socket)
         gc.freeze()  # keep imported objects out of collections that may run while a job is stalled
-        watching = asyncio.create_task(_until_homeless(home, lock, stop))
-        await controller.until(stop)
+        watching = asyncio.create_task(_stop_if_home_deleted(home, lock, stop))
+        await controller.wait_until(stop)
         watching.cancel()
     finally:
         with contextlib.suppress(FileNotFoundError):
@@ -80,7 +80,7 @@ async def _serve(home: Home, lock: int, read_only: bool, listen: str) -> None:
         await runner.cleanup()
 
 
-async def _until_homeless(home: Home, lock: int, stop: asyncio.Event) -> None:
+async def _stop_if_home_deleted(home: Home, lock: int, stop: asyncio.Event) -> None:
     """Stop the controller if its home is deleted, since no client could reach it any more."""
     while True:
         try:
@@ -91,10 +91,10 @@ async def _until_homeless(home: Home, lock: int, stop: asyncio.Event) -> None:
             logging.getLogger("gridctl.control").warning("%s is gone: stopping the controller", home.lock)
             stop.set()
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
 
 
-async def _let_join(controller: "Controller", listen: str) -> Callable[[], Awaitable[None]]:
+async def _serve_joins(controller: "Controller", listen: str) -> Callable[[], Awaitable[None]]:
     """Open the endpoint where nodes enrol and renew. Returns the function that closes it."""
     from gridctl.trust import Authority, serve_join
 
@@ -103,7 +103,7 @@ async def _let_join(controller: "Controller", listen: str) -> Callable[[], Await
         raise ConfigError(f"--listen {listen}: expected HOST:PORT, with a port up to 65535")
 
     def audit(data: dict[str, Any]) -> None:
-        controller.fleet.ledger.append("audit", {"what": "join", **data})
+        controller.fleet.state.append("audit", {"what": "join", **data})
 
     url, stop = await serve_join(Authority(controller.fleet.home.trust), host.strip("[]"), int(port), audit)
     logging.getLogger("gridctl.control").info("nodes join at %s", url)

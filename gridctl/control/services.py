@@ -9,11 +9,11 @@ from gridctl.errors import GridctlError
 log = logging.getLogger("gridctl.control")
 
 
-async def turn_for_ever(parts: Sequence[tuple[str, Callable[[], Awaitable[None]]]], pause_s: float) -> None:
+async def run_forever(services: Sequence[tuple[str, Callable[[], Awaitable[None]]]], pause_s: float) -> None:
     """Call each service in order, pause, and repeat. A failure is logged once until it changes or clears."""
     last_errors: dict[str, str] = {}
     while True:
-        for name, service in parts:
+        for name, service in services:
             before = last_errors.pop(name, "")
             try:
                 await service()

@@ -45,10 +45,10 @@ class Options:
 
 
 #: Applies a plan, interactively or not, and returns the id of its run.
-CarryOut = Callable[["Client", Plan], str]
+ApplyPlan = Callable[["Client", Plan], str]
 
 
-def run(options: Options, carry_out: CarryOut) -> dict[str, Any]:
+def run(options: Options, carry_out: ApplyPlan) -> dict[str, Any]:
     """Run the demo and return its report. Always ends the processes it started. Raises `DemoError`."""
     from gridctl.demo.fleet import DemoFleet
 
@@ -58,18 +58,18 @@ def run(options: Options, carry_out: CarryOut) -> dict[str, Any]:
         try:
             return _run(options, carry_out, fleet, progress)
         finally:
-            with _undisturbed():
+            with _ignore_signals():
                 fleet.close()
                 shutil.rmtree(root, ignore_errors=True)
 
 
-def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) -> dict[str, Any]:
+def _run(options: Options, carry_out: ApplyPlan, fleet: Any, progress: Progress) -> dict[str, Any]:
     from gridctl.client.spawn import ensure_running
 
-    if not fleet.has_room():
+    if not fleet.socket_paths_fit():
         raise DemoError(f"path {fleet.root} is too long for Unix sockets; set TMPDIR to a shorter one")
     progress.at(2, "creating certificates, starting four agents")
-    fleet.found(recording())
+    fleet.write_config(recording())
     fleet.start_agents(drill=bool(options.sabotage))
     os.environ.update({name: fleet.environ[name] for name in ("GRIDCTL_HOME", "GRIDCTL_DEMO")})
     progress.at(8, "starting a warm spare and a job on three nodes")
@@ -82,28 +82,28 @@ def _run(options: Options, carry_out: CarryOut, fleet: Any, progress: Progress) 
     fleet.wait(lambda: fleet.step("demo") >= STEPS_BEFORE, "the job's first steps")
     progress.at(25, "training; the memory of n2 begins to fail")
     fleet.trigger_fault()
-    plan = _proposed(client, options, fleet)
+    plan = _proposed_plan(client, options, fleet)
     progress.at(38, "a finding opened an incident; a plan is proposed")
     with progress.paused():
         name = carry_out(client, plan)
     ended = _follow(client, name, progress)
-    plan = client.one("plan", ended.plan, Plan)  # the user may have applied a plan of their own
-    cut = _cut_report(ended)
+    plan = client.get("plan", ended.plan, Plan)  # the user may have applied a plan of their own
+    cutover = _cutover_report(ended)
     ended_s = time.time()
     progress.at(62, f"the handover ended: {ended.state}")
-    _expect(ended, options, cut)
+    _check_outcome(ended, options, cutover)
     stop = fleet.step("demo") + STEPS_AFTER
     fleet.stop_job("demo", stop)
-    incident = client.one("incident", plan.incident, Incident)
+    incident = client.get("incident", plan.incident, Incident)
     client.stop()
     progress.at(72, "running the same job again, undisturbed")
     fleet.start_job("control", fsdp=options.fsdp, framework=options.framework)
     fleet.stop_job("control", stop)
     progress.at(98, "comparing every step")
-    return _report(fleet, plan, cut, incident, (ended.started_unix_s, ended_s))
+    return _report(fleet, plan, cutover, incident, (ended.started_unix_s, ended_s))
 
 
-def _proposed(client: Any, options: Options, fleet: Any) -> Plan:
+def _proposed_plan(client: Any, options: Options, fleet: Any) -> Plan:
     """Return the controller's proposed plan or, to evacuate one device, a new plan for the same incident."""
     incidents: list[Incident] = []
 
@@ -116,14 +116,14 @@ def _proposed(client: Any, options: Options, fleet: Any) -> Plan:
         request = Request(node=FAULTY, devices=[options.evacuate], incident=incidents[0].id, who="demo")
         plan: Plan = client.plan(request)
     else:
-        plan = client.one("plan", incidents[0].plans[-1], Plan)
+        plan = client.get("plan", incidents[0].plans[-1], Plan)
     return plan
 
 
 def _follow(client: Any, run_id: str, progress: Progress) -> Run:
     until_s = time.monotonic() + 150.0
     while True:
-        run: Run = client.one("run", run_id, Run)
+        run: Run = client.get("run", run_id, Run)
         if run.state in ENDS or run.state == "held":
             return run
         if time.monotonic() > until_s:
@@ -133,7 +133,7 @@ def _follow(client: Any, run_id: str, progress: Progress) -> Run:
         time.sleep(0.2)
 
 
-def _cut_report(run: Run) -> dict[str, Any]:
+def _cutover_report(run: Run) -> dict[str, Any]:
     for step in run.steps:
         for value in step.values:
             if isinstance(value, dict) and "outcome" in value:
@@ -141,32 +141,32 @@ def _cut_report(run: Run) -> dict[str, Any]:
     return {}
 
 
-def _expect(run: Run, options: Options, cut: dict[str, Any]) -> None:
+def _check_outcome(run: Run, options: Options, cutover: dict[str, Any]) -> None:
     """Raise `DemoError` unless a clean swap committed, or a sabotaged one was detected and aborted."""
-    outcome = cut.get("outcome", "")
+    outcome = cutover.get("outcome", "")
     if options.sabotage and outcome == "commit":
         raise DemoError(f"sabotage {options.sabotage} was not detected: the handover committed")
     if not options.sabotage and outcome != "commit":
-        raise DemoError(f"run {run.id} ended as {run.state}: {run.text} {cut.get('reason', '')}".rstrip())
-    if options.sabotage and not cut.get("found"):
+        raise DemoError(f"run {run.id} ended as {run.state}: {run.text} {cutover.get('reason', '')}".rstrip())
+    if options.sabotage and not cutover.get("found"):
         raise DemoError(f"run {run.id} ended as {run.state} without a finding: {run.text}")
 
 
 def _report(
-    fleet: Any, plan: Plan, cut: dict[str, Any], incident: Incident, window: tuple[float, float]
+    fleet: Any, plan: Plan, cutover: dict[str, Any], incident: Incident, window: tuple[float, float]
 ) -> dict[str, Any]:
     from gridctl.demo import report
 
     swap, control = fleet.root / "demo", fleet.root / "control"
-    boundary_s = float(cut.get("t_boundary_unix_s", 0.0))
+    boundary_s = float(cutover.get("t_boundary_unix_s", 0.0))
     return {
         "ranks": report.ranks(swap, control, fleet.world_size),
         "digests": report.digests(swap, control, fleet.world_size),
         "steps": report.steps(swap, fleet.world_size),
-        "pause": report.pause(swap, fleet.world_size, window, boundary_s, cut),
-        "bytes": cut.get("state_bytes", 0),
-        "outcome": cut.get("outcome", ""),
-        "found": cut.get("found", []),
+        "pause": report.pause(swap, fleet.world_size, window, boundary_s, cutover),
+        "bytes": cutover.get("state_bytes", 0),
+        "outcome": cutover.get("outcome", ""),
+        "found": cutover.get("found", []),
         "plan": msgspec.to_builtins(plan),
         "incident": msgspec.to_builtins(incident),
     }
@@ -181,7 +181,7 @@ def recording() -> Path:
 
 
 @contextlib.contextmanager
-def _undisturbed() -> Iterator[None]:
+def _ignore_signals() -> Iterator[None]:
     """Ignore termination signals, so that a second Ctrl-C does not interrupt the cleanup."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     before = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}

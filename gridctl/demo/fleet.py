@@ -72,14 +72,14 @@ class DemoFleet:
         ):
             self.environ.pop(name, None)
 
-    def has_room(self) -> bool:
+    def socket_paths_fit(self) -> bool:
         """Return whether all paths are short enough for a Unix socket. The controller's is the longest."""
         try:
             return bool(self.home.socket)
         except ConfigError:
             return False
 
-    def found(self, recording: Path) -> None:
+    def write_config(self, recording: Path) -> None:
         """Write certificates and configuration. The second node replays `recording` as its hardware."""
         from gridctl.trust import Authority
 
@@ -227,10 +227,10 @@ class DemoFleet:
                 lines += [f"last output of {log.stem.replace('-', ' ')}:", *(f"  {line}" for line in last)]
         return "\n".join(lines)
 
-    def _spawn(self, name: str, words: list[str], node: str, environ: dict[str, str] | None = None) -> None:
+    def _spawn(self, name: str, argv: list[str], node: str, environ: dict[str, str] | None = None) -> None:
         with (self.root / f"{name.replace(' ', '-')}.log").open("wb") as log:
             child = subprocess.Popen(
-                words,
+                argv,
                 env={**self.environ, "GRIDAGENT_HOME": str(self.root / node), **(environ or {})},
                 cwd=self.root,
                 stdin=subprocess.DEVNULL,
@@ -243,19 +243,19 @@ class DemoFleet:
     def close(self) -> None:
         """End every process that the demo started, including its children's children."""
         for number in (signal.SIGTERM, signal.SIGKILL):
-            alive = list(self._living())
+            alive = list(self._live_pids())
             for pid in alive:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, number)
             until_s = time.monotonic() + 5.0
-            while time.monotonic() < until_s and any(True for _ in self._living()):
+            while time.monotonic() < until_s and any(True for _ in self._live_pids()):
                 time.sleep(0.05)
         for child in self._children.values():
             child.kill()  # a child that has only just started may not show GRIDCTL_DEMO yet
             with contextlib.suppress(subprocess.TimeoutExpired):
                 child.wait(5.0)
 
-    def _living(self) -> Iterator[int]:
+    def _live_pids(self) -> Iterator[int]:
         """Yield the pids that have this demo's GRIDCTL_DEMO set; a spare's agent may start more processes."""
         mark = f"GRIDCTL_DEMO={self.root}".encode()
         for entry in Path("/proc").iterdir():

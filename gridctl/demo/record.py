@@ -31,7 +31,7 @@ def samples() -> list[Tensor]:
     return list(Text(7).data[: SAMPLES * (CONTEXT + 1)].view(SAMPLES, -1).long())
 
 
-def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
+def compute_loss(model: nn.Module, batch: Tensor) -> Tensor:
     """Return the loss of predicting each next byte."""
     logits = model(batch[:, :-1])
     return nn.functional.cross_entropy(logits.reshape(-1, VOCABULARY), batch[:, 1:].reshape(-1))
@@ -44,7 +44,7 @@ def step_done(step: int, loss: float) -> bool:
     return step + 1 >= stop_step(Path(sys.argv[2]))
 
 
-def finished(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def write_digests(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     """Write digests of the final state."""
     moments = (value for state in optimizer.state.values() for _, value in sorted(state.items()))
     digests = {

@@ -67,7 +67,7 @@ def _digests(folder: Path, world_size: int) -> dict[str, str]:
 
 
 def pause(
-    swap: Path, world_size: int, window: tuple[float, float], boundary_unix_s: float, cut: dict[str, Any]
+    swap: Path, world_size: int, window: tuple[float, float], boundary_unix_s: float, cutover: dict[str, Any]
 ) -> dict[str, Any]:
     """Return the worst excess of a step time over the median, on any rank, within `window` (unix s).
 
@@ -83,10 +83,10 @@ def pause(
                 worst = max(worst, gap - median)
                 if end < boundary_unix_s:
                     before = max(before, gap - median)
-    parts = cut.get("parts_ms", {})
+    parts = cutover.get("parts_ms", {})
     return {
         "worst_excess_ms": round(worst * 1e3, 1),
-        "cut_ms": round(float(cut.get("cut_ms", 0.0)), 1),
+        "cut_ms": round(float(cutover.get("cut_ms", 0.0)), 1),
         "prepare_excess_ms": round(before * 1e3, 1),
         "parts_ms": {
             name: round(float(parts.get(name, 0.0)), 1)

@@ -22,12 +22,12 @@ def main() -> None:
     for _ in session.epochs(100_000):  # gridctl: instead of range()
         for batch in loader:
             with session.attempt():  # gridctl
-                loss = record.loss_of(model, batch)
+                loss = record.compute_loss(model, batch)
                 accelerator.backward(loss)
                 optimizer.step()
                 optimizer.zero_grad()
                 if record.step_done(session.step, loss.item()):
-                    record.finished(model, optimizer)
+                    record.write_digests(model, optimizer)
                     return
 
 

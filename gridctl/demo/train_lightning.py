@@ -20,7 +20,7 @@ class Module(lightning.LightningModule):  # type: ignore[misc]
         self.model = ByteModel()
 
     def training_step(self, batch: Tensor) -> Tensor:
-        loss = record.loss_of(self.model, batch)
+        loss = record.compute_loss(self.model, batch)
         self.log("loss", loss, on_epoch=True, sync_dist=True)
         return loss
 
@@ -52,7 +52,7 @@ def main() -> None:
         callbacks=[Record()],
     )
     trainer.fit(module, DataLoader(dataset, BATCH, shuffle=True))
-    record.finished(module, trainer.optimizers[0])
+    record.write_digests(module, trainer.optimizers[0])
 
 
 if __name__ == "__main__":

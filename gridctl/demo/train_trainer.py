@@ -18,7 +18,7 @@ class WithLoss(nn.Module):
         self.model = ByteModel()
 
     def forward(self, tokens: Tensor) -> dict[str, Tensor]:
-        return {"loss": record.loss_of(self.model, tokens)}
+        return {"loss": record.compute_loss(self.model, tokens)}
 
 
 class Record(transformers.TrainerCallback):  # type: ignore[misc]
@@ -44,7 +44,7 @@ def main() -> None:
     )
     trainer = transformers.Trainer(WithLoss(), arguments, train_dataset=dataset, callbacks=[Record()])
     trainer.train()
-    record.finished(trainer.model, trainer.optimizer)
+    record.write_digests(trainer.model, trainer.optimizer)
 
 
 if __name__ == "__main__":

@@ -39,16 +39,16 @@ class Ingest:
             sample = line.kind == "sample" and line.v is not None and line.v.v is not None
             at_unix_s = line.t_unix_s if now_unix_s is None else now_unix_s
             if sample:
-                passes = watched.passes(line, at_unix_s, shape)
+                skipped = watched.try_skip(line, at_unix_s, shape)
             else:
-                passes = line.kind == "beat" and watched.beats(line.boot, at_unix_s)
-            if passes:
+                skipped = line.kind == "beat" and watched.beats(line.boot, at_unix_s)
+            if skipped:
                 continue
             if not texts:
                 texts = _texts(lines)
                 if len(texts) != len(decoded):
                     break
-            outputs += self._whole(node, texts[index], now_unix_s)
+            outputs += self._feed_full(node, texts[index], now_unix_s)
             if sample:
                 watched.learn(line, shape)
         else:
@@ -56,7 +56,7 @@ class Ingest:
                 return outputs
             index = 0
         for text in _texts(lines)[index:]:
-            outputs += self._whole(node, text, now_unix_s)
+            outputs += self._feed_full(node, text, now_unix_s)
         return outputs
 
     def record(self, record: StreamRecord, now_unix_s: float | None = None) -> list[Output]:
@@ -65,16 +65,16 @@ class Ingest:
         at_unix_s = record.t_unix_s if now_unix_s is None else now_unix_s
         if record.kind == "beat":
             return [] if watched.beats(record.boot, at_unix_s) else self._watch.feed(record, now_unix_s)
-        line = self.shape.of(record) if record.kind == "sample" else None
+        line = self.shape.to_line(record) if record.kind == "sample" else None
         if line is None:
             return self._watch.feed(record, now_unix_s)
-        if watched.passes(line, at_unix_s, self.shape):
+        if watched.try_skip(line, at_unix_s, self.shape):
             return []
         outputs = self._watch.feed(record, now_unix_s)
         watched.learn(line, self.shape)
         return outputs
 
-    def _whole(self, node: str, text: bytes, now_unix_s: float | None) -> list[Output]:
+    def _feed_full(self, node: str, text: bytes, now_unix_s: float | None) -> list[Output]:
         try:
             record = self._record(text)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

@@ -38,7 +38,7 @@ class Shape:
         self.loads = sorted(loads | {self.busy_pct})
         self.busy = bisect_right(self.loads, self.busy_pct)  #: lowest normalized load that counts as busy
         #: Thresholds of free host memory. Its trend matters too: see `Memory.passes`.
-        self.rooms_mib = sorted(row.value for row in levels if row.metric == "mem_avail_mib")
+        self.memory_thresholds_mib = sorted(row.value for row in levels if row.metric == "mem_avail_mib")
         self.bits = 0
         for row in levels:
             if row.metric == "throttle":
@@ -59,7 +59,7 @@ class Shape:
             "Line", [("boot", str), ("t_unix_s", float), ("kind", str), ("v", self._body, None)], gc=False
         )
 
-    def of(self, record: StreamRecord) -> Any:
+    def to_line(self, record: StreamRecord) -> Any:
         """Convert a sample to a `line`; None if it has another form and must be fully processed."""
         try:
             body: Any = msgspec.convert(record.v, self._body)
@@ -67,14 +67,14 @@ class Shape:
             return None
         return None if body.v is None else self.line(record.boot, record.t_unix_s, record.kind, body)
 
-    def plain(self, metrics: Any) -> Value:
+    def normalize(self, metrics: Any) -> Value:
         """Normalize a sample in place for comparison, and return its original free memory."""
         load = metrics.util_pct
         if (type(load) is int or type(load) is float) and 0 <= load <= _PLAIN_MAX:
             metrics.util_pct = bisect_right(self.loads, load)
         free_mib: Value = metrics.mem_avail_mib
         if (type(free_mib) is int or type(free_mib) is float) and 0 <= free_mib <= _PLAIN_MAX:
-            metrics.mem_avail_mib = bisect_left(self.rooms_mib, free_mib)
+            metrics.mem_avail_mib = bisect_left(self.memory_thresholds_mib, free_mib)
         bits = metrics.throttle
         if type(bits) is int and 0 <= bits < _PLAIN_MAX:
             metrics.throttle = bits & self.bits
@@ -85,7 +85,7 @@ class Shape:
         return free_mib
 
 
-class Still:
+class UnchangedSamples:
     """The normalized samples (forms) of one device that currently change nothing."""
 
     __slots__ = ("forms", "fresh", "pci", "times_unix_s")

@@ -7,7 +7,7 @@ from gridctl.model.findings import SEVERITIES, Finding
 
 _CRITICAL = SEVERITIES.index("critical")
 #: Faults that are not defects of the node: two of these are no reason to evacuate it.
-_NOT_THE_NODE = ("app", "config", "environment", "monitor")
+_NON_NODE_FAULTS = ("app", "config", "environment", "monitor")
 
 
 def grounds(findings: Sequence[Finding], window_s: float, *, named: bool = True) -> tuple[list[Finding], str]:
@@ -24,18 +24,18 @@ def grounds(findings: Sequence[Finding], window_s: float, *, named: bool = True)
     critical = [
         finding
         for finding in findings
-        if SEVERITIES.index(finding.severity) >= _CRITICAL and finding.fault not in _NOT_THE_NODE
+        if SEVERITIES.index(finding.severity) >= _CRITICAL and finding.fault not in _NON_NODE_FAULTS
     ]
     for first, second in combinations(critical, 2):
         together = first.device == second.device or "node" in (first.device, second.device)
-        together = together or (not named and _of_a_gpu(first, second))
+        together = together or (not named and _may_be_same_gpu(first, second))
         near = abs(first.t_unix_s - second.t_unix_s) <= window_s
         if first.layer != second.layer and together and near:
             return [first, second], "two-layers"
     return [], ""
 
 
-def _of_a_gpu(*pair: Finding) -> bool:
+def _may_be_same_gpu(*pair: Finding) -> bool:
     by_number = any(finding.device.startswith("gpu:") for finding in pair)
     return by_number and any(finding.layer == "kernel" and finding.pci for finding in pair)
 

@@ -15,7 +15,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.detect.fleet.breaker import Breaker
 from gridctl.detect.fleet.causes import Causes
-from gridctl.detect.fleet.correlation import Fate
+from gridctl.detect.fleet.correlation import SharedFateTracker
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.job.hangs import Jobs
 from gridctl.detect.job.stragglers import Steps
@@ -27,9 +27,9 @@ _OPERATOR = "operator"
 #: A node that has been silent for this share of another's silence may have fallen silent with it.
 _QUIET_SHARE = 0.5
 #: Interval of the check for GPUs that nodes do not report.
-_LOOK_S = 60.0
+_MISSING_GPU_CHECK_S = 60.0
 #: Kinds of records that are not about the node that sends them.
-_OF_OTHERS = ("probe", "progress")
+_KINDS_ABOUT_OTHERS = ("probe", "progress")
 
 
 class Watch:
@@ -49,7 +49,7 @@ class Watch:
         self._policy = policy
         self._jobs = {} if jobs is None else jobs
         self._nodes: dict[str, NodeWatch] = {}
-        self._fate = Fate(policy.thresholds.shared_fate, self._jobs)
+        self._fate = SharedFateTracker(policy.thresholds.shared_fate, self._jobs)
         self._breaker = Breaker(policy.thresholds.breaker)
         self._progress = Jobs(policy.thresholds.progress)
         self._steps = Steps(policy.thresholds.straggler, policy.thresholds.loss_spike)
@@ -57,7 +57,7 @@ class Watch:
         self._silent: set[str] = set()
         self._quiet: dict[str, list[tuple[float, str]]] = {}  #: place ("": any) -> (quiet since, node)
         self._together_unix_s: dict[str, float] = {}  #: node -> when it was last silent together with others
-        self._looked_unix_s = float("-inf")
+        self._gpus_checked_unix_s = float("-inf")
         #: Heap of the earliest time at which each reporting node can count as silent.
         self._due: list[tuple[float, str]] = []
         for node in fleet:
@@ -70,38 +70,38 @@ class Watch:
         """
         node = self.node(record.node)
         now_unix_s = record.t_unix_s if now_unix_s is None else now_unix_s
-        if not node.pulse.heard:
-            self._ask_after(node.facts.name, now_unix_s)
+        if not node.pulse.has_reported:
+            self._schedule_silence_check(node.facts.name, now_unix_s)
         target = record.v.get("target")
         if record.kind == "probe" and isinstance(target, str) and target in self._nodes:
             answered = record.v.get("rtt_us") is not None
             self._nodes[target].pulse.probed(record.node, answered, now_unix_s)
         outputs: list[Output] = []
-        if record.kind not in _OF_OTHERS or not node.hears(record.boot, now_unix_s):
-            outputs += self._noted(node, list(node.feed(record, now_unix_s)))
+        if record.kind not in _KINDS_ABOUT_OTHERS or not node.try_mark_seen(record.boot, now_unix_s):
+            outputs += self._correlate(node, list(node.feed(record, now_unix_s)))
         if record.kind == "progress":
             outputs += self._progress.feed(now_unix_s, record.node, record.v)
             for name, found in list(self._steps.feed(record.t_unix_s, record.node, record.v)):
-                outputs += self._told(name, found, record.t_unix_s)
+                outputs += self._apply_finding(name, found, record.t_unix_s)
         elif record.kind == "phase":
             self._steps.pause(record.v)
         return outputs
 
     def tick(self, now_unix_s: float) -> list[Output]:
         """Run the time-based checks: nodes that have been silent for too long become `blind`."""
-        self._look_for_silence(now_unix_s)
-        self._note_who_is_silent_together(now_unix_s)
+        self._update_silent(now_unix_s)
+        self._record_shared_silence(now_unix_s)
         outputs: list[Output] = [
             out
             for name in sorted(self._silent)
-            for out in self._noted(self._nodes[name], self._silence_of(self._nodes[name], now_unix_s))
+            for out in self._correlate(self._nodes[name], self._check_silence(self._nodes[name], now_unix_s))
         ]
-        if now_unix_s - self._looked_unix_s >= _LOOK_S:
-            self._looked_unix_s = now_unix_s
+        if now_unix_s - self._gpus_checked_unix_s >= _MISSING_GPU_CHECK_S:
+            self._gpus_checked_unix_s = now_unix_s
             for node in list(self._nodes.values()):
-                outputs += self._noted(node, list(node.look(now_unix_s)))
+                outputs += self._correlate(node, list(node.check_missing_gpus(now_unix_s)))
         for name, found in list(self._causes.tick(now_unix_s)):
-            outputs += self._told(name, found, now_unix_s)
+            outputs += self._apply_finding(name, found, now_unix_s)
         return outputs + list(self._progress.tick(now_unix_s, self._runs, self._reason, self._busy))
 
     def resume(self, names: Iterable[str], from_unix_s: float, now_unix_s: float) -> None:
@@ -110,32 +110,32 @@ class Watch:
             self.node(name).resume(now_unix_s)
         self._progress.resume(from_unix_s, now_unix_s)
 
-    def _silence_of(self, node: NodeWatch, now_unix_s: float) -> list[Output]:
+    def _check_silence(self, node: NodeWatch, now_unix_s: float) -> list[Output]:
         """Evaluate a node's silence. A hang of its job is no evidence if other nodes are silent too."""
         name, heard_unix_s = node.facts.name, node.pulse.heard_unix_s
-        jobs = () if self._cut_off(node.facts, now_unix_s) else sorted(self._jobs.get(name, ()))
-        job, step_unix_s = self._progress.hanging(jobs, name, heard_unix_s, now_unix_s, self._busy)
-        went_on = node.pulse.silent_s(step_unix_s) > 0  # the job made steps while this node was silent
-        goes_on = self._progress.going_on(jobs, name, node.pulse.observers.missed_s, now_unix_s)
-        return list(node.tick(now_unix_s, "" if went_on else job, goes_on))
+        jobs = () if self._shared_silence_reason(node.facts, now_unix_s) else sorted(self._jobs.get(name, ()))
+        job, step_unix_s = self._progress.hung_job(jobs, name, heard_unix_s, now_unix_s, self._busy)
+        progressed = node.pulse.silent_s(step_unix_s) > 0  # the job made steps while this node was silent
+        progressing_job = self._progress.progressing_job(jobs, name, node.pulse.observers.missed_s, now_unix_s)
+        return list(node.tick(now_unix_s, "" if progressed else job, progressing_job))
 
-    def _look_for_silence(self, now_unix_s: float) -> None:
+    def _update_silent(self, now_unix_s: float) -> None:
         """Update the set of silent nodes; check a reporting node only once its deadline has passed."""
         candidates = set(self._silent)
         while self._due and self._due[0][0] < now_unix_s:
             candidates.add(heappop(self._due)[1])
         self._silent = {name for name in candidates if self._nodes[name].pulse.silent_s(now_unix_s)}
         for name in candidates - self._silent:
-            self._ask_after(name, self._nodes[name].pulse.heard_unix_s)
+            self._schedule_silence_check(name, self._nodes[name].pulse.heard_unix_s)
 
-    def _ask_after(self, name: str, heard_unix_s: float) -> None:
+    def _schedule_silence_check(self, name: str, heard_unix_s: float) -> None:
         heappush(self._due, (heard_unix_s + self._policy.thresholds.heartbeat.silent_s, name))
 
-    def _told(self, name: str, found: Finding | Cleared, t_unix_s: float) -> list[Output]:
+    def _apply_finding(self, name: str, found: Finding | Cleared, t_unix_s: float) -> list[Output]:
         """Apply a finding that uses more than one node's records; no `name` means a job or a place."""
         if name:
             node = self.node(name)
-            return self._noted(node, list(node.tell(found, t_unix_s)))
+            return self._correlate(node, list(node.apply_finding(found, t_unix_s)))
         return [found] if isinstance(found, Finding) else []
 
     def _runs(self, job: str, names: set[str]) -> bool:
@@ -158,12 +158,12 @@ class Watch:
         """Add a node, or update its facts (for example, a spare took a rank)."""
         self.node(node.name).update(node)
 
-    def follow(self, policy: DetectPolicy) -> None:
+    def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to a new policy's Xid rules and breaker limits; keep existing findings."""
         self._breaker.limits = policy.thresholds.breaker
         self._policy = policy
         for node in self._nodes.values():
-            node.follow(policy)
+            node.set_policy(policy)
 
     def hold(self, node: str, reason: str) -> None:
         """Suspend decisions about a node until `release`: it is drained, or was already decided on."""
@@ -192,7 +192,7 @@ class Watch:
             self._nodes[name] = NodeWatch(self._policy, WatchedNode(name=name), self._gate)
         return self._nodes[name]
 
-    def _noted(self, node: NodeWatch, outputs: list[Output]) -> list[Output]:
+    def _correlate(self, node: NodeWatch, outputs: list[Output]) -> list[Output]:
         """Record the outputs for correlation across nodes, and append those about a shared cause."""
         shared: list[Output] = []
         for out in outputs:
@@ -202,21 +202,21 @@ class Watch:
                 self._fate.add(out.t_unix_s, node.facts, out.kind, out.device)
                 shared += list(self._causes.feed(out, node.facts))
             elif isinstance(out, Suppressed) and out.rule.startswith("xid.") and self._jobs:
-                shared += self._of_the_job(node.facts, out)
+                shared += self._shared_xid(node.facts, out)
         return outputs + shared
 
-    def _of_the_job(self, facts: WatchedNode, out: Suppressed) -> list[Output]:
+    def _shared_xid(self, facts: WatchedNode, out: Suppressed) -> list[Output]:
         """Report the same Xid on several nodes of a job as one event, when the threshold is reached."""
         kind = f"{out.kind} {out.rule}"
-        before = self._fate.sharers(out.t_unix_s, facts, kind)[1]
+        before = self._fate.largest_group(out.t_unix_s, facts, kind)[1]
         self._fate.add(out.t_unix_s, facts, kind)
-        group, after = self._fate.sharers(out.t_unix_s, facts, kind)
+        group, after = self._fate.largest_group(out.t_unix_s, facts, kind)
         if len(after) != self._policy.thresholds.shared_fate.nodes or len(before) == len(after):
             return []
         why = f"seen on {', '.join(after)} of {group}: one event, not caused by any of these nodes"
         return [msgspec.structs.replace(out, node="", device="node", why=[why], rule="shared-fate")]
 
-    def _note_who_is_silent_together(self, now_unix_s: float) -> None:
+    def _record_shared_silence(self, now_unix_s: float) -> None:
         """Record which nodes are silent together, or about to be: a rack does not fail in one instant."""
         limits = self._policy.thresholds
         self._quiet = {}
@@ -230,14 +230,14 @@ class Watch:
         for quiet in self._quiet.values():
             quiet.sort()
         for name in self._silent:
-            if self._cut_off(self._nodes[name].facts, now_unix_s):
+            if self._shared_silence_reason(self._nodes[name].facts, now_unix_s):
                 self._together_unix_s[name] = now_unix_s
 
     def _places(self, facts: WatchedNode) -> set[str]:
         """Return the groups that a node belongs to, other than its jobs."""
         return {group for group in self._fate.groups(facts) if not group.startswith("job ")}
 
-    def _comes_back(self, now_unix_s: float, name: str) -> str:
+    def _reason_to_wait(self, now_unix_s: float, name: str) -> str:
         """Return the reason to wait for a node that fell silent with others, most of them back; or ""."""
         together_unix_s = self._together_unix_s.get(name, float("-inf"))
         ago_s = now_unix_s - together_unix_s
@@ -253,9 +253,9 @@ class Watch:
     ) -> tuple[str, str] | None:
         """Apply the fleet-wide rules to a decision: shared fate first, then the breaker."""
         if rule.startswith("heartbeat."):
-            if why := self._cut_off(facts, t_unix_s):
+            if why := self._shared_silence_reason(facts, t_unix_s):
                 return "shared-fate.silent", why
-            if why := self._comes_back(t_unix_s, facts.name):
+            if why := self._reason_to_wait(t_unix_s, facts.name):
                 return "shared-fate.returns", why
         elif rule == "two-layers":
             for finding in grounds:
@@ -263,9 +263,9 @@ class Watch:
                     return "shared-fate", f"{finding.kind}: {why}"
         if facts.spare:
             return None
-        return self._breaker.refuses(t_unix_s, facts, len(self._nodes))
+        return self._breaker.check_eviction(t_unix_s, facts, len(self._nodes))
 
-    def _cut_off(self, facts: WatchedNode, now_unix_s: float) -> str:
+    def _shared_silence_reason(self, facts: WatchedNode, now_unix_s: float) -> str:
         """Return why a silence is shared (the rack or much of the fleet is nearly silent too), or ""."""
         limits = self._policy.thresholds.shared_fate
         silent_s = now_unix_s - self._nodes[facts.name].pulse.heard_unix_s

@@ -1,6 +1,6 @@
 """Diagnose logs, tool output and telemetry: one layer per module, the most severe diagnosis first.
 
-A layer is a function of all inputs (`Material`): it uses what it understands and ignores the rest. No layer
+A layer is a function of all inputs (`InputText`): it uses what it understands and ignores the rest. No layer
 raises because of an input's content. If no layer understands anything, the diagnosis is `missing_data`.
 """
 
@@ -14,7 +14,7 @@ from gridctl.diagnose.fleet import fleet
 from gridctl.diagnose.hardware import devices
 from gridctl.diagnose.host.nic import nic
 from gridctl.diagnose.host.rdma import rdma, slurmstepd
-from gridctl.diagnose.input.json_docs import refusals
+from gridctl.diagnose.input.json_docs import oversized_documents
 from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
 from gridctl.diagnose.job.checkpoint_files import checkpoint_files
 from gridctl.diagnose.job.cuda_log import cuda_log
@@ -23,14 +23,14 @@ from gridctl.diagnose.job.nccl import nccl
 from gridctl.diagnose.job.torch_log import torch_log
 from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm
-from gridctl.model.diagnosis import Diagnosis, Material, Why
+from gridctl.model.diagnosis import Diagnosis, InputText, Why
 from gridctl.model.findings import SEVERITIES
 from gridctl.rules.tables import DetectPolicy
 
 #: Only this many diagnoses per rule are kept, the first ones.
 _SAME_RULE_MAX = 16_384
 
-Layer = Callable[[Sequence[Material]], Iterable[Diagnosis]]
+Layer = Callable[[Sequence[InputText]], Iterable[Diagnosis]]
 
 #: The layers that run after `devices`.
 LAYERS: tuple[Layer, ...] = (
@@ -50,22 +50,22 @@ LAYERS: tuple[Layer, ...] = (
     checkpoint_facts,
     resume,
     replicas,
-    refusals,
+    oversized_documents,
 )
 #: The layers that can diagnose a single line of program output.
-OF_PROGRAMS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, slurmstepd)
+PROGRAM_LAYERS: tuple[Layer, ...] = (nccl, torch_log, cuda_log, slurmstepd)
 
 
-def diagnose(materials: Sequence[Material], policy: DetectPolicy | None = None) -> list[Diagnosis]:
+def diagnose(inputs: Sequence[InputText], policy: DetectPolicy | None = None) -> list[Diagnosis]:
     """Return all diagnoses, the most severe first; equally severe ones in the order of the layers.
 
     `policy` includes the site's Xid overrides; the default is the built-in policy.
     """
-    sifted: list[Material] = []
-    found = list(devices(materials, policy, sifted))
+    sifted: list[InputText] = []
+    found = list(devices(inputs, policy, sifted))
     found += [diagnosis for layer in LAYERS for diagnosis in _first_of_each_rule(layer(sifted))]
     if not found:
-        found = [_nothing(materials)]
+        found = [_unrecognized(inputs)]
     return sorted(found, key=lambda diagnosis: -SEVERITIES.index(diagnosis.severity))
 
 
@@ -78,8 +78,8 @@ def _first_of_each_rule(diagnoses: Iterable[Diagnosis]) -> Iterator[Diagnosis]:
             yield diagnosis
 
 
-def _nothing(materials: Sequence[Material]) -> Diagnosis:
-    names = ", ".join(material.name for material in materials) or "no input"
+def _unrecognized(inputs: Sequence[InputText]) -> Diagnosis:
+    names = ", ".join(material.name for material in inputs) or "no input"
     return Diagnosis(
         kind="missing_data",
         severity="info",

@@ -14,8 +14,8 @@ from gridagent.plural import plural
 from gridagent.signals.bursts import Bursts
 from gridagent.signals.nvidia import KernelParser, Xid
 from gridctl.diagnose.input.fields import Row, rows_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 from gridctl.rules.tables import builtin, xid_row
 
 #: The kind of an error by its text; the first match wins.
@@ -82,9 +82,9 @@ class Error(msgspec.Struct, frozen=True):
     address: str
 
 
-def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def fleet(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose the error telemetry of several nodes."""
-    errors, lines = read(materials)
+    errors, lines = read(inputs)
     hosts = {error.host for error in errors}
     if len(hosts) < 2:
         return
@@ -94,7 +94,7 @@ def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
             return
     seen = [f"{error.host}: {error.text}" for error in errors[:3]]
     events = [{"node": error.host, "error": error.text} for error in errors]
-    yield rule_says(
+    yield diagnosis_for_rule(
         "fleet.unrelated",
         [f"errors on {len(hosts)} nodes with nothing in common", *seen],
         events=events,
@@ -103,12 +103,12 @@ def fleet(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     )
 
 
-def read(materials: Sequence[Material]) -> tuple[list[Error], int]:
+def read(inputs: Sequence[InputText]) -> tuple[list[Error], int]:
     """Return the first error of each burst (by host and text) in time order, and the count of error rows."""
     found: list[Error] = []
     bursts = Bursts(gap_s=limits().fleet["burst_gap_s"])
     lines = 0
-    for material in materials:
+    for material in inputs:
         for row in rows_of(material, _ROOTS):
             error = _error(row)
             if error is None:
@@ -167,7 +167,7 @@ def _windows(errors: list[Error], window_s: float) -> Iterator[list[Error]]:
         yield errors[begin:end]
 
 
-def _by(errors: list[Error], key: Callable[[Error], str]) -> dict[str, set[str]]:
+def _hosts_by(errors: list[Error], key: Callable[[Error], str]) -> dict[str, set[str]]:
     hosts: dict[str, set[str]] = {}
     for error in errors:
         hosts.setdefault(key(error), set()).add(error.host)
@@ -180,7 +180,7 @@ def _site(errors: list[Error], lines: int) -> Diagnosis | None:
     own = [error for error in errors if error.kind not in ("consequence", "app")]
     best: list[Error] = []
     for group in _windows(own, limit["site_window_s"]):
-        kinds, racks = _by(group, lambda error: error.kind), set(_by(group, lambda error: error.rack)) - {""}
+        kinds, racks = _hosts_by(group, lambda error: error.kind), set(_hosts_by(group, lambda error: error.rack)) - {""}
         hosts = {error.host for error in group}
         supply = kinds.get("power", set()) | kinds.get("heat", set())
         many = len(kinds) >= limit["site_kinds_min"] or 2 * len(supply) > len(hosts)
@@ -188,12 +188,12 @@ def _site(errors: list[Error], lines: int) -> Diagnosis | None:
             best = group
     if not best:
         return None
-    by_kind, by_rack = _by(best, lambda error: error.kind), _by(best, lambda error: error.rack)
+    by_kind, by_rack = _hosts_by(best, lambda error: error.kind), _hosts_by(best, lambda error: error.rack)
     hosts = {error.host for error in best}
     what = f"{len(hosts)} nodes in {plural(len(by_rack), 'rack')} within {best[-1].t_s - best[0].t_s:.0f} s: "
-    what += ", ".join(f"{kind} {len(of)}" for kind, of in sorted(by_kind.items()))
+    what += ", ".join(f"{kind} {len(kind_hosts)}" for kind, kind_hosts in sorted(by_kind.items()))
     events = [{"node": error.host, "error": error.text, "rack": error.rack} for error in best]
-    return rule_says("fleet.site", [what, best[0].text], events=events, raw_lines=lines)
+    return diagnosis_for_rule("fleet.site", [what, best[0].text], events=events, raw_lines=lines)
 
 
 def _driver(errors: list[Error], lines: int) -> Diagnosis | None:
@@ -209,7 +209,7 @@ def _driver(errors: list[Error], lines: int) -> Diagnosis | None:
             what = f"Xid {xid} at {address} on {len(hosts)} nodes, all with driver {driver}"
             what += f" ({plural(len(others), 'version')} seen)"
             events = [{"node": host, "driver": driver} for host in sorted(hosts)]
-            found = rule_says("fleet.driver", [what], events=events, raw_lines=lines)
+            found = diagnosis_for_rule("fleet.driver", [what], events=events, raw_lines=lines)
             return msgspec.structs.replace(found, kind=xid_row(builtin(), xid).kind, xid=xid)
     return None
 
@@ -222,7 +222,7 @@ def _fabric(errors: list[Error], lines: int) -> Diagnosis | None:
     own = own or [error for error in errors if error.kind != "app"]
     best: tuple[int, str, list[Error]] = (0, "", [])
     for group in _windows(own, limit["domain_window_s"]):
-        places = {name: hosts for name, hosts in _by(group, _place).items() if name}
+        places = {name: hosts for name, hosts in _hosts_by(group, _place).items() if name}
         place = max(sorted(places), key=lambda name: len(places[name]), default="")
         count = len(places.get(place, ()))
         share = count / len({error.host for error in group})
@@ -245,7 +245,7 @@ def _domain(place: str, group: list[Error], primary: set[str], later: list[Error
         {"node": host, "domain": place, "role": "primary"} for host in sorted(primary)
     ]
     events += [{"node": host, "role": "secondary"} for host in sorted(secondary)]
-    return rule_says("fleet.shared-fabric", [what, group[0].text], events=events, raw_lines=lines)
+    return diagnosis_for_rule("fleet.shared-fabric", [what, group[0].text], events=events, raw_lines=lines)
 
 
 def _app(errors: list[Error], lines: int) -> Diagnosis | None:
@@ -255,7 +255,7 @@ def _app(errors: list[Error], lines: int) -> Diagnosis | None:
         return None
     hosts = {error.host for error in errors}
     what = f"{len(hosts)} nodes logged only application Xids: {', '.join(map(str, xids))}"
-    found = rule_says("fleet.app-teardown", [what], raw_lines=lines)
+    found = diagnosis_for_rule("fleet.app-teardown", [what], raw_lines=lines)
     kind = xid_row(builtin(), xids[0]).kind if len(xids) == 1 else found.kind
     return msgspec.structs.replace(found, kind=kind, xid=xids[0] if len(xids) == 1 else None)
 
@@ -264,11 +264,11 @@ def _job(errors: list[Error], lines: int) -> Diagnosis | None:
     """Detect a job fault: the nodes that fail in the same second all belong to one job."""
     limit = limits().fleet
     for group in _windows(errors, limit["domain_window_s"]):
-        jobs = _by(group, lambda error: error.job)
+        jobs = _hosts_by(group, lambda error: error.job)
         jobs.pop("", None)
         hosts = {error.host for error in group}
         if len(jobs) == 1 and len(hosts) >= limit["domain_hosts_min"] and hosts == next(iter(jobs.values())):
             what = f"{len(hosts)} nodes of job {next(iter(jobs))} failed together"
             events = [{"node": host} for host in sorted(hosts)]
-            return rule_says("fleet.job", [what, group[0].text], events=events, raw_lines=lines)
+            return diagnosis_for_rule("fleet.job", [what, group[0].text], events=events, raw_lines=lines)
     return None

@@ -21,16 +21,16 @@ from gridctl.diagnose.gpu import xid as gpu_findings
 from gridctl.diagnose.gpu.fabric import Fabric
 from gridctl.diagnose.gpu.gauges import Gpus
 from gridctl.diagnose.gpu.past_faults import Past, past_of
-from gridctl.diagnose.gpu.smi import Columns, Sample, Sections, Table, exported, record_sample
+from gridctl.diagnose.gpu.smi import Columns, Sample, Sections, Table, parse_exporter_line, record_sample
 from gridctl.diagnose.gpu.tools import Tools
 from gridctl.diagnose.host.kernel import WORDS, KernelLogs
 from gridctl.diagnose.input.fields import key_of
 from gridctl.diagnose.input.json_docs import looks_like_json
-from gridctl.diagnose.input.prefilter import Sieve, Test, holding, like
+from gridctl.diagnose.input.prefilter import Sieve, Test, containing, like
 from gridctl.diagnose.input.text import SOUGHT, Sifting, all_lines, pieces_of
 from gridctl.diagnose.input.timestamps import When
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.classify import mean
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.classify import classify_event
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, builtin
@@ -50,12 +50,12 @@ _FEW = 8
 _DEPTH_MAX = 4
 _HEAD_LINES = 50
 #: Prefilter tests for the lines that may matter outside a table or section, incl. records and prompts.
-_TELLING: tuple[Test, ...] = (
-    *map(holding, ("\n{", *WORDS)),
+_PREFILTER_TESTS: tuple[Test, ...] = (
+    *map(containing, ("\n{", *WORDS)),
     like(r"\n(?:\[?[\w.-]*@[^$#\n]*)?[$#] "),
-    *tools.TELLING,
-    *fabric.TELLING,
-    *smi.TELLING,
+    *tools.PREFILTER_TESTS,
+    *fabric.PREFILTER_TESTS,
+    *smi.PREFILTER_TESTS,
 )
 #: Sources whose records hold kernel lines.
 _KERNEL_SOURCES = ("kmsg", "kernel", "dmesg", "journal", "syslog", "")
@@ -65,27 +65,27 @@ _LINE_KEYS = ("line", "MESSAGE", "message", "msg", "log")
 
 
 def devices(
-    materials: Sequence[Material], policy: DetectPolicy | None = None, sifted: list[Material] | None = None
+    inputs: Sequence[InputText], policy: DetectPolicy | None = None, sifted: list[InputText] | None = None
 ) -> Iterator[Diagnosis]:
     """Return all diagnoses of the hardware and its drivers. `policy` defaults to the built-in one.
 
     `sifted` receives the prefiltered inputs, for later layers that search only for declared terms.
     """
-    reader = Reader(policy or builtin(), node_of(materials))
-    read = [reader.read(material) for material in materials]
+    reader = Reader(policy or builtin(), node_of(inputs))
+    read = [reader.read(material) for material in inputs]
     if sifted is not None:
         sifted += read
     return reader.findings()
 
 
-def node_of(materials: Iterable[Material]) -> str:
+def node_of(inputs: Iterable[InputText]) -> str:
     """Return the node that the inputs name, if only one; lines without a host name belong to it too."""
-    found = (_first_host(material) for material in materials)
+    found = (_first_host(material) for material in inputs)
     hosts = {host for host in found if host is not None}
     return hosts.pop() if len(hosts) == 1 else ""
 
 
-def _first_host(material: Material) -> str | None:
+def _first_host(material: InputText) -> str | None:
     for piece in pieces_of(material):
         if (" kernel: " in piece or 'Hostname="' in piece) and (match := _HOST.search(piece)):
             return match["wrapper"] or match["label"]
@@ -114,13 +114,13 @@ class Reader:
     def _restart(self) -> None:
         self._table, self._columns, self._sections = Table(), Columns(), Sections()
 
-    def read(self, material: Material) -> Material:
+    def read(self, material: InputText) -> InputText:
         """Read one whole input, and return it prefiltered for later layers."""
         self._restart()
         if _begins_as_json(material) and (text := material.whole()) is not None and self._document(text):
             return material
-        self._kernel.lines += any(_of_kernel(line) for line in islice(all_lines(material), _HEAD_LINES))
-        sieve, sifting = Sieve(_TELLING, SOUGHT.values()), Sifting()
+        self._kernel.lines += any(_is_kernel_line(line) for line in islice(all_lines(material), _HEAD_LINES))
+        sieve, sifting = Sieve(_PREFILTER_TESTS, SOUGHT.values()), Sifting()
         for piece in pieces_of(material):
             relevant, sought = sieve.numbers(piece)
             sifting.take(piece, sought)
@@ -134,13 +134,13 @@ class Reader:
         """Whether a table or section is open, so that any next line may matter."""
         return self._table.open or self._sections.open
 
-    def _piece(self, lines: Sequence[str], telling: Sequence[int]) -> None:
-        """Read the lines numbered in `telling`, and others while a table or section is open."""
-        text = "\n".join(lines[number] for number in telling)
+    def _piece(self, lines: Sequence[str], line_numbers: Sequence[int]) -> None:
+        """Read the lines numbered in `line_numbers`, and others while a table or section is open."""
+        text = "\n".join(lines[number] for number in line_numbers)
         words = [word for word in WORDS if word in text]
-        self._fabric.look(text)
+        self._fabric.scan(text)
         after = 0
-        for number in (*telling, len(lines)):
+        for number in (*line_numbers, len(lines)):
             while after < number and self._open:
                 self._line(lines[after], words)
                 after += 1
@@ -173,7 +173,7 @@ class Reader:
         if inside:
             return
         if "{" in line:
-            self._sample(exported(line[:4096]))
+            self._sample(parse_exporter_line(line[:4096]))
         elif "," in line or ";" in line or "\t" in line:
             self._sample(self._table.feed(line[:4096]))
         elif line.startswith(("#Entity", "GPU ")):
@@ -203,7 +203,7 @@ class Reader:
         """Dispatch a JSON object: a log line, a sample, a probe, fabric state or a GPU's history."""
         if not isinstance(record, dict):
             return
-        if (line := _logged(record)) is not None:
+        if (line := _kernel_line(record)) is not None:
             host = record.get("host", record.get("node", record.get("_HOSTNAME", "")))
             self._kernel.feed(line, (host if isinstance(host, str) else "") or self._node, _time_s(record))
         elif self._probes.feed(record):
@@ -246,17 +246,17 @@ class Reader:
         found = list(gpu_findings.findings(incidents, self._past, window_s))
         found += nvml.findings(list(self._gpus), self._policy, advised)
         found += self._fabric.findings(list(self._gpus))
-        found += self._around(found)
+        found += self._host_diagnoses(found)
         if self._unhealthy:
             found.append(rule("dcgm.unhealthy", self._unhealthy))
-        return iter(found or self._quiet())
+        return iter(found or self._all_clear())
 
-    def _around(self, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
+    def _host_diagnoses(self, found: Sequence[Diagnosis]) -> Iterator[Diagnosis]:
         """Yield the host, probe and tool diagnoses, except those that a GPU's diagnosis explains."""
         machine = self._kernel.machine
         hosts = machine.hosts()
         hung = {host: machine.hung(host) for host in hosts}
-        around = list(self._kernel.around(self._tools.suspect))
+        around = list(self._kernel.host_diagnoses(self._tools.suspect))
         probes = list(self._probes.findings(hung))
         stuck = any(d.kind == "driver_unresponsive" for d in probes) and any(hung.values())
         decisive = any(d.preempt_job and d.fault != "fabric" for d in found)
@@ -274,20 +274,20 @@ class Reader:
         known = {d.pci: True for d in found if d.pci and d.preempt_job}
         yield from self._tools.findings(fatal_switch, known)
 
-    def _quiet(self) -> Iterator[Diagnosis]:
+    def _all_clear(self) -> Iterator[Diagnosis]:
         """Yield an all-clear for each kind of input that was understood, if any."""
         if len(self._gpus):
-            yield from nvml.quiet(list(self._gpus))
+            yield from nvml.all_clear(list(self._gpus))
         if self._fabric.seen and not len(self._gpus):
             yield rule("fabric.healthy", self._fabric.evidence, count=0)
         if self._kernel.lines or self._kernel.incidents.historic:
-            yield gpu_findings.quiet(self._kernel.incidents, self._kernel.lines)
+            yield gpu_findings.all_clear(self._kernel.incidents, self._kernel.lines)
         if self._probes.seen:
             yield rule("probe.healthy", ["no probe missed its deadline"], count=0)
 
     def _name_unnamed(self) -> None:
         """Treat DCGM records with a value but no field name as the Xid gauge, if the kernel logged Xids."""
-        if not self._kernel.incidents.said:
+        if not self._kernel.incidents.logged_xids:
             return
         for t_s, record in self._unnamed:
             sample = record_sample({**record, "xid": record.get("value")})
@@ -301,10 +301,10 @@ class Reader:
         for gpu in self._gpus:
             for t_s, xid in gpu.onsets:
                 when = When(unix_s=t_s)
-                if incidents.was_said(gpu.pci, xid, when, window_s):
+                if incidents.was_logged(gpu.pci, xid, when, window_s):
                     continue
                 event = Xid(pci=gpu.pci or gpu.name, xid=xid, text="")
-                meaning = mean(self._policy, event)
+                meaning = classify_event(self._policy, event)
                 if meaning is not None and meaning.preempt and gpu.recovery == 0:
                     # The gauge keeps old Xids, and the driver requests no action now.
                     meaning = msgspec.structs.replace(
@@ -319,7 +319,7 @@ class Reader:
         advised = []
         for gpu in self._gpus:
             name = gpu.pci or gpu.name
-            if gpu.recovery and incidents.befallen(gpu.host, name):
+            if gpu.recovery and incidents.has_hardware_incident(gpu.host, name):
                 event = Xid(pci=name, xid=154, recovery_action=gpu.recovery)
                 self._kernel.event(
                     gpu.host, When(), event, f"recovery action {gpu.last.get('recovery_action')}"
@@ -328,7 +328,7 @@ class Reader:
         return advised
 
 
-def _begins_as_json(material: Material) -> bool:
+def _begins_as_json(material: InputText) -> bool:
     """Return whether the input may be one JSON document. A kernel line "[ 12.5] x" only begins like one."""
     begins = (text for piece in material.pieces() if (text := piece.lstrip()))
     text = next(begins, "")
@@ -342,7 +342,7 @@ def _begins_as_json(material: Material) -> bool:
     return not line[end:].strip()
 
 
-def _of_kernel(line: str) -> bool:
+def _is_kernel_line(line: str) -> bool:
     """Return whether the line has the format of a kernel log line."""
     record = unwrap(line)
     return record.uptime_s is not None or record.program == "kernel"
@@ -355,7 +355,7 @@ def _decoded(text: str) -> object:
         return None
 
 
-def _logged(record: Mapping[str, object]) -> str | None:
+def _kernel_line(record: Mapping[str, object]) -> str | None:
     """Return the kernel log line in a record, or None."""
     # Any process can log under the name "kernel", but only journald sets `_TRANSPORT`.
     if record.get("_TRANSPORT", "kernel") != "kernel":

@@ -11,10 +11,10 @@ from gridagent.plural import plural
 from gridctl.model.actions import RECOVER
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.plans import Plan
-from gridctl.model.runs import Incident, Moment
+from gridctl.model.runs import Incident, TimelineEntry
 
 #: Timeline wording of an operator's action, by the audit record's `what`.
-SAYS = {"note": "added a note", "link": "linked", "ack": "acknowledged it", "assign": "assigned it to"}
+ACTION_TEXTS = {"note": "added a note", "link": "linked", "ack": "acknowledged it", "assign": "assigned it to"}
 _DAY_S = 86400.0
 
 
@@ -36,7 +36,7 @@ class Incidents:
 
     def recent(self, now_unix_s: float) -> list[Incident]:
         """Return the incidents that are open or were closed within the last day."""
-        return [incident for incident in self._recent.values() if not _past(incident, now_unix_s)]
+        return [incident for incident in self._recent.values() if not _closed_long_ago(incident, now_unix_s)]
 
     def open(self) -> list[Incident]:
         """Return the open incidents."""
@@ -62,7 +62,7 @@ class Incidents:
         """Return the newest open incident to which a plan that moves `job` off `node` belongs."""
         return next((i for i in self._open() if i.node == node and i.job in ("", job)), None)
 
-    def forgotten(self, now_unix_s: float, plans: Mapping[str, Plan]) -> list[Incident]:
+    def abandoned(self, now_unix_s: float, plans: Mapping[str, Plan]) -> list[Incident]:
         """Return the open manual incidents whose plans all expired without being applied."""
         return [
             incident
@@ -91,10 +91,10 @@ class Incidents:
             incident = self._put(_opened(name, record))
             self._names.append(name)
         changes = _changes(incident, record)
-        moment = Moment(
+        moment = TimelineEntry(
             t_unix_s=data.get("t_unix_s", record.t_unix_s),
             kind=record.kind,
-            what=told(record),
+            what=describe_record(record),
             seq=record.seq,
         )
         timeline = sorted([*incident.timeline, moment], key=lambda moment: (moment.t_unix_s, moment.seq))
@@ -110,7 +110,7 @@ class Incidents:
 
     def _pack(self, now_unix_s: float) -> None:
         self._packed_unix_s = now_unix_s
-        for name in [name for name, incident in self._recent.items() if _past(incident, now_unix_s)]:
+        for name in [name for name, incident in self._recent.items() if _closed_long_ago(incident, now_unix_s)]:
             self._packed[name] = zlib.compress(msgspec.json.encode(self._recent.pop(name)), 1)
 
     def _merged(self, name: str, before: str, now: str) -> None:
@@ -121,7 +121,7 @@ class Incidents:
                 self._put(msgspec.structs.replace(parent, merged=parts))
 
 
-def _past(incident: Incident, now_unix_s: float) -> bool:
+def _closed_long_ago(incident: Incident, now_unix_s: float) -> bool:
     return incident.state == "closed" and now_unix_s - incident.closed_unix_s >= _DAY_S
 
 
@@ -154,7 +154,7 @@ def _changes(incident: Incident, record: Record) -> dict[str, Any]:
         others = [found for found in incident.evidence if found["id"] != data["id"]]
         return {"evidence": [*others, {**data, "t_unix_s": record.t_unix_s}]}
     if record.kind == "audit":
-        return _by_person(incident, record)
+        return _operator_changes(incident, record)
     if record.kind == "run" and data["run"] not in incident.runs:
         return {"runs": [*incident.runs, data["run"]]}
     return {}
@@ -169,11 +169,11 @@ def _state(incident: Incident, record: Record) -> dict[str, Any]:
         return {"state": "closed", "closed_unix_s": since_unix_s, "reopened_by": "", **fields}
     by = data.get("who", "")
     fresh = {"verdict": "", "merged_into": "", "acked_by": "", "reopened_by": by}
-    anew = fresh if incident.state == "closed" else {}
-    return {"state": "open", "closed_unix_s": 0.0, "kind": data["kind"], "title": data["title"], **anew}
+    reset_fields = fresh if incident.state == "closed" else {}
+    return {"state": "open", "closed_unix_s": 0.0, "kind": data["kind"], "title": data["title"], **reset_fields}
 
 
-def _by_person(incident: Incident, record: Record) -> dict[str, Any]:
+def _operator_changes(incident: Incident, record: Record) -> dict[str, Any]:
     data = record.data
     fields = {name: data.get(name, "") for name in ("who", "reason", "value")}
     match data.get("what"):
@@ -188,24 +188,24 @@ def _by_person(incident: Incident, record: Record) -> dict[str, Any]:
     return {}
 
 
-def told(record: Record) -> str:
+def describe_record(record: Record) -> str:
     """Return a record's line for the timeline; its kind if it has no text."""
     data = record.data
-    if text := _said(record.kind, data):
+    if text := _describe_operator_action(record.kind, data):
         return text
     match record.kind:
         case "incident":
             return f"incident {data['state']}: {data['title']}"
         case "finding":
-            return _because(f"{data['type']} {data['kind']} on {data['device']}", data)
+            return _with_reasons(f"{data['type']} {data['kind']} on {data['device']}", data)
         case "decision" if data["type"] == "choice":
             action = data["action"]
-            return _because("no action needed" if action == "none" else f"recommended action {action}", data)
+            return _with_reasons("no action needed" if action == "none" else f"recommended action {action}", data)
         case "decision":
             what = data.get("decision") or data["type"]
-            return _because(f"{what} ({data['kind']})", data)
+            return _with_reasons(f"{what} ({data['kind']})", data)
         case "plan":
-            return _planned(data["plan"])
+            return _describe_plan(data["plan"])
         case "gate":
             how = "--yes" if data.get("yes") else "typed the node's name"
             return f"{data['who']} confirmed plan {data['plan']} ({how}): {data['reason']}"
@@ -221,10 +221,10 @@ def told(record: Record) -> str:
     return str(data.get("text", "")) or record.kind
 
 
-def _said(kind: str, data: dict[str, Any]) -> str:
+def _describe_operator_action(kind: str, data: dict[str, Any]) -> str:
     """Describe an operator's action on an incident; return "" for any other record."""
-    if kind == "audit" and data.get("what") in SAYS:
-        what = f"{SAYS[data['what']]} {data['value']}".rstrip()
+    if kind == "audit" and data.get("what") in ACTION_TEXTS:
+        what = f"{ACTION_TEXTS[data['what']]} {data['value']}".rstrip()
     elif kind != "incident" or "who" not in data:
         return ""
     elif into := data.get("merged_into"):
@@ -236,7 +236,7 @@ def _said(kind: str, data: dict[str, Any]) -> str:
     return f"{data['who']} {what}: {data['reason']}"
 
 
-def _planned(plan: dict[str, Any]) -> str:
+def _describe_plan(plan: dict[str, Any]) -> str:
     if plan.get("action"):
         what = f"reset {', '.join(plan['devices'])}" if plan["devices"] else "reboot the node"
         waived = f", without evidence: {plan['waiver']}" if plan["waiver"] else ""
@@ -245,7 +245,7 @@ def _planned(plan: dict[str, Any]) -> str:
     return f"plan {plan['id']}: {moves}"
 
 
-def _because(what: str, data: dict[str, Any]) -> str:
+def _with_reasons(what: str, data: dict[str, Any]) -> str:
     """Append the first reason; for a stalled job all of them (its wait, what to do, and caveats)."""
     why = data.get("why") or []
     reasons = why if data.get("action") == RECOVER else why[:1]

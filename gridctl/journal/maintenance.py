@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from gridctl.model.maintenance import Case, Maintenance, Visit
+from gridctl.model.maintenance import QuarantineCase, Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate
 
 
@@ -19,7 +19,7 @@ class MaintenanceRecords:
 
     def __init__(self) -> None:
         self.maintenances: dict[str, Maintenance] = {}
-        self.cases: dict[str, Case] = {}
+        self.cases: dict[str, QuarantineCase] = {}
         self.released_unix_s: dict[str, float] = {}  #: by node: when it last came out of quarantine
 
     def take(self, data: dict[str, Any], t_unix_s: float) -> None:
@@ -30,17 +30,17 @@ class MaintenanceRecords:
             case "maintenance":
                 current = self.maintenances[data["id"]]
                 gate = current.gate or msgspec.convert(data.get("gate"), Gate | None)
-                visits = [*msgspec.convert(data.get("adopted", []), list[Visit]), *current.visits]
+                visits = [*msgspec.convert(data.get("adopted", []), list[MaintenanceEntry]), *current.visits]
                 self.maintenances[current.id] = replace(
                     current, state=data["state"], why=data["why"], gate=gate, visits=visits
                 )
             case "visit":
                 visits = self.maintenances[data["id"]].visits
                 visits[[visit.node for visit in visits].index(data["node"])] = msgspec.convert(
-                    data["visit"], Visit
+                    data["visit"], MaintenanceEntry
                 )
             case "quarantine" if data["case"]:
-                self.cases[data["node"]] = msgspec.convert(data["case"], Case)
+                self.cases[data["node"]] = msgspec.convert(data["case"], QuarantineCase)
             case "quarantine":
                 del self.cases[data["node"]]
                 self.released_unix_s[data["node"]] = t_unix_s

@@ -18,7 +18,7 @@ from gridctl.journal.maintenance import MaintenanceRecords
 from gridctl.model.live import Saved
 from gridctl.model.plans import Plan
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.notify.schedule import Past
+from gridctl.notify.schedule import NoticeHistory
 from gridctl.runbook.engine import progress
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.progress import Progress
@@ -38,19 +38,19 @@ class JournalState:
         self.driven: set[str] = set()  #: runs that this process is driving
         self.incidents = Incidents()
         self.record = FleetRecord(tables())  #: faults, repairs and signals of each node
-        self.told = Past()  #: notifications sent, and silences
+        self.notifications = NoticeHistory()  #: notifications sent, and silences
         self.freezes: dict[str, dict[str, Any]] = {}  #: scope -> the newest freeze or thaw of it
-        self.owed: list[dict[str, Any]] = []  #: records of freezes in force that could not be written yet
+        self.unwritten: list[dict[str, Any]] = []  #: records of freezes in force that could not be written yet
         self.missed: dict[str, set[str]] = {}  #: scope -> nodes that its freeze or thaw has not reached
         self.deaths: dict[str, Death] = {}  #: job -> the last death of one of its ranks
         self.saved: dict[str, Saved] = {}  #: job -> its newest checkpoint
         self.drains: dict[str, dict[str, Any]] = {}  #: node -> audit record of its cordon's Slurm drain
         self.marks = Marks()
-        self.upkeep = MaintenanceRecords()
-        self.steered: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
+        self.maintenance = MaintenanceRecords()
+        self.operator_runs: set[str] = set()  #: runs that an operator has resumed, aborted or rolled back
         self.facts: dict[str, dict[str, Any]] = {}  #: node -> its last journaled inventory
-        self.said: set[tuple[Any, ...]] = set()  #: keys of journaled records, for deduplication
-        self._news = asyncio.Event()
+        self.journaled_keys: set[tuple[Any, ...]] = set()  #: keys of journaled records, for deduplication
+        self._appended = asyncio.Event()
         try:
             self._journal = Journal(home.journal)
         except JournalLocked as error:
@@ -92,22 +92,22 @@ class JournalState:
 
     def append(self, kind: str, data: dict[str, Any]) -> Record:
         """Write one record to disk. Raises `Refused` (`disk-full` or `journal`); the caller must stop."""
-        self.settle()
+        self.flush_unwritten()
         return self._write(kind, data)
 
-    def insist(self, audit: dict[str, Any]) -> None:
-        """Journal a freeze or its relay. If the write fails, apply the record anyway and add it to `owed`."""
+    def append_or_defer(self, audit: dict[str, Any]) -> None:
+        """Journal a freeze or its relay. If the write fails, apply the record anyway and add it to `unwritten`."""
         try:
             self.append("audit", audit)
         except Refused:
-            self.owed.append(audit)
+            self.unwritten.append(audit)
             self._take_audit(audit)
 
-    def settle(self) -> None:
-        """Write the `owed` records, which must precede any other. Raises `Refused`."""
-        while self.owed:
-            self._write("audit", self.owed[0])
-            del self.owed[0]
+    def flush_unwritten(self) -> None:
+        """Write the `unwritten` records, which must precede any other. Raises `Refused`."""
+        while self.unwritten:
+            self._write("audit", self.unwritten[0])
+            del self.unwritten[0]
 
     def _write(self, kind: str, data: dict[str, Any]) -> Record:
         try:
@@ -117,8 +117,8 @@ class JournalState:
         except JournalError as error:
             raise Refused("journal", f"nothing was done: {error}") from None
         self._take(record)
-        self._news.set()
-        self._news = asyncio.Event()
+        self._appended.set()
+        self._appended = asyncio.Event()
         return record
 
     def close(self) -> None:
@@ -151,7 +151,7 @@ class JournalState:
         """Return the incident's newest handover plan that is neither applied nor expired."""
         used = {plan for plan, _ in self.runs.values()}
         for plan in reversed(self.plans.values()):
-            fits = plan.incident == incident and plan.cuts
+            fits = plan.incident == incident and plan.has_cutover
             if fits and plan.id not in used and plan.expires_unix_s > now_unix_s:
                 return plan
         return None
@@ -160,11 +160,11 @@ class JournalState:
         """Return the claims of unfinished runs and open plans on spares."""
         used = {plan for plan, _ in self.runs.values()}
         return Claims(
-            {run: self.plans[self.runs[run][0]] for run in self.unended()},
+            {run: self.plans[self.runs[run][0]] for run in self.unfinished_runs()},
             [p for p in self.plans.values() if p.id not in used and p.expires_unix_s > now_unix_s],
         )
 
-    def cut_rates(self) -> list[tuple[int, float]]:
+    def cutover_rates(self) -> list[tuple[int, float]]:
         """Return (bytes, milliseconds) of the newest 20 committed cutovers."""
         rates = []
         for plan, state in self.runs.values():
@@ -179,10 +179,10 @@ class JournalState:
         """Yield the records after seq `after`, then follow new ones forever."""
         tail = Tail(self._folder, after, damaged=bool(self.damage))
         while True:
-            news = self._news
+            appended = self._appended
             for record in tail.new():
                 yield record
-            await news.wait()
+            await appended.wait()
 
     def _take(self, record: Record) -> None:
         data = record.data
@@ -195,7 +195,7 @@ class JournalState:
             self.runs[data["run"]] = (plan_id, state)
         elif record.kind == "audit":
             self._take_audit(data)
-            self.upkeep.take(data, record.t_unix_s)
+            self.maintenance.take(data, record.t_unix_s)
         elif record.kind == "facts":
             self.facts[data["node"]] = data
         elif record.kind == "checkpoint":
@@ -203,8 +203,8 @@ class JournalState:
         elif death := data.get("death"):
             self.deaths[data["job"]] = msgspec.convert(death, Death)
         if key := data.get("key"):
-            self.said.add(tuple(key))
-        self.told.take(record.kind, data, record.t_unix_s)
+            self.journaled_keys.add(tuple(key))
+        self.notifications.apply(record.kind, data, record.t_unix_s)
         self.marks.take(record.kind, data)
         self.incidents.take(record)
         self.record.take(record.kind, data, record.t_unix_s)
@@ -226,16 +226,16 @@ class JournalState:
         elif audit.get("what") == "relayed":
             self.missed[audit["scope"]] = set(audit["missed"])
         elif audit.get("what") in ("resume", "rollback", "aborted", "rolled-back") and audit["who"] != POLICY:
-            self.steered.add(audit["run"])
+            self.operator_runs.add(audit["run"])
 
-    def unended(self) -> Iterator[str]:
+    def unfinished_runs(self) -> Iterator[str]:
         """Return the ids of unfinished runs."""
         return (run for run, (_, state) in self.runs.items() if state.state not in ENDS)
 
 
-def close_incident(ledger: JournalState, incident: str, why: str) -> None:
+def close_incident(journal_state: JournalState, incident: str, why: str) -> None:
     """Close an incident if it is open. Raises `Refused` if the journal cannot be written."""
-    found = ledger.incidents.get(incident)
+    found = journal_state.incidents.get(incident)
     if found and found.state == "open":
         data = {"incident": incident, "state": "closed", "kind": found.kind, "node": found.node}
-        ledger.append("incident", {**data, "title": why})
+        journal_state.append("incident", {**data, "title": why})

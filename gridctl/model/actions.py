@@ -57,14 +57,14 @@ ACTIONS = (
     "evacuate_and_replace_gpu",
     "quarantine",
 )
-_RUNG = {action: rung for rung, action in enumerate(ACTIONS)}
+_STRENGTH = {action: strength for strength, action in enumerate(ACTIONS)}
 
 
-def rung(action: str) -> int:
+def strength(action: str) -> int:
     """Return an action's strength. An unknown action ranks as `manual_review`, so a person checks it."""
-    return _RUNG.get(action, _RUNG["manual_review"])
+    return _STRENGTH.get(action, _STRENGTH["manual_review"])
 
 
-def stronger(one: str, other: str) -> str:
+def stronger(first: str, second: str) -> str:
     """Return the stronger of two actions. Ties go to the first by name, whatever the argument order."""
-    return max(sorted((one, other)), key=rung)
+    return max(sorted((first, second)), key=strength)

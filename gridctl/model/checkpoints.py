@@ -42,11 +42,11 @@ class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
         """Return the shards, ordered by rank."""
         return [shard for _, shard in sorted({copy.shard.rank: copy.shard for copy in self.copies}.items())]
 
-    def is_called(self, name: str) -> bool:
+    def matches_name(self, name: str) -> bool:
         """Return whether `name` is the checkpoint's job, its id, or a prefix of its id up to a dot."""
         return f"{self.id}.".startswith(f"{name}.") if "@" in name else name == self.job
 
-    def sought(self, urls: Mapping[str, str]) -> list[Sought]:
+    def shard_locations(self, urls: Mapping[str, str]) -> list[Sought]:
         """Return the locations from which a node can fetch each rank's shard."""
         found: dict[int, Sought] = {}
         for copy in self.copies:
@@ -63,7 +63,7 @@ class Catalog(msgspec.Struct, frozen=True):
     blind: list[str] = []  #: sources that did not answer, and why; the list may be incomplete
 
 
-class Wish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CheckpointRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/checkpoint/VERB. Without a confirmation (`gate`) nothing is changed."""
 
     name: str = ""  #: JOB, JOB@STEP or an id

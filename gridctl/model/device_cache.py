@@ -11,7 +11,7 @@ from gridctl.model.fleet import Sample
 #: Limit per node. No real node has more, so further devices are a reporting error.
 DEVICES_MAX = 1024
 #: Fields that identify a device. Not every sample has them.
-_ABOUT = ("pci", "uuid", "serial", "model")
+_IDENTITY_FIELDS = ("pci", "uuid", "serial", "model")
 #: Fields that have another name in the journal.
 _NAMES = {"model": "name"}
 _TEXT_CHARS_MAX = 80
@@ -32,7 +32,7 @@ class DeviceLog:
             return
         known = self._newest.setdefault(record.node, {})
         if device in known or len(known) < DEVICES_MAX:
-            about = {name: text for name in _ABOUT if isinstance(text := record.v.get(name), str) and text}
+            about = {name: text for name in _IDENTITY_FIELDS if isinstance(text := record.v.get(name), str) and text}
             before = known[device].about if device in known else {}
             if all(about[n] == before[n] for n in ("pci", "uuid") if n in about and n in before):
                 about = before | about  # the same device
@@ -40,14 +40,14 @@ class DeviceLog:
             traffic_gbps = _traffic_gbps(known[device], record.t_unix_s, values) if is_link else None
             known[device] = Sample(record.t_unix_s, values, about, traffic_gbps)
 
-    def of(self, node: str) -> dict[str, Sample]:
+    def samples_for(self, node: str) -> dict[str, Sample]:
         """Return the newest sample of each device of a node."""
         return dict(self._newest.get(node, {}))
 
     def gpu_power_w(self, nodes: Iterable[str]) -> float | None:
         """Return the mean of the latest power readings of these nodes' GPUs, or None if there are none."""
         gpus = (
-            sample for node in nodes for device, sample in self.of(node).items() if device.startswith("gpu:")
+            sample for node in nodes for device, sample in self.samples_for(node).items() if device.startswith("gpu:")
         )
         powers_w = [
             power_w for sample in gpus if (power_w := number(sample.values.get("power_w"))) is not None

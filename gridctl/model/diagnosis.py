@@ -12,7 +12,7 @@ WHOLE_CHARS_MAX = 32 << 20
 _PIECE_CHARS = 64 << 10
 
 
-class Material(msgspec.Struct, frozen=True):
+class InputText(msgspec.Struct, frozen=True):
     """One input: a log, the output of a tool, or telemetry. It may be larger than memory.
 
     `text` is the whole text, or a function that yields it from the start in chunks of whole lines,

@@ -5,7 +5,7 @@ import msgspec
 from gridagent.wire import EvidenceItem
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class EvidenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/evidence"""
 
     target: str  #: a node, or an incident
@@ -13,7 +13,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     who: str
 
 
-class Collected(msgspec.Struct, frozen=True, kw_only=True):
+class CollectedEvidence(msgspec.Struct, frozen=True, kw_only=True):
     """An archive fetched from a node and verified against the node's description of it."""
 
     id: str
@@ -27,6 +27,6 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
     items: list[EvidenceItem] = []
 
     @property
-    def lacking(self) -> list[EvidenceItem]:
+    def missing_items(self) -> list[EvidenceItem]:
         """Return the items that could not be collected."""
         return [item for item in self.items if not item.sha256]

@@ -27,7 +27,7 @@ class WatchedNode(msgspec.Struct, frozen=True, kw_only=True):
     spare: bool = False  #: no rank runs on it: a fault there is no reason for a swap
 
 
-class _Said(msgspec.Struct, frozen=True, kw_only=True, tag_field="type"):
+class _OutputBase(msgspec.Struct, frozen=True, kw_only=True, tag_field="type"):
     t_unix_s: float
     node: str
     device: str  #: "gpu:3", "pci:0000:9b:00.0" while the number is not known, or "node"
@@ -45,7 +45,7 @@ class _Said(msgspec.Struct, frozen=True, kw_only=True, tag_field="type"):
     whose: str = ""
 
 
-class Finding(_Said, frozen=True, kw_only=True, tag="finding"):
+class Finding(_OutputBase, frozen=True, kw_only=True, tag="finding"):
     """An observation. A later one with the same node, device and kind updates it."""
 
     layer: str  #: what observed it: kernel, device or heartbeat
@@ -54,18 +54,18 @@ class Finding(_Said, frozen=True, kw_only=True, tag="finding"):
     pci: str = ""
 
 
-class Verdict(_Said, frozen=True, kw_only=True, tag="verdict"):
+class Verdict(_OutputBase, frozen=True, kw_only=True, tag="verdict"):
     """A change of a node's state. `kind` is healthy, suspect, faulty or `blind` (unmonitored)."""
 
 
-class Decision(_Said, frozen=True, kw_only=True, tag="decision"):
+class Decision(_OutputBase, frozen=True, kw_only=True, tag="decision"):
     """The action to take. `kind` is the first cause."""
 
     decision: str  #: swap_now, or quarantine for a node on which no rank runs
     rules: list[str] = []  #: every rule that supports it
 
 
-class Suppressed(_Said, frozen=True, kw_only=True, tag="suppressed"):
+class Suppressed(_OutputBase, frozen=True, kw_only=True, tag="suppressed"):
     """An observation that is not acted on; `rule` and `why` give the reason."""
 
 
@@ -80,6 +80,6 @@ def raw_lines(lines: Sequence[str]) -> list[str]:
     ]
 
 
-def worse(one: str, other: str) -> str:
+def worse(first: str, second: str) -> str:
     """Return the higher of two severities."""
-    return max(one, other, key=SEVERITIES.index)
+    return max(first, second, key=SEVERITIES.index)

@@ -35,7 +35,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     risk: int | None = None  #: index, 0 to 100
 
     @property
-    def asked(self) -> bool:
+    def polled(self) -> bool:
         """Return whether the node has been polled since the controller learned of it."""
         return self.reachable or bool(self.error)
 
@@ -70,7 +70,7 @@ class Rank(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     seat: Seat = Seat()
 
 
-AT_WORK = ("training", "standing")
+ACTIVE_STATES = ("training", "standing")
 #: A process in one of these states no longer trains in its job's generation.
 GIVEN_UP = ("lost", "frozen")
 
@@ -92,13 +92,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def replication(self) -> Replication | None:
         """Return the series and cadence of the job's snapshots."""
-        return next(filter(None, (r.protection.replication for r in self.ranks if r.state in AT_WORK)), None)
+        return next(filter(None, (r.protection.replication for r in self.ranks if r.state in ACTIVE_STATES)), None)
 
     @property
     def checkpointing(self) -> Checkpointing | None:
         """Return the series and schedule of the job's checkpoints."""
         return next(
-            (saving.order for r in self.ranks if r.state in AT_WORK and (saving := r.protection.saving)), None
+            (saving.order for r in self.ranks if r.state in ACTIVE_STATES and (saving := r.protection.saving)), None
         )
 
     @property
@@ -136,7 +136,7 @@ class Spare(msgspec.Struct, frozen=True, kw_only=True):
 NAMED_MAX = 6
 
 
-def several(names: Iterable[str]) -> str:
+def join_names(names: Iterable[str]) -> str:
     """Join names for a message: the first `NAMED_MAX`, then a count of the rest."""
     found = sorted(names)
     named = ", ".join(found[:NAMED_MAX])
@@ -145,7 +145,7 @@ def several(names: Iterable[str]) -> str:
 
 def state_of(node: Node) -> str:
     """Return ready, cordoned, quarantined, unreachable, or unknown (not polled yet)."""
-    if not node.asked:
+    if not node.polled:
         return "unknown"
     if not node.reachable or node.status is None:
         return "unreachable"
@@ -164,11 +164,11 @@ def ranks_of(node: Node) -> list[Rank]:
     return reported + [msgspec.structs.replace(_rank(node, rank), state=gone) for rank in node.missed]
 
 
-def at_work(node: Node) -> list[RankStatus]:
+def active_ranks(node: Node) -> list[RankStatus]:
     """Return the ranks that are training or blocked on a node; none if it is unreachable."""
     if node.status is None or not node.reachable:
         return []
-    return [rank for rank in node.status.ranks if rank.connected and rank.state in AT_WORK]
+    return [rank for rank in node.status.ranks if rank.connected and rank.state in ACTIVE_STATES]
 
 
 def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
@@ -176,7 +176,7 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
     if before.status is None or now.status is None:
         return before.missed
     known = {rank.session for rank in now.status.ranks}
-    had = [rank for rank in before.status.ranks if rank.state in (*AT_WORK, "lost")]
+    had = [rank for rank in before.status.ranks if rank.state in (*ACTIVE_STATES, "lost")]
     gone = [rank for rank in (*before.missed, *had) if rank.session not in known]
     if not gone:
         return []
@@ -186,7 +186,7 @@ def missed(before: Node, now: Node, nodes: Iterable[Node]) -> list[RankStatus]:
         for node in others
         if node.status
         for rank in node.status.ranks
-        if rank.state in AT_WORK
+        if rank.state in ACTIVE_STATES
     }
     marks = now.status.marks  # a process's mark survives a restart of its agent
     return [
@@ -202,7 +202,7 @@ def jobs(nodes: Iterable[Node]) -> list[Job]:
     sizes: dict[str, tuple[bool, bool, int, int]] = {}  # a job may have resumed on fewer ranks
     for node in nodes:
         for reported in node.status.ranks if node.status else []:
-            alive = node.reachable and reported.state in AT_WORK
+            alive = node.reachable and reported.state in ACTIVE_STATES
             size = (reported.world_size > 0, alive, reported.epoch, reported.world_size)
             sizes[reported.job] = max(sizes.get(reported.job, size), size)
         for rank in ranks_of(node):
@@ -212,7 +212,7 @@ def jobs(nodes: Iterable[Node]) -> list[Job]:
     ]
 
 
-def outlived(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
+def superseded_ranks(node: Node, jobs: Iterable[Job]) -> list[tuple[Rank, Rank]]:
     """Return a node's processes whose rank another process now holds, each paired with that holder.
 
     Such a process trains no further: it is a handover's source awaiting release, or was presumed dead and
@@ -243,9 +243,9 @@ def _claim(rank: Rank, lead: Rank) -> tuple[int, ...]:
     Agents also report earlier runs with the same job name, in any generation. So among inactive processes,
     the one closest to the job's current position wins.
     """
-    if rank.state in AT_WORK:
+    if rank.state in ACTIVE_STATES:
         return 2, rank.protection.resuming, rank.epoch, rank.step
-    if lead.state in AT_WORK:
+    if lead.state in ACTIVE_STATES:
         return 1, 0 <= rank.epoch - lead.epoch <= 1, -abs(rank.step - lead.step), rank.epoch
     return 0, rank.state == "finished", rank.epoch, rank.step
 
@@ -272,15 +272,15 @@ def _rank(node: Node, rank: RankStatus) -> Rank:
     )
 
 
-def _job(name: str, world_size: int, told: list[Rank]) -> Job:
-    newest = max(told, key=lambda rank: _claim(rank, rank))
+def _job(name: str, world_size: int, reported: list[Rank]) -> Job:
+    newest = max(reported, key=lambda rank: _claim(rank, rank))
     held: dict[int, Rank] = {}
-    for rank in told:
+    for rank in reported:
         if rank.rank not in held or _claim(rank, newest) > _claim(held[rank.rank], newest):
             held[rank.rank] = rank
     absent = newest.protection.absent
     ranks = [held[rank] for rank in sorted(held) if rank not in absent]
-    ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in AT_WORK] or ranks
+    ranks = [rank for rank in ranks if rank.rank < world_size or rank.state in ACTIVE_STATES] or ranks
     whole = len(ranks) + len(absent) == world_size
     states = {rank.state for rank in ranks}
     if any(resuming := [rank.protection.resuming and rank.state == "training" for rank in ranks]):

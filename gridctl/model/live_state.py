@@ -19,7 +19,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
     incidents: list[IncidentRow] = []
     runs: list[Run] = []
 
-    def told(self, line: Live) -> "Picture":
+    def updated(self, line: Live) -> "Picture":
         """Return the state after applying an update."""
         before = Picture() if line.whole else self
         gone = set(line.gone)
@@ -51,7 +51,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def line_between(before: Picture | None, now: Picture) -> Live:
+def update_between(before: Picture | None, now: Picture) -> Live:
     """Return the update from `before` to `now`; a complete one if `before` is None."""
     known = before or Picture()
     rows, figures = [], []

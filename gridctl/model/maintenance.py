@@ -37,11 +37,11 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     deferred: bool = True  #: include the actions that the watchdog deferred
 
     @property
-    def visit_s(self) -> float:
+    def per_node_s(self) -> float:
         return max(1.0, self.work_s + self.soak_s)
 
 
-class Visit(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class MaintenanceEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One node's part of a maintenance."""
 
     node: str
@@ -70,7 +70,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     terms: Terms
     start_unix_s: float
     end_unix_s: float
-    visits: list[Visit]
+    visits: list[MaintenanceEntry]
     notes: list[str] = []
     replaces: str = ""
     digest: str = ""
@@ -79,7 +79,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     gate: Gate | None = None
 
 
-class Case(msgspec.Struct, frozen=True, kw_only=True):
+class QuarantineCase(msgspec.Struct, frozen=True, kw_only=True):
     """A node in quarantine."""
 
     node: str
@@ -92,7 +92,7 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     test: str = ""  #: the maintenance of its last attempt
 
 
-class UpkeepWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class MaintenanceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/maintain/VERB and /v1/quarantine/VERB"""
 
     id: str = ""

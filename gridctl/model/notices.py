@@ -13,7 +13,7 @@ class Silence(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class SilenceWanted(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SilenceRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/silence"""
 
     match: dict[str, str]
@@ -30,7 +30,7 @@ class ReceiverStatus(msgspec.Struct, frozen=True):
     threads: list[str]
 
 
-class Late(msgspec.Struct, frozen=True):
+class PendingNotice(msgspec.Struct, frozen=True):
     """A notification that has not been delivered yet."""
 
     receiver: str
@@ -48,10 +48,10 @@ class NotifyStatus(msgspec.Struct, frozen=True, kw_only=True):
     error: str  #: why the file cannot be read; the previous settings stay in force
     read_only: str  #: why this controller sends no notifications
     receivers: list[ReceiverStatus]
-    late: list[Late]
+    late: list[PendingNotice]
     silences: list[Silence]
 
 
-def in_words(match: dict[str, str]) -> str:
+def format_matchers(match: dict[str, str]) -> str:
     """Format a silence's matchers as text."""
     return " ".join(f"{name}={patterns}" for name, patterns in sorted(match.items()))

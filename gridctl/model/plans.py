@@ -13,7 +13,7 @@ NOT_TAKEN = "not-taken"
 PROPOSER = "gridctl"
 ROLLBACK = "rollback-to-checkpoint"
 #: Runbooks that start a new generation of a job.
-CUTS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
+HANDOVER_RUNBOOKS = ("hot-swap", "evacuate-device", "recover-rank", "recover-node", ROLLBACK)
 #: Runbook -> the command that plans it, and what it does.
 RUNBOOKS = {
     "hot-swap": ("swap plan {node}", "{job} leaves {node}"),
@@ -182,28 +182,28 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         if self.runbook == "reset":
             what = f"--gpu {self.devices[0].removeprefix('gpu:')}" if self.devices else "--reboot"
             return f"gridctl reset plan {self.node} {what}"
-        return f"gridctl {self._filled(0)}"
+        return f"gridctl {self._format_template(0)}"
 
     @property
     def apply_command(self) -> str:
         """Return the command that applies the plan."""
-        word = {"reset": "reset", "hot-swap": "swap"}.get(self.asked, "recover")
+        word = {"reset": "reset", "hot-swap": "swap"}.get(self.requested_runbook, "recover")
         return f"gridctl {word} apply {self.id}"
 
     @property
-    def asked(self) -> str:
+    def requested_runbook(self) -> str:
         """Return the requested runbook. It may differ: a swap of dead ranks becomes a recovery."""
         return self.request.runbook if self.request else self.runbook
 
     @property
     def name(self) -> str:
         """Return the name to type as confirmation: the job or node that the plan's command names."""
-        return self.job if "{job}" in RUNBOOKS.get(self.asked, ("",))[0] else self.node
+        return self.job if "{job}" in RUNBOOKS.get(self.requested_runbook, ("",))[0] else self.node
 
     @property
-    def cuts(self) -> bool:
+    def has_cutover(self) -> bool:
         """Return whether the plan starts a new generation."""
-        return self.runbook in CUTS
+        return self.runbook in HANDOVER_RUNBOOKS
 
     @property
     def identity(self) -> str:
@@ -219,11 +219,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             return (
                 f"{self.devices[0]} of {self.node} is reset" if self.devices else f"{self.node} is rebooted"
             )
-        return self._filled(1)
+        return self._format_template(1)
 
-    def _filled(self, part: int) -> str:
+    def _format_template(self, part: int) -> str:
         request, gpu = self.request or Request(), " ".join(self.devices).removeprefix("gpu:")
-        text = RUNBOOKS.get(self.asked, RUNBOOKS["hot-swap"])[part]
+        text = RUNBOOKS.get(self.requested_runbook, RUNBOOKS["hot-swap"])[part]
         return text.format(
             node=self.node, job=self.job, gpu=gpu, rank=request.rank, every=request.cadence.memory_steps
         )

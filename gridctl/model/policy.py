@@ -36,7 +36,7 @@ class Caps(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             raise ValueError("caps: fleet_hour_max is below fleet_hour_min")
 
 
-class Kept(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Retention(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Telemetry retention, `[history]`: per second at first, then per minute, then per hour."""
 
     store: str = ""  #: a folder or an object storage URL; empty: beside the journal
@@ -97,7 +97,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     window_h: float = 24.0  #: hours until deferred work is done, the alternative to acting now
     recovery_h: float = 0.0  #: hours that a job needs after a crash; 0: the published median
     caps: Caps = Caps()
-    history: Kept = Kept()
+    history: Retention = Retention()
     slo: Slo = Slo()
     quarantine: Quarantine = Quarantine()
 

@@ -5,7 +5,7 @@ from functools import lru_cache
 from typing import Any
 
 from gridctl.model.findings import SEVERITIES, Finding, worse
-from gridctl.model.fleet import AT_WORK, Job, Node, Sample, at_work, state_of
+from gridctl.model.fleet import ACTIVE_STATES, Job, Node, Sample, active_ranks, state_of
 from gridctl.model.live import LETTERS, IncidentRow, JobRow, NodeRow, Saved
 from gridctl.model.runs import Incident
 
@@ -35,10 +35,10 @@ def node_row(
         return NodeRow(
             name=node.name, rack=node.rack, state=state, verdict=verdict, why=node.error[:_WHY_CHARS_MAX]
         )
-    readings = _heard(status.gpus, samples, now_unix_s + node.skew_s)
+    readings = _fresh_readings(status.gpus, samples, now_unix_s + node.skew_s)
     no_readings = all(values is None for values in readings)
     index, p_24h, basis = risk or (None, None, "")
-    ranks = at_work(node)
+    ranks = active_ranks(node)
     return NodeRow(
         name=node.name,
         rack=status.rack or node.rack,
@@ -47,7 +47,7 @@ def node_row(
         why=_why(node, state, findings)[:_WHY_CHARS_MAX],
         incident=incident,
         gpus=status.gpus,
-        devices=_letters(readings, findings, blind=verdict == "blind" or not node.reachable),
+        devices=_letters(readings, findings, is_unmonitored=verdict == "blind" or not node.reachable),
         temp_c=_values(readings, "temp_c"),
         power_w=_values(readings, "power_w"),
         util_pct=_values(readings, "util_pct"),
@@ -80,7 +80,7 @@ def _gpus(count: int) -> tuple[str, ...]:
     return tuple(f"gpu:{number}" for number in range(count))
 
 
-def _heard(gpus: int, samples: Mapping[str, Sample], now_node_s: float) -> list[dict[str, Any] | None]:
+def _fresh_readings(gpus: int, samples: Mapping[str, Sample], now_node_s: float) -> list[dict[str, Any] | None]:
     """Return each GPU's current values, or None if it has no fresh sample by the node's clock."""
     found = map(samples.get, _gpus(gpus))
     return [
@@ -95,23 +95,23 @@ def _stale_since_unix_s(samples: Mapping[str, Sample], skew_s: float, now_unix_s
     return newest_unix_s if now_unix_s - newest_unix_s > STALE_S else 0.0
 
 
-def _letters(heard: Sequence[object], findings: Sequence[Finding], *, blind: bool) -> str:
+def _letters(readings: Sequence[object], findings: Sequence[Finding], *, is_unmonitored: bool) -> str:
     """Return a letter for each GPU. A known fault stays visible when the GPU stops reporting."""
     fine, unmonitored = LETTERS[""], LETTERS["blind"]
-    letters = [unmonitored if blind or values is None else fine for values in heard]
+    letters = [unmonitored if is_unmonitored or values is None else fine for values in readings]
     worst: dict[str, str] = {}
     for finding in findings:
         worst[finding.device] = worse(finding.severity, worst.get(finding.device, "info"))
-    for at, device in enumerate(_gpus(len(heard)) if worst else ()):
+    for at, device in enumerate(_gpus(len(readings)) if worst else ()):
         if device in worst:
             letters[at] = LETTERS[worst[device]]
     return "".join(letters)
 
 
-def _values(heard: Sequence[dict[str, Any] | None], name: str) -> list[int | None]:
+def _values(readings: Sequence[dict[str, Any] | None], name: str) -> list[int | None]:
     """Return each GPU's value, rounded: fractions are noise and would cause an update every second."""
     found: list[int | None] = []
-    for values in heard:
+    for values in readings:
         value: Any = None if values is None else values.get(name)
         found.append(round(value) if type(value) in _NUMBERS and abs(value) < 1e6 else None)
     return found
@@ -119,7 +119,7 @@ def _values(heard: Sequence[dict[str, Any] | None], name: str) -> list[int | Non
 
 def job_row(job: Job, saved: Saved | None = None) -> JobRow:
     """Return a job's row."""
-    working = [rank for rank in job.ranks if rank.state in AT_WORK]
+    working = [rank for rank in job.ranks if rank.state in ACTIVE_STATES]
     newest = max(working, key=lambda rank: rank.step, default=None)
     return JobRow(
         name=job.name,
@@ -131,7 +131,7 @@ def job_row(job: Job, saved: Saved | None = None) -> JobRow:
         step_s=round(max((rank.step_s_median for rank in working), default=0.0), 3),
         loss=newest.loss if newest else None,
         nodes=sorted({rank.node for rank in job.ranks}),
-        missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*AT_WORK, "finished")]
+        missing=[f"{r.rank}:{r.state}" for r in job.ranks if r.state not in (*ACTIVE_STATES, "finished")]
         + [f"{rank}:absent" for rank in job.absent],
         saved=saved,
     )

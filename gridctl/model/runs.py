@@ -72,7 +72,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     differs: list[str] = []  #: known to differ, and accepted with the plan
 
 
-class Moment(msgspec.Struct, frozen=True, kw_only=True):
+class TimelineEntry(msgspec.Struct, frozen=True, kw_only=True):
     """One entry of a timeline."""
 
     t_unix_s: float
@@ -106,10 +106,10 @@ class Incident(msgspec.Struct, frozen=True, kw_only=True):
     plans: list[str] = []
     runs: list[str] = []
     evidence: list[dict[str, Any]] = []  #: the newest audit record of each collection, oldest first
-    timeline: list[Moment] = []
+    timeline: list[TimelineEntry] = []
 
 
-class Act(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class IncidentAction(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/incident/ID/VERB: an operator's action on an incident (`control/incidents/actions.py`)."""
 
     who: str

@@ -66,7 +66,7 @@ class Reservation(msgspec.Struct, frozen=True, kw_only=True):
     flags: list[str] = []
 
 
-class SlurmWish(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SlurmRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """POST /v1/slurm/VERB. Without a confirmation (`gate`) the request is only checked."""
 
     target: str = ""  #: a list of nodes, a job's id or a reservation's name

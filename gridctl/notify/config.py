@@ -21,7 +21,7 @@ Labels = dict[str, str]
 _REFERENCE = re.compile(r"(env|file):.+")
 
 
-def schemes_of(kind: Kind) -> tuple[str, ...]:
+def allowed_schemes(kind: Kind) -> tuple[str, ...]:
     """Return the URL schemes allowed for a kind of receiver."""
     return ("smtp://", "smtps://") if kind == "mail" else ("http://", "https://")
 
@@ -39,7 +39,7 @@ class Receiver(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     ca: str = ""  #: file of a private CA that signed the receiver's certificate
 
     def __post_init__(self) -> None:
-        schemes = schemes_of(self.kind)
+        schemes = allowed_schemes(self.kind)
         if not _REFERENCE.fullmatch(self.url) and not self.url.startswith(schemes):
             raise ValueError(
                 f"receiver {self.name}: url must begin with {' or '.join(schemes)}, env: or file:"
@@ -88,7 +88,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
                 f"route {self.name}: group_by must name a label; wait_s and again_s must be finite and >= 0"
             )
 
-    def fits(self, labels: Labels) -> bool:
+    def accepts(self, labels: Labels) -> bool:
         """Return whether an incident with these labels matches the route."""
         severe_enough = SEVERITIES.index(labels["severity"]) >= SEVERITIES.index(self.severity_min)
         return severe_enough and matches(self.match, labels)
@@ -122,15 +122,15 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
             if unknown := sorted(set(receivers) - set(names)):
                 raise ValueError(f"route {route.name}: unknown receiver {', '.join(unknown)}")
 
-    def route_of(self, labels: Labels) -> Route | None:
+    def route_for(self, labels: Labels) -> Route | None:
         """Return an incident's route, or None if nobody is notified."""
-        return next((route for route in self.route if route.fits(labels)), None)
+        return next((route for route in self.route if route.accepts(labels)), None)
 
     def owner_of(self, job: str) -> str:
         """Return a job's owner, or "" if none is configured."""
         return next((entry.owner for entry in self.owner if job and fnmatchcase(job, entry.job)), "")
 
-    def named(self, name: str) -> Receiver | None:
+    def find_receiver(self, name: str) -> Receiver | None:
         return next((receiver for receiver in self.receiver if receiver.name == name), None)
 
 

@@ -19,7 +19,7 @@ LINES_MAX = 20
 
 _PAGERDUTY = {"info": "info", "warning": "warning", "critical": "error", "fatal": "critical"}
 #: An alert that is not refreshed expires after this. A controller that is down cannot tell that one is over.
-_ALERT_LASTS_S = 86400.0
+_ALERT_TTL_S = 86400.0
 _ACKED = "acknowledged by "
 
 
@@ -44,7 +44,7 @@ def one_line(text: str) -> str:
     return kept if len(kept) <= LINE_CHARS_MAX else kept[: LINE_CHARS_MAX - 1] + "…"
 
 
-def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
+def render(notice: Notice, subjects: Sequence[Subject]) -> Message:
     """Render a notice. `subjects` are its incidents, starting with the thread's first."""
     severity = max(
         (subject.labels["severity"] for subject in subjects), key=SEVERITIES.index, default="warning"
@@ -58,7 +58,7 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
         "grown": "more incidents: ",
         "opened": f"unacknowledged, escalation level {notice.escalation}: " if notice.escalation else "",
     }[notice.event]
-    lines = [line for subject in subjects[:LINES_MAX] for line in _of_one(subject)]
+    lines = [line for subject in subjects[:LINES_MAX] for line in _incident_lines(subject)]
     if len(subjects) > LINES_MAX:
         lines.append(f"... and {len(subjects) - LINES_MAX} more")
     if notice.event in ("opened", "grown"):
@@ -77,17 +77,17 @@ def write(notice: Notice, subjects: Sequence[Subject]) -> Message:
     )
 
 
-def _of_one(one: Subject) -> list[str]:
+def _incident_lines(incident: Subject) -> list[str]:
     where = [
-        f"{name} {one_line(one.labels[name])}"
+        f"{name} {one_line(incident.labels[name])}"
         for name in ("node", "rack", "job", "owner")
-        if one.labels[name]
+        if incident.labels[name]
     ]
-    about = [f"{one.id} {one_line(one.title)} [{one.labels['severity']}]", *where]
-    lines = [", ".join([*about, f"since {utc(one.opened_unix_s)}"])]
-    lines += [f"  {one_line(why)}" for why in one.why[:3]]
-    if one.closed and one.outcome:
-        lines.append(f"  closed: {one_line(one.outcome)}")
+    about = [f"{incident.id} {one_line(incident.title)} [{incident.labels['severity']}]", *where]
+    lines = [", ".join([*about, f"since {utc(incident.opened_unix_s)}"])]
+    lines += [f"  {one_line(why)}" for why in incident.why[:3]]
+    if incident.closed and incident.outcome:
+        lines.append(f"  closed: {one_line(incident.outcome)}")
     return lines
 
 
@@ -134,17 +134,17 @@ def alerts(message: Message, now_unix_s: float) -> list[dict[str, Any]]:
             "labels": {**alert_labels(message.notice, subject), "severity": subject.labels["severity"]},
             "annotations": {
                 "summary": one_line(subject.title),
-                "description": "\n".join(_of_one(subject)),
+                "description": "\n".join(_incident_lines(subject)),
                 "acknowledged_by": one_line(subject.acked_by),
             },
             "startsAt": utc(subject.opened_unix_s),
-            "endsAt": utc(now_unix_s if closed or subject.closed else now_unix_s + _ALERT_LASTS_S),
+            "endsAt": utc(now_unix_s if closed or subject.closed else now_unix_s + _ALERT_TTL_S),
         }
         for subject in message.subjects
     ]
 
 
-class Held(msgspec.Struct, frozen=True, rename="camel"):
+class AlertmanagerEntry(msgspec.Struct, frozen=True, rename="camel"):
     """An alert or a silence, as returned by Alertmanager."""
 
     starts_at: str = ""
@@ -155,22 +155,22 @@ class Held(msgspec.Struct, frozen=True, rename="camel"):
     status: dict[str, Any] = {}
 
 
-def alerts_over(told: list[dict[str, Any]], held: list[Held], now_unix_s: float) -> list[dict[str, Any]]:
-    """Return bodies that end the alerts superseded by `told`: a new severity or kind makes a new alert."""
-    labels = {(alert["labels"]["route"], alert["labels"]["incident"]): alert["labels"] for alert in told}
+def superseded_alerts(posted: list[dict[str, Any]], existing: list[AlertmanagerEntry], now_unix_s: float) -> list[dict[str, Any]]:
+    """Return bodies that end the alerts superseded by `posted`: a new severity or kind makes a new alert."""
+    labels = {(alert["labels"]["route"], alert["labels"]["incident"]): alert["labels"] for alert in posted}
     return [
         {"labels": alert.labels, "startsAt": alert.starts_at, "endsAt": utc(now_unix_s)}
-        for alert in held
+        for alert in existing
         if labels.get((alert.labels.get("route"), alert.labels.get("incident")), alert.labels) != alert.labels
     ]
 
 
-def silences_over(message: Message, held: list[Held]) -> list[str]:
+def stale_silences(message: Message, existing: list[AlertmanagerEntry]) -> list[str]:
     """Return the ids of gridctl's silences of incidents no longer acknowledged. Users' silences stay."""
     unacked = [subject.id for subject in message.subjects if not subject.acked_by]
     ours = (
         silence
-        for silence in held
+        for silence in existing
         if silence.comment.startswith(_ACKED) and silence.status.get("state") == "active"
     )
     return [
@@ -178,10 +178,10 @@ def silences_over(message: Message, held: list[Held]) -> list[str]:
     ]
 
 
-def alert_labels(notice: Notice, one: Subject) -> dict[str, str]:
+def alert_labels(notice: Notice, incident: Subject) -> dict[str, str]:
     """Return an alert's labels, except for its severity."""
     fixed = {
-        name: one_line(one.labels[name]) for name in ("incident", "kind", "node", "rack", "job", "owner")
+        name: one_line(incident.labels[name]) for name in ("incident", "kind", "node", "rack", "job", "owner")
     }
     return {"alertname": "gridctl_incident", "route": notice.route, **{k: v for k, v in fixed.items() if v}}
 

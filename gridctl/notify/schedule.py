@@ -66,24 +66,24 @@ class Thread(msgspec.Struct, kw_only=True):
     grown_unix_s: float = 0.0  #: when the latest "opened" or "grown" was sent
 
 
-class Past:
+class NoticeHistory:
     """The notification history, built from the journal's `notice` and silence records."""
 
     def __init__(self) -> None:
         self.threads: dict[tuple[str, str], Thread] = {}  #: open threads, by (route, thread)
         self.known: set[tuple[str, str]] = set()  #: (route, incident) pairs in an open thread
-        self.untold: dict[str, float] = {}  #: undelivered incident -> time of the first failed attempt
+        self.undelivered: dict[str, float] = {}  #: undelivered incident -> time of the first failed attempt
         self.silences: dict[str, Silence] = {}
 
-    def take(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
+    def apply(self, kind: str, data: Mapping[str, Any], t_unix_s: float) -> None:
         """Apply one journal record; unrelated kinds are ignored."""
         if kind == "notice" and data.get("state") in ("sent", "given-up"):
             self._sent(msgspec.convert(data, Notice), t_unix_s)
         elif kind == "notice" and data.get("state") == "failed" and data.get("event") == "opened":
             for name in msgspec.convert(data, Notice).incidents:
-                self.untold.setdefault(name, t_unix_s)
+                self.undelivered.setdefault(name, t_unix_s)
         elif kind == "incident" and data.get("state") == "closed":
-            self.untold.pop(str(data.get("incident")), None)
+            self.undelivered.pop(str(data.get("incident")), None)
         elif kind == "audit" and data.get("what") == "silence":
             silence = msgspec.convert(data, Silence)
             self.silences[silence.id] = silence
@@ -105,7 +105,7 @@ class Past:
             )
         self.known.update((notice.route, name) for name in notice.incidents)
         for name in notice.incidents:
-            self.untold.pop(name, None)
+            self.undelivered.pop(name, None)
         thread.incidents += [name for name in notice.incidents if name not in thread.incidents]
         if notice.event in ("opened", "grown"):
             thread.told.setdefault(notice.receiver, set()).update(notice.incidents)
@@ -126,42 +126,42 @@ class Past:
         )
 
 
-def due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, past: Past) -> list[Notice]:
+def due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory) -> list[Notice]:
     """Return the notices to send now, oldest thread first.
 
-    `subjects` is by id, and must include all open incidents and all those in a thread of `past`.
+    `subjects` is by id, and must include all open incidents and all those in a thread of `history`.
     """
-    return list(_due(now_unix_s, subjects, config, past))
+    return list(_due(now_unix_s, subjects, config, history))
 
 
-def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, past: Past) -> Iterator[Notice]:
+def _due(now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory) -> Iterator[Notice]:
     routes = {route.name: route for route in config.route}
-    new = _new_groups(now_unix_s, subjects, config, past)
-    for (route_name, _), thread in list(past.threads.items()):
+    new = _new_groups(now_unix_s, subjects, config, history)
+    for (route_name, _), thread in list(history.threads.items()):
         members = [subjects[name] for name in thread.incidents if name in subjects]
         route = routes.get(route_name)
         open_members = [member for member in members if not member.closed]
         # The thread is over, or its route was removed: such a route only closes the threads it opened.
         if not open_members or route is None:
             if members and not open_members:  # incidents lost from a damaged journal may still be open
-                yield from _ended(thread)
+                yield from _closing_notices(thread)
             continue
         joined = new.pop(route.group(open_members[0].labels), [])
-        yield from _going_on(now_unix_s, route, thread, open_members, joined, past)
+        yield from _ongoing_notices(now_unix_s, route, thread, open_members, joined, history)
     for joined in sorted(new.values(), key=lambda group: group[0].opened_unix_s):
-        route = config.route_of(joined[0].labels)
+        route = config.route_for(joined[0].labels)
         assert route is not None, "every incident in a new group has a route"
         if now_unix_s >= joined[0].opened_unix_s + route.wait_s:
             names = [subject.id for subject in joined]
-            since_unix_s = min(past.untold.get(name, inf) for name in names)
+            since_unix_s = min(history.undelivered.get(name, inf) for name in names)
             thread = Thread(id=names[0], route=route.name, incidents=names)
             for receiver in route.receivers:
                 yield _notice(thread, receiver, "opened", names)
-            yield from _escalated(now_unix_s - since_unix_s, route, thread, names)
+            yield from _escalation_notices(now_unix_s - since_unix_s, route, thread, names)
 
 
 def _new_groups(
-    now_unix_s: float, subjects: Mapping[str, Subject], config: Config, past: Past
+    now_unix_s: float, subjects: Mapping[str, Subject], config: Config, history: NoticeHistory
 ) -> dict[tuple[str, ...], list[Subject]]:
     """Return the incidents not yet reported on their route, by group, oldest first.
 
@@ -171,24 +171,24 @@ def _new_groups(
     for subject in sorted(subjects.values(), key=lambda subject: (subject.opened_unix_s, subject.id)):
         if subject.closed or subject.acked_by:
             continue
-        route = config.route_of(subject.labels)
-        if route is None or (route.name, subject.id) in past.known:
+        route = config.route_for(subject.labels)
+        if route is None or (route.name, subject.id) in history.known:
             continue
-        if past.silenced(subject.labels, now_unix_s):
+        if history.silenced(subject.labels, now_unix_s):
             continue
         found.setdefault(route.group(subject.labels), []).append(subject)
     return found
 
 
-def _going_on(
-    now_unix_s: float, route: Route, thread: Thread, members: list[Subject], joined: list[Subject], past: Past
+def _ongoing_notices(
+    now_unix_s: float, route: Route, thread: Thread, members: list[Subject], joined: list[Subject], history: NoticeHistory
 ) -> Iterator[Notice]:
     unacked = [member for member in [*members, *joined] if not member.acked_by]
     if not unacked:
         for receiver in sorted(thread.told.keys() - thread.acked):
             yield _notice(thread, receiver, "acked", thread.incidents)
         return
-    if all(past.silenced(member.labels, now_unix_s) for member in unacked):
+    if all(history.silenced(member.labels, now_unix_s) for member in unacked):
         return
     names = [*thread.incidents, *(subject.id for subject in joined)]
     for receiver in route.receivers:
@@ -200,17 +200,17 @@ def _going_on(
                 yield _notice(thread, receiver, "grown", names)
     # An incident that joined after the others were acknowledged gets its own escalation delay.
     joined_unix_s = min(-inf if member.id == thread.id else member.opened_unix_s for member in unacked)
-    yield from _escalated(now_unix_s - max(thread.opened_unix_s, joined_unix_s), route, thread, names)
+    yield from _escalation_notices(now_unix_s - max(thread.opened_unix_s, joined_unix_s), route, thread, names)
 
 
-def _escalated(waited_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:
+def _escalation_notices(waited_s: float, route: Route, thread: Thread, names: list[str]) -> Iterator[Notice]:
     for level, step in enumerate(route.escalate, 1):
         for receiver in step.receivers if waited_s >= step.after_s else ():
             if receiver not in thread.told:
                 yield _notice(thread, receiver, "opened", names, level)
 
 
-def _ended(thread: Thread) -> Iterator[Notice]:
+def _closing_notices(thread: Thread) -> Iterator[Notice]:
     for receiver in sorted(thread.told.keys() - thread.closed):
         yield _notice(thread, receiver, "closed", thread.incidents)
 

@@ -18,7 +18,7 @@ import msgspec
 
 from gridctl.errors import GridctlError
 from gridctl.notify import messages
-from gridctl.notify.config import Receiver, schemes_of
+from gridctl.notify.config import Receiver, allowed_schemes
 from gridctl.notify.messages import Message
 
 if TYPE_CHECKING:
@@ -27,45 +27,45 @@ if TYPE_CHECKING:
 TIMEOUT_S = 10.0  #: per response
 WHOLE_S = 30.0  #: for the whole delivery, so that a receiver that trickles bytes also times out
 #: How much of an error response is read; the body of a success is not read.
-_SAID_BYTES_MAX = 200
+_ERROR_BYTES_MAX = 200
 #: The cap on a receiver's Retry-After.
-_AGAIN_MAX_S = 3600.0
+_RETRY_AFTER_MAX_S = 3600.0
 #: An acknowledged alert is silenced in Alertmanager for this long, or until its incident is reopened.
 ACKED_S = 7 * 86400.0
-_HELD_BYTES_MAX = 4 << 20
+_LISTING_BYTES_MAX = 4 << 20
 _SECRET_BYTES_MAX = 64 * 1024
 
 
-class NotTold(GridctlError):
-    """A notification was not delivered. `again_s`: the receiver's Retry-After, or 0 if it gave none."""
+class DeliveryError(GridctlError):
+    """A notification was not delivered. `retry_after_s`: the receiver's Retry-After, or 0 if it gave none."""
 
-    def __init__(self, text: str, again_s: float = 0.0) -> None:
+    def __init__(self, text: str, retry_after_s: float = 0.0) -> None:
         super().__init__(text)
-        self.again_s = again_s
+        self.retry_after_s = retry_after_s
 
 
 def resolve(text: str) -> str:
-    """Resolve "env:NAME" and "file:PATH"; return any other text unchanged. Raises `NotTold`."""
+    """Resolve "env:NAME" and "file:PATH"; return any other text unchanged. Raises `DeliveryError`."""
     kind, _, rest = text.partition(":")
     if kind == "env":
         if not (value := os.environ.get(rest, "").strip()):
-            raise NotTold(f"the environment variable {rest} of the controller is empty or not set")
+            raise DeliveryError(f"the environment variable {rest} of the controller is empty or not set")
         return value
     if kind == "file":
         try:
             with Path(rest).open("rb") as file:
                 return file.read(_SECRET_BYTES_MAX).decode().strip()
         except (OSError, UnicodeDecodeError) as error:
-            raise NotTold(f"cannot read {rest}: {error}") from None
+            raise DeliveryError(f"cannot read {rest}: {error}") from None
     return text
 
 
 async def send(receiver: Receiver, message: Message) -> None:
-    """Send a message. Raises `NotTold`; a retry is then allowed, though the message may have arrived."""
+    """Send a message. Raises `DeliveryError`; a retry is then allowed, though the message may have arrived."""
     url, secret = resolve(receiver.url), resolve(receiver.secret)
-    if not url.startswith(schemes := schemes_of(receiver.kind)):
-        raise NotTold(f"its url must begin with {' or '.join(schemes)}")
-    place = _place(url)
+    if not url.startswith(schemes := allowed_schemes(receiver.kind)):
+        raise DeliveryError(f"its url must begin with {' or '.join(schemes)}")
+    origin = _url_origin(url)
     try:
         context = _context(receiver)
         if receiver.kind == "mail":
@@ -78,13 +78,13 @@ async def send(receiver: Receiver, message: Message) -> None:
             httpx.AsyncClient(timeout=TIMEOUT_S, verify=context) as http,
         ):
             await _post(http, receiver, message, url, secret)
-    except NotTold:
+    except DeliveryError:
         raise
     except TimeoutError:
-        raise NotTold(f"{place} timed out after {WHOLE_S:.0f} s") from None
+        raise DeliveryError(f"{origin} timed out after {WHOLE_S:.0f} s") from None
     except Exception as error:  # the libraries raise undocumented errors for a bad URL, secret or response
         # The URL may contain a secret, so report only its scheme, host and port.
-        raise NotTold(f"{place}: {type(error).__name__}: {error}".replace(url, place)) from None
+        raise DeliveryError(f"{origin}: {type(error).__name__}: {error}".replace(url, origin)) from None
 
 
 async def _post(
@@ -93,37 +93,37 @@ async def _post(
     if receiver.kind == "alertmanager":
         await _alertmanager(http, f"{url.rstrip('/')}/api/v2", message, secret)
     elif receiver.kind == "pagerduty":
-        await _ask(http, url, messages.pagerduty(message, secret))
+        await _request(http, url, messages.pagerduty(message, secret))
     elif receiver.kind == "slack":
-        await _ask(http, url, messages.slack(message), secret)
+        await _request(http, url, messages.slack(message), secret)
     else:
-        await _ask(http, url, messages.webhook(message), signing=secret)
+        await _request(http, url, messages.webhook(message), signing=secret)
 
 
 async def _alertmanager(http: "httpx.AsyncClient", root: str, message: Message, secret: str) -> None:
     """Post the alerts, then end these incidents' outdated alerts and silences."""
     now_unix_s = time.time()
     alerts = messages.alerts(message, now_unix_s)
-    await _ask(http, f"{root}/alerts", alerts, secret)
+    await _request(http, f"{root}/alerts", alerts, secret)
     if message.notice.event == "acked":
         for body in messages.alert_silence(message, now_unix_s, now_unix_s + ACKED_S):
-            await _ask(http, f"{root}/silences", body, secret)
+            await _request(http, f"{root}/silences", body, secret)
     matcher = f'incident=~"{"|".join(subject.id for subject in message.subjects)}"'
-    if resolved := messages.alerts_over(
-        alerts, await _held(http, f"{root}/alerts", matcher, secret), now_unix_s
+    if resolved := messages.superseded_alerts(
+        alerts, await _list_entries(http, f"{root}/alerts", matcher, secret), now_unix_s
     ):
-        await _ask(http, f"{root}/alerts", resolved, secret)
-    silences = await _held(http, f"{root}/silences", 'alertname="gridctl_incident"', secret)
-    for name in messages.silences_over(message, silences):
-        await _ask(http, f"{root}/silence/{quote(name, safe='')}", None, secret, method="DELETE")
+        await _request(http, f"{root}/alerts", resolved, secret)
+    silences = await _list_entries(http, f"{root}/silences", 'alertname="gridctl_incident"', secret)
+    for name in messages.stale_silences(message, silences):
+        await _request(http, f"{root}/silence/{quote(name, safe='')}", None, secret, method="DELETE")
 
 
-async def _held(http: "httpx.AsyncClient", url: str, which: str, bearer: str) -> list[messages.Held]:
+async def _list_entries(http: "httpx.AsyncClient", url: str, filter_text: str, bearer: str) -> list[messages.AlertmanagerEntry]:
     """Return Alertmanager's alerts or silences; [] if unreadable, as some allow writes but not reads."""
-    async with http.stream("GET", url, params={"filter": which}, headers=_headers(bearer)) as response:
-        body = await _begin_of(response, _HELD_BYTES_MAX)
+    async with http.stream("GET", url, params={"filter": filter_text}, headers=_headers(bearer)) as response:
+        body = await _read_prefix(response, _LISTING_BYTES_MAX)
     try:
-        return msgspec.json.decode(body, type=list[messages.Held])
+        return msgspec.json.decode(body, type=list[messages.AlertmanagerEntry])
     except msgspec.MsgspecError:
         return []
 
@@ -131,11 +131,11 @@ async def _held(http: "httpx.AsyncClient", url: str, which: str, bearer: str) ->
 def _headers(bearer: str) -> dict[str, str]:
     headers = {"Content-Type": "application/json", "User-Agent": "gridctl", "Accept-Encoding": "identity"}
     if not (bearer.isascii() and bearer.isprintable()):
-        raise NotTold("its secret contains characters that are invalid in an HTTP header")
+        raise DeliveryError("its secret contains characters that are invalid in an HTTP header")
     return headers | {"Authorization": f"Bearer {bearer}"} if bearer else headers
 
 
-async def _begin_of(answer: "httpx.Response", bytes_max: int) -> bytes:
+async def _read_prefix(answer: "httpx.Response", bytes_max: int) -> bytes:
     body = bytearray()
     async for part in answer.aiter_raw():
         body += part
@@ -144,7 +144,7 @@ async def _begin_of(answer: "httpx.Response", bytes_max: int) -> bytes:
     return bytes(body[:bytes_max])
 
 
-async def _ask(
+async def _request(
     http: "httpx.AsyncClient",
     url: str,
     body: Any,
@@ -159,10 +159,10 @@ async def _ask(
     async with http.stream(method, url, content=content, headers=headers) as response:
         if response.is_success:
             return
-        text = messages.one_line((await _begin_of(response, _SAID_BYTES_MAX)).decode(errors="replace"))
+        text = messages.one_line((await _read_prefix(response, _ERROR_BYTES_MAX)).decode(errors="replace"))
         wait = response.headers.get("Retry-After", "")
-        again_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
-        raise NotTold(f"{_place(url)} returned {response.status_code}: {text}", min(again_s, _AGAIN_MAX_S))
+        retry_after_s = float(wait) if wait.isascii() and wait.isdecimal() and len(wait) < 7 else 0.0
+        raise DeliveryError(f"{_url_origin(url)} returned {response.status_code}: {text}", min(retry_after_s, _RETRY_AFTER_MAX_S))
 
 
 class _Smtp(smtplib.SMTP):
@@ -171,7 +171,7 @@ class _Smtp(smtplib.SMTP):
     _end: threading.Timer | None = None
 
     def connect(self, *args: Any, **kwargs: Any) -> tuple[int, bytes]:
-        self._end = threading.Timer(WHOLE_S, self._cut)
+        self._end = threading.Timer(WHOLE_S, self._shut_down)
         self._end.daemon = True
         self._end.start()
         return super().connect(*args, **kwargs)
@@ -181,7 +181,7 @@ class _Smtp(smtplib.SMTP):
             self._end.cancel()
         super().close()
 
-    def _cut(self) -> None:
+    def _shut_down(self) -> None:
         if self.sock:
             with contextlib.suppress(OSError):
                 self.sock.shutdown(socket.SHUT_RDWR)
@@ -208,12 +208,12 @@ def _mail(receiver: Receiver, message: Message, url: str, password: str, context
             tls = True
         if receiver.user:
             if not tls:
-                raise NotTold(f"{_place(url)} does not offer TLS; refusing to send the password")
+                raise DeliveryError(f"{_url_origin(url)} does not offer TLS; refusing to send the password")
             server.login(receiver.user, password)
-        server.send_message(letter(receiver, message))
+        server.send_message(build_mail(receiver, message))
 
 
-def letter(receiver: Receiver, message: Message) -> EmailMessage:
+def build_mail(receiver: Receiver, message: Message) -> EmailMessage:
     """Build the plain-text mail for a message."""
     message_id, thread_id = messages.mail_ids(message.notice)
     mail = EmailMessage()
@@ -231,13 +231,13 @@ def _context(receiver: Receiver) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=receiver.ca or None)
     except OSError as error:
-        raise NotTold(f"cannot use its ca {receiver.ca}: {error.strerror or error}") from None
+        raise DeliveryError(f"cannot use its ca {receiver.ca}: {error.strerror or error}") from None
 
 
-def _place(url: str) -> str:
+def _url_origin(url: str) -> str:
     """Return a URL's scheme, host and port; its path, query and other parts may be secret."""
     try:
         where = urlsplit(url)
         return f"{where.scheme}://{where.hostname or '?'}" + (f":{where.port}" if where.port else "")
     except ValueError:  # its message would quote the URL
-        raise NotTold("its url is invalid") from None
+        raise DeliveryError("its url is invalid") from None

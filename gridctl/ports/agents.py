@@ -75,11 +75,11 @@ class Agents:
         self,
         context: ssl.SSLContext,
         check_peer: CheckPeer = lambda url, tls: None,
-        flaw: Callable[[], str] = lambda: "",
+        certificate_problem: Callable[[], str] = lambda: "",
     ) -> None:
         self._context = context
         self._check_peer = check_peer
-        self._flaw = flaw
+        self._certificate_problem = certificate_problem
         #: One per agent: an httpx pool does work quadratic in its connections on every request.
         self._pools: dict[str, httpx.AsyncHTTPTransport] = {}
 
@@ -100,9 +100,9 @@ class Agents:
         """Send the agent a revocation list; it refuses one that is older than its own."""
         await self._call("PUT", f"{url}/v1/crl", dict[str, Any], content=pem)
 
-    async def probe(self, url: str, node: str, its_url: str) -> float | None:
+    async def probe(self, url: str, node: str, node_url: str) -> float | None:
         """Have the agent probe another node. Return the round trip in us, which its stream also reports."""
-        target = urlsplit(its_url)
+        target = urlsplit(node_url)
         params = {"node": node, "host": target.hostname, "port": target.port or 443}
         return number(
             (await self._call("POST", f"{url}/v1/probe", dict[str, Any], params=params)).get("rtt_us")
@@ -130,7 +130,7 @@ class Agents:
 
     async def evidence(self, url: str, name: str, offset: int) -> bytes:
         """Return a chunk of an archive from `offset`; empty at the end."""
-        response = await self._ask("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
+        response = await self._request("GET", f"{url}/v1/evidence/{name}", params={"offset": offset})
         return response.content
 
     async def holdings(self, url: str, where: str, job: str) -> Holdings:
@@ -149,7 +149,7 @@ class Agents:
         decode = msgspec.json.Decoder(StreamRecord).decode
         target = f"{url}/v1/stream"
         try:
-            async with self._answer("GET", target, STREAM_SILENCE_S, params={"after": after}) as response:
+            async with self._open_response("GET", target, STREAM_SILENCE_S, params={"after": after}) as response:
                 lines = Lines()
                 async for chunk in response.aiter_bytes():
                     for line in lines.feed(chunk):
@@ -162,16 +162,16 @@ class Agents:
         self,
         method: str,
         url: str,
-        answer: type[T],
-        **asked: Any,
+        response_type: type[T],
+        **options: Any,
     ) -> T:
-        response = await self._ask(method, url, **asked)
+        response = await self._request(method, url, **options)
         try:
-            return msgspec.json.decode(response.content, type=answer)
+            return msgspec.json.decode(response.content, type=response_type)
         except msgspec.MsgspecError as error:
             raise AgentRefused("version-skew", f"unexpected response from {url}: {error}") from error
 
-    async def _ask(
+    async def _request(
         self,
         method: str,
         url: str,
@@ -186,7 +186,7 @@ class Agents:
         content = content if body is None else msgspec.json.encode(body)
         headers = {} if body is None else {"content-type": "application/json"}
         try:
-            async with self._answer(
+            async with self._open_response(
                 method, url, read_s, params=params, content=content, headers=headers
             ) as response:
                 await response.aread()
@@ -195,8 +195,8 @@ class Agents:
         return response
 
     @asynccontextmanager
-    async def _answer(
-        self, method: str, url: str, read_s: float, **asked: Any
+    async def _open_response(
+        self, method: str, url: str, read_s: float, **options: Any
     ) -> "AsyncIterator[httpx.Response]":
         """Yield the response with its body unread, after checking the peer and raising on a refusal."""
         import httpx
@@ -206,7 +206,7 @@ class Agents:
             limits = httpx.Limits(keepalive_expiry=30.0)
             self._pools[agent] = httpx.AsyncHTTPTransport(self._context, trust_env=False, limits=limits)
         timeout = {"connect": CONNECT_S, "read": read_s, "write": READ_S, "pool": READ_S}
-        request = httpx.Request(method, url, extensions={"timeout": timeout}, **asked)
+        request = httpx.Request(method, url, extensions={"timeout": timeout}, **options)
         async with aclosing(await self._pools[agent].handle_async_request(request)) as response:
             response.request = request
             self._check_peer(agent, response.extensions["network_stream"].get_extra_info("ssl_object"))
@@ -217,8 +217,8 @@ class Agents:
 
     def _unreachable(self, url: str, error: Exception) -> AgentUnreachable:
         what = str(error) or type(error).__name__
-        if flaw := self._flaw():
-            what = f"{flaw} ({what})"
+        if certificate_problem := self._certificate_problem():
+            what = f"{certificate_problem} ({what})"
         elif "CERTIFICATE_VERIFY_FAILED" in what:
             what = f"the peer has no certificate that verifies against this home's CA ({what})"
         return AgentUnreachable(f"no answer from {url}: {what}")

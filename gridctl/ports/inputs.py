@@ -15,9 +15,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
 
-from gridagent.signals.lines import plain
+from gridagent.signals.lines import strip_colours
 from gridctl.errors import ConfigError
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Material
+from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
 
 HELD_BYTES = 32 << 20
 _BLOCK_BYTES = 128 << 10
@@ -25,42 +25,42 @@ _MARK_BYTES = 4  #: the longest byte order mark
 
 
 @contextmanager
-def materials(paths: Iterable[Path]) -> Iterator[list[Material]]:
+def open_inputs(paths: Iterable[Path]) -> Iterator[list[InputText]]:
     """Open files as inputs, readable until the context exits; "-" is standard input.
 
     Raises `OSError` if a file cannot be read, `ConfigError` if there is no space for a large pipe.
     A growing file is read only up to its initial size.
     """
     with ExitStack() as closing:
-        loader = _Shelf(closing)
-        yield [loader.take(path) for path in paths]
+        loader = _Loader(closing)
+        yield [loader.load(path) for path in paths]
 
 
-class _Shelf:
+class _Loader:
     def __init__(self, closing: ExitStack) -> None:
         self._closing = closing
-        self._room_bytes = HELD_BYTES
+        self._free_bytes = HELD_BYTES
 
-    def take(self, path: Path) -> Material:
+    def load(self, path: Path) -> InputText:
         if str(path) == "-":
-            return self._take(str(path), sys.stdin.buffer, None)
+            return self._load(str(path), sys.stdin.buffer, None)
         with path.open("rb") as file:
-            return self._take(str(path), file, path)
+            return self._load(str(path), file, path)
 
-    def _take(self, name: str, file: BinaryIO, path: Path | None) -> Material:
+    def _load(self, name: str, file: BinaryIO, path: Path | None) -> InputText:
         rereadable = _is_regular(file)
         begin = file.tell() if rereadable else 0
-        first = file.read(self._room_bytes + 1)
-        if len(first) <= self._room_bytes:
-            self._room_bytes -= len(first)
-            return Material(name, plain(first.decode(_encoding(first), errors="replace")))
+        first = file.read(self._free_bytes + 1)
+        if len(first) <= self._free_bytes:
+            self._free_bytes -= len(first)
+            return InputText(name, strip_colours(first.decode(_encoding(first), errors="replace")))
         if not rereadable:
-            file = self._copied(name, first, file)
-            return Material(name, _pieces_of(file, 0, file.tell()))
+            file = self._copy_to_temp(name, first, file)
+            return InputText(name, _pieces_of(file, 0, file.tell()))
         end = os.fstat(file.fileno()).st_size
-        return Material(name, _pieces_of_file(path, end) if path else _pieces_of(file, begin, end))
+        return InputText(name, _pieces_of_file(path, end) if path else _pieces_of(file, begin, end))
 
-    def _copied(self, name: str, first: bytes, file: BinaryIO) -> BinaryIO:
+    def _copy_to_temp(self, name: str, first: bytes, file: BinaryIO) -> BinaryIO:
         try:
             copy = tempfile.TemporaryFile(prefix="gridctl-diagnose-")  # noqa: SIM115
             self._closing.callback(copy.close)
@@ -109,10 +109,10 @@ def whole_lines(blocks: Iterable[bytes]) -> Iterator[str]:
 
     Decodes UTF-8 unless a byte order mark names another encoding, and strips terminal colours.
     """
-    yield from filter(None, map(plain, _ended(_decoded(blocks))))
+    yield from filter(None, map(strip_colours, _split_at_line_ends(_decoded(blocks))))
 
 
-def _ended(blocks: Iterable[str]) -> Iterator[str]:
+def _split_at_line_ends(blocks: Iterable[str]) -> Iterator[str]:
     held: list[str] = []
     held_chars = 0
     for block in blocks:

@@ -14,10 +14,10 @@ from gridctl.model.findings import WatchedNode
 from gridctl.model.truth import Truth
 
 #: Note actions that a journal would record as an operator's uncordon.
-_OPENED = ("undrain", "maintenance_end")
+_UNCORDON_ACTIONS = ("undrain", "maintenance_end")
 
 
-class Hindsight:
+class ForecastScorer:
     """Collects the records and output lines of a replay."""
 
     def __init__(self, known: Tables, nodes: Iterable[WatchedNode]) -> None:
@@ -29,7 +29,7 @@ class Hindsight:
 
     def record(self, record: StreamRecord) -> None:
         """Consume a record; only operators' notes about a node are used."""
-        if record.kind == "note" and record.v.get("action") in _OPENED:
+        if record.kind == "note" and record.v.get("action") in _UNCORDON_ACTIONS:
             data = {"what": "uncordon", "node": record.node, "t_unix_s": record.t_unix_s}
             self._entries.append(Entry(t_unix_s=record.t_unix_s, kind="audit", data=data))
 
@@ -50,7 +50,7 @@ class Hindsight:
             if len(members := fault.members()) == 1:
                 faults.setdefault(members[0], []).append((fault.t, self._known.class_of(fault.kind)))
 
-        def came(node: str, from_s: float, until_s: float) -> set[str]:
-            return {of_class for t, of_class in faults.get(node, ()) if from_s < t <= until_s}
+        def faults_between(node: str, from_s: float, until_s: float) -> set[str]:
+            return {class_name for t, class_name in faults.get(node, ()) if from_s < t <= until_s}
 
-        return list(hindcast(self._entries, self._known, self._gpus, came))
+        return list(hindcast(self._entries, self._known, self._gpus, faults_between))

@@ -54,11 +54,11 @@ class Playback:
             self._ticked_s = self._clock.now_s
             yield from self.tick(self._ticked_s)
 
-    def take(self, record: StreamRecord, heard_s: float) -> Iterator[Line]:
+    def take(self, record: StreamRecord, arrival_s: float) -> Iterator[Line]:
         """Like `feed`, for a caller that keeps the time itself and calls `tick`."""
         if record.kind == "progress" and (spare := self._spares.pop(record.node, None)):
             self.watch.update(msgspec.structs.replace(spare, spare=False))  # a rank runs on it now
-        yield from self._lines(self.ingest.record(record, heard_s))
+        yield from self._lines(self.ingest.record(record, arrival_s))
 
     def tick(self, now_s: float) -> Iterator[Line]:
         """Advance the watchdog to `now_s`."""
@@ -94,7 +94,7 @@ class FleetClock:
         self._own_s[node] = (t_s, self.now_s)
         jump_s = (t_s - last_s) - (self.now_s - at_s)
         if abs(jump_s) > JUMP_S:
-            self._set_off(node, jump_s)
+            self._add_offset(node, jump_s)
         if jump_s > JUMP_S:
             self._jumped_s[node] = self._jumped_s.get(node, 0.0) + jump_s
             if 2 * len(self._jumped_s) > len(self._latest_s):
@@ -109,7 +109,7 @@ class FleetClock:
             self._advance()
         return max(seen_s, self.now_s)
 
-    def _set_off(self, node: str, by_s: float) -> None:
+    def _add_offset(self, node: str, by_s: float) -> None:
         ahead_s = self._ahead_s.get(node, 0.0) + by_s
         self._ahead_s[node] = ahead_s if abs(ahead_s) > JUMP_S else 0.0
 
@@ -118,7 +118,7 @@ class FleetClock:
         by_s = median_low(self._jumped_s.values())
         self.leapt, self._jumped_s = list(self._jumped_s), {}
         for node in self.leapt:
-            self._set_off(node, -by_s)
+            self._add_offset(node, -by_s)
         reached_s = median_low(self._own_s[node][0] - self._ahead_s[node] for node in self.leapt)
         self.now_s, self._beyond = max(self.now_s, reached_s), set()
         for node in self.leapt:

@@ -36,7 +36,7 @@ class Event(msgspec.Struct, frozen=True):
     text: str
 
 
-class Story:
+class SeekableReplay:
     """A seekable replay. Raises `ConfigError` if the file is not a recording, `OSError` if unreadable."""
 
     def __init__(self, path: Path, policy: DetectPolicy) -> None:
@@ -56,43 +56,43 @@ class Story:
         self._playback = Playback(self._policy, self.header.nodes, job_members(self.header.jobs))
         self._devices = DeviceLog()
         self._known = {node.name: node for node in self.header.nodes}
-        self._heard_s: dict[str, float] = {}
+        self._last_seen_s: dict[str, float] = {}
         self._boots: dict[str, str] = {}
         self._cordoned: dict[str, str] = {}
         self._ranks: dict[tuple[str, int], tuple[str, RankStatus]] = {}
-        self._worlds = {job.id: len(job.ranks) for job in self.header.jobs}
+        self._world_sizes = {job.id: len(job.ranks) for job in self.header.jobs}
         self._incidents: dict[str, IncidentRow] = {}
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.t_s = 0.0  #: the current position, from the recording's start
         self.ended = False
 
-    def to(self, t_s: float) -> None:
+    def seek(self, t_s: float) -> None:
         """Seek forwards or backwards to `t_s`, stopping at the end of the recording."""
         if t_s < self.t_s:
             self.close()
             self._begin()
-        while self._playback.now_s < t_s and self._one():
+        while self._playback.now_s < t_s and self._read_next():
             pass
         self.t_s = min(t_s, self._playback.now_s) if self.ended else t_s
 
-    def to_next(self) -> None:
+    def seek_next_event(self) -> None:
         """Advance to the next event, or to the end."""
         count, last = len(self.events), self.events[-1] if self.events else None
-        while (len(self.events), self.events[-1] if self.events else None) == (count, last) and self._one():
+        while (len(self.events), self.events[-1] if self.events else None) == (count, last) and self._read_next():
             pass
         self.t_s = max(self.t_s, self._playback.now_s)
 
-    def before(self) -> float:
+    def previous_event_s(self) -> float:
         """Return the time of the previous event, or 0 if there is none."""
         return max((event.t_s for event in self.events if event.t_s < self.t_s - 1.0), default=0.0)
 
-    def _one(self) -> bool:
+    def _read_next(self) -> bool:
         record = next(self._records, None)
         if record is None:
             self.ended = True
             return False
         for line in self._playback.feed(record):
-            self._said(line)
+            self._apply_line(line)
         self._devices.feed(record)
         self._take(record)
         return True
@@ -100,7 +100,7 @@ class Story:
     def _take(self, record: StreamRecord) -> None:
         name, v = record.node, record.v
         self._known.setdefault(name, WatchedNode(name=name))
-        self._heard_s[name] = self._playback.now_s
+        self._last_seen_s[name] = self._playback.now_s
         self._boots[name] = record.boot
         if record.kind == "note" and v.get("action") in _CORDONS:
             if _CORDONS[v["action"]]:
@@ -113,12 +113,12 @@ class Story:
     def _step(self, record: StreamRecord) -> None:
         v, job = record.v, str(record.v.get("job"))
         rank, loss, step_s = v["rank"], v.get("loss"), v.get("step_s")
-        self._worlds[job] = max(self._worlds.get(job, 0), rank + 1)
+        self._world_sizes[job] = max(self._world_sizes.get(job, 0), rank + 1)
         epoch = v.get("epoch", 0)
         status = RankStatus(
             job=job,
             rank=rank,
-            world_size=self._worlds[job],
+            world_size=self._world_sizes[job],
             session=f"{job}/{rank}",
             pid=0,
             epoch=epoch if isinstance(epoch, int) else 0,
@@ -130,7 +130,7 @@ class Story:
         )
         self._ranks[job, rank] = (record.node, status)
 
-    def _said(self, line: dict[str, Any]) -> None:
+    def _apply_line(self, line: dict[str, Any]) -> None:
         kind, node = line["type"], line["node"] or ""
         significant = SEVERITIES.index(line["severity"]) >= SEVERITIES.index("warning")
         where = (
@@ -174,7 +174,7 @@ class Story:
                 node,
                 verdict=self._playback.watch.verdict(node.name),
                 findings=self._playback.watch.findings(node.name),
-                samples=self._devices.of(node.name),
+                samples=self._devices.samples_for(node.name),
                 incident=unclosed.get(node.name, ""),
                 spare="parked" if node.name in waiting else "",
                 risk=None,
@@ -198,11 +198,11 @@ class Story:
         )
 
     def _node(self, name: str) -> Node:
-        known, received_s = self._known[name], self._heard_s.get(name)
+        known, received_s = self._known[name], self._last_seen_s.get(name)
         silent_s = self._playback.now_s - (0.0 if received_s is None else received_s)
         if received_s is None:
             return Node(name=name, url="", rack=known.rack, error="no data yet")
-        seen = sum(device.startswith("gpu:") for device in self._devices.of(name))
+        seen = sum(device.startswith("gpu:") for device in self._devices.samples_for(name))
         ranks = [status for node, status in self._ranks.values() if node == name]
         parked = [SpareStatus(session=f"spare of {name}", pid=0, connected=True, state="parked")]
         return Node(

@@ -59,7 +59,7 @@ class Score(msgspec.Struct, frozen=True, kw_only=True):
         return [result.fault for result in self.faults if result.delay_s is None]
 
 
-class Judge:
+class Scorer:
     """Collects the relevant lines of a replay and scores them."""
 
     def __init__(self, truth: Truth) -> None:
@@ -71,11 +71,11 @@ class Judge:
     def feed(self, line: Line) -> None:
         """Consume one line."""
         if line["type"] == "verdict":
-            self._seen(line["node"], line["t"], line["kind"] == "blind" or line["rule"].startswith("blind."))
+            self._track_unmonitored(line["node"], line["t"], line["kind"] == "blind" or line["rule"].startswith("blind."))
         if line["type"] != "suppressed" and (line["type"] != "verdict" or line["preempt_job"]):
             self._rows.append(line)
 
-    def _seen(self, node: str, t_s: float, blind: bool) -> None:
+    def _track_unmonitored(self, node: str, t_s: float, blind: bool) -> None:
         if blind:
             self._blind.setdefault(node, t_s)
         elif (since_s := self._blind.pop(node, None)) is not None:
@@ -95,7 +95,7 @@ class Judge:
             false_nodes=false,
             premature_nodes=premature,
             preemptions=len(decisions),
-            unnecessary=[self._told(row) for row in decisions if not _called_for(row, truth.faults)],
+            unnecessary=[self._describe(row) for row in decisions if not _is_justified(row, truth.faults)],
             evicted=len({row["node"] for row in decisions}),
             evicted_max=truth.counts.evictions_max,
             incidents=sum(row["type"] == "incident" for row in rows),
@@ -103,7 +103,7 @@ class Judge:
             node_s=nodes * seconds,
         )
 
-    def _told(self, row: Line) -> str:
+    def _describe(self, row: Line) -> str:
         node, t_s = row["node"], row["t"]
         before = [(n.t, n.cause) for n in self._truth.noise if n.node == node and n.t <= t_s]
         before += [(f.t, f.cause or f.kind) for f in self._truth.faults if node in f.members() and f.t <= t_s]
@@ -186,7 +186,7 @@ def _from_s(fault: Fault) -> float:
     return fault.t if fault.preempt_from is None else fault.preempt_from
 
 
-def _called_for(row: Line, faults: list[Fault]) -> bool:
+def _is_justified(row: Line, faults: list[Fault]) -> bool:
     """Return whether a fault that requires preemption is active on the line's node at its time."""
     return any(
         fault.preempt_job

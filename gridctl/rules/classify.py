@@ -9,7 +9,7 @@ from gridagent.signals.amd import AmdEvent
 from gridagent.signals.nvidia import Event, GpuLost, InitFailed, Silenced, Unreadable, Xid
 from gridctl.model.findings import SEVERITIES
 from gridctl.rules.hardware import Rule, hardware
-from gridctl.rules.tables import DetectPolicy, RecoveryRow, said, site_source, xid_row
+from gridctl.rules.tables import DetectPolicy, RecoveryRow, override_fields, site_source, xid_row
 
 #: Classes of Xid 74 register bits, worst first; the worst one that is set decides.
 _CLASSES = ("internal", "possible_hw", "marginal", "watch", "secondary", "harmless")
@@ -83,7 +83,7 @@ class Meaning(msgspec.Struct, frozen=True, kw_only=True):
         return self.preempt, SEVERITIES.index(self.severity), self.action not in ("none", "observe")
 
 
-def mean(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
+def classify_event(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
     """Classify an event; return None if it is not about the GPU's state."""
     if isinstance(event, AmdEvent):
         rule = AMD_RULES.get(event.says)
@@ -95,14 +95,14 @@ def mean(policy: DetectPolicy, event: Event | AmdEvent) -> Meaning | None:
             return _caused(policy, event.caused_by)
         return _xid(policy, event)
     if isinstance(event, GpuLost):
-        return _by_words(policy, "kernel.gpu_lost")
+        return _by_message(policy, "kernel.gpu_lost")
     if isinstance(event, InitFailed):
-        meaning = _by_words(policy, "kernel.init_failed")
+        meaning = _by_message(policy, "kernel.init_failed")
         return msgspec.structs.replace(
             meaning, severity="fatal", action="evacuate_and_reboot", preempt=True, when="now"
         )
     if isinstance(event, Silenced):
-        return _by_words(policy, "kernel.gsp_silenced")
+        return _by_message(policy, "kernel.gsp_silenced")
     if isinstance(event, Unreadable):
         return by_rule(hardware().rules["xid.unreadable"])
     return None
@@ -175,25 +175,25 @@ def _xid(policy: DetectPolicy, event: Xid) -> Meaning:
     return meaning
 
 
-def by_site(policy: DetectPolicy, xid: int | None, told: Meaning) -> Meaning:
+def by_site(policy: DetectPolicy, xid: int | None, base: Meaning) -> Meaning:
     """Apply the site's override for an Xid, if there is one."""
     override = policy.overrides.get(xid) if xid is not None else None
     if override is None:
-        return told
-    fields: dict[str, Any] = said(override, told.when)
+        return base
+    fields: dict[str, Any] = override_fields(override, base.when)
     if "preempt" in fields:
         fields["preempt"] = fields["preempt"] == "yes"
     return msgspec.structs.replace(
-        told, **fields, rule=f"{base_rule(told)}{_SITE}", source=site_source(override)
+        base, **fields, rule=f"{base_rule(base)}{_SITE}", source=site_source(override)
     )
 
 
-def base_rule(told: Meaning) -> str:
+def base_rule(base: Meaning) -> str:
     """Return an event's rule without the suffix that marks a site override."""
-    return told.rule.removesuffix(_SITE)
+    return base.rule.removesuffix(_SITE)
 
 
-def _by_words(policy: DetectPolicy, rule: str) -> Meaning:
+def _by_message(policy: DetectPolicy, rule: str) -> Meaning:
     return _by_number(policy, EVENT_NUMBERS[rule], rule, xid=None)
 
 
@@ -251,7 +251,7 @@ def _link_registers(event: Xid) -> Meaning | None:
     return by_rule(hardware().rules[f"xid.74.{worst}"], xid=74, more=f"link {parsed.link}")
 
 
-def _link_fault(event: Xid, told: Meaning) -> Meaning:
+def _link_fault(event: Xid, base: Meaning) -> Meaning:
     fault = nvlink.link_fault(event.text)
     if fault is None:
         return by_rule(hardware().rules["xid.nvlink5.unworded"], xid=event.xid)
@@ -259,7 +259,7 @@ def _link_fault(event: Xid, told: Meaning) -> Meaning:
     place = f"{fault.unit}, " + ("the whole device" if fault.link is None else f"link {fault.link}")
     more = f"{place}; {hint}" if hint else place
     if fault.fatal:
-        return msgspec.structs.replace(told, preempt=True, meaning=f"{told.meaning} ({more})")
+        return msgspec.structs.replace(base, preempt=True, meaning=f"{base.meaning} ({more})")
     rule = "xid.nvlink5.follow_154" if bucket == "follow_154" else "xid.nvlink5.nonfatal"
     return by_rule(hardware().rules[rule], xid=event.xid, more=more)
 

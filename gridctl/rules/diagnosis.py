@@ -11,8 +11,8 @@ from gridctl.rules.rulings import EVENTS_MAX, clean, safe
 _EVIDENCE_MAX = 5
 
 
-def say(
-    told: Meaning,
+def build_diagnosis(
+    classified: Meaning,
     evidence: Iterable[str],
     *,
     pci: str | None = None,
@@ -23,21 +23,21 @@ def say(
 ) -> Diagnosis:
     """Return the diagnosis for an already classified event."""
     return Diagnosis(
-        kind=told.kind,
-        severity=told.severity,
-        action=told.action,
-        fault=told.fault,
-        preempt_job=told.preempt,
-        when=told.when,
+        kind=classified.kind,
+        severity=classified.severity,
+        action=classified.action,
+        fault=classified.fault,
+        preempt_job=classified.preempt,
+        when=classified.when,
         why=Why(
-            rule=told.rule,
+            rule=classified.rule,
             evidence=[
                 *(clean(line) for line, _ in zip(evidence, range(_EVIDENCE_MAX), strict=False)),
-                told.meaning,
+                classified.meaning,
             ],
-            source=told.source,
+            source=classified.source,
         ),
-        xid=told.xid,
+        xid=classified.xid,
         sxid=sxid,
         pci=address(pci),
         event_count=count,
@@ -52,5 +52,5 @@ def address(name: str | None) -> str | None:
 
 
 def rule(name: str, evidence: Iterable[str], more: str = "", **rest: Any) -> Diagnosis:
-    """Return the diagnosis for a row of hardware.tsv; `rest` is passed to `say`."""
-    return say(by_rule(hardware().rules[name], more=more), evidence, **rest)
+    """Return the diagnosis for a row of hardware.tsv; `rest` is passed to `build_diagnosis`."""
+    return build_diagnosis(by_rule(hardware().rules[name], more=more), evidence, **rest)

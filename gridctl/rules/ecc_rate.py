@@ -43,7 +43,7 @@ class CorrectedRate:
             return reached, sustained
         return "", sustained
 
-    def passed_over(self, t_unix_s: float) -> None:
+    def note_skipped(self, t_unix_s: float) -> None:
         """Advance the time of the last reading over skipped samples, which changed nothing."""
         if self._last is not None and t_unix_s > self._last[0]:
             self._last = (t_unix_s, self._last[1])

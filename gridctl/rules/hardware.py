@@ -5,7 +5,7 @@ from functools import cache
 
 import msgspec
 
-from gridctl.rules.tables import PolicyRow, delivered, parse_table
+from gridctl.rules.tables import PolicyRow, read_data_file, parse_table
 
 
 class Rule(PolicyRow, frozen=True, kw_only=True):
@@ -66,7 +66,7 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
 def hardware() -> Hardware:
     """Return the hardware rules that ship with gridctl."""
     tables = {
-        name: delivered(name)
+        name: read_data_file(name)
         for name in ("hardware.tsv", "nvlink_registers.tsv", "nvlink_faults.tsv", "sxid.tsv")
     }
     registers = {
@@ -78,7 +78,7 @@ def hardware() -> Hardware:
     return Hardware(
         rules={row.rule: row for row in parse_table(tables["hardware.tsv"], Rule, "hardware.tsv")},
         limits=msgspec.convert(
-            tomllib.loads(delivered("hardware.toml")), dict[str, dict[str, float | list[str]]]
+            tomllib.loads(read_data_file("hardware.toml")), dict[str, dict[str, float | list[str]]]
         ),
         registers=registers,
         faults=tuple(parse_table(tables["nvlink_faults.tsv"], _FaultRow, "nvlink_faults.tsv")),

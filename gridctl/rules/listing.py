@@ -13,7 +13,7 @@ from gridctl.rules.tables import (
     PolicyRow,
     SourceRow,
     builtin,
-    delivered,
+    read_data_file,
     parse_table,
     xid_row,
 )
@@ -56,7 +56,7 @@ def all_rows(policy: DetectPolicy | None = None) -> Iterator[Entry]:
     policy = policy or builtin()
     yield from (xid_entry(policy, xid) for xid in sorted(policy.xids))
     for table in ("hardware.tsv", "cluster.tsv"):
-        for rule in parse_table(delivered(table), Rule, table):
+        for rule in parse_table(read_data_file(table), Rule, table):
             yield Entry(table=table, **msgspec.structs.asdict(rule))
     for value, advice in policy.recovery.items():
         meaning = f"the driver requests: {advice.name}"

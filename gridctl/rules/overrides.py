@@ -13,7 +13,7 @@ import msgspec
 from gridctl.model.findings import SEVERITIES
 from gridctl.model.policy import Caps, XidOverride
 from gridctl.rules.listing import all_rows
-from gridctl.rules.tables import WHEN, DetectPolicy, XidRow, said, site_source, xid_row
+from gridctl.rules.tables import WHEN, DetectPolicy, XidRow, override_fields, site_source, xid_row
 
 #: Xids that applications cause (NVIDIA Xid catalogue): no override can make one move a job by itself.
 APPLICATIONS = (13, 31, 43, 45, 68)
@@ -56,7 +56,7 @@ def _merged(policy: DetectPolicy, xid: int, override: XidOverride) -> XidRow:
         raise OverrideError(xid, "", f"an Xid is a number from 1 to {_XID_MAX}")
     _check_words(xid, override)
     row = xid_row(policy, xid)
-    row = msgspec.structs.replace(row, **said(override, row.when), source=site_source(override))
+    row = msgspec.structs.replace(row, **override_fields(override, row.when), source=site_source(override))
     if xid in APPLICATIONS and (row.preempt != "no" or row.when == "now" or _moves(row.action)):
         field = "preempt" if row.preempt != "no" else "when" if row.when == "now" else "action"
         raise OverrideError(xid, field, "applications cause this Xid: it must not move a job on its own")
@@ -80,10 +80,10 @@ def _check_words(xid: int, override: XidOverride) -> None:
     for field, words in (("severity", SEVERITIES), ("action", actions()), ("when", WHEN)):
         word = getattr(override, field)
         if word is not None and word not in words:
-            raise OverrideError(xid, field, f"invalid {field} {word!r}; {_instead(word, words)}")
+            raise OverrideError(xid, field, f"invalid {field} {word!r}; {_suggest(word, words)}")
 
 
-def _instead(word: str, words: Iterable[str]) -> str:
+def _suggest(word: str, words: Iterable[str]) -> str:
     near = difflib.get_close_matches(word, words, n=3, cutoff=0.5)
     return f"did you mean {' or '.join(near)}?" if near else f"valid values: {', '.join(sorted(words))}"
 

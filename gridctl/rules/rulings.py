@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from gridctl.model.diagnosis import Diagnosis, Why
-from gridctl.rules.tables import PolicyRow, delivered, parse_table
+from gridctl.rules.tables import PolicyRow, read_data_file, parse_table
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b-\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 _EVIDENCE_CHARS_MAX = 240
@@ -43,13 +43,13 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 @cache
 def rules() -> dict[str, Rule]:
     """Return all rules by id."""
-    return {row.rule: row for row in parse_table(delivered("cluster.tsv"), Rule, "cluster.tsv")}
+    return {row.rule: row for row in parse_table(read_data_file("cluster.tsv"), Rule, "cluster.tsv")}
 
 
 @cache
 def limits() -> Limits:
     """Return the limits that ship with gridctl."""
-    return msgspec.convert(tomllib.loads(delivered("cluster.toml")), Limits)
+    return msgspec.convert(tomllib.loads(read_data_file("cluster.toml")), Limits)
 
 
 def clean(text: object) -> str:
@@ -58,7 +58,7 @@ def clean(text: object) -> str:
     return line if len(line) <= _EVIDENCE_CHARS_MAX else line[: _EVIDENCE_CHARS_MAX - 3] + "..."
 
 
-def rule_says(
+def diagnosis_for_rule(
     rule_id: str,
     evidence: Iterable[str],
     *,

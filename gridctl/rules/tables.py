@@ -310,7 +310,7 @@ def xid_row(policy: DetectPolicy, xid: int) -> XidRow:
     return policy.xids.get(xid) or msgspec.structs.replace(_UNKNOWN, xid=xid)
 
 
-def said(override: XidOverride, when: str) -> dict[str, str]:
+def override_fields(override: XidOverride, when: str) -> dict[str, str]:
     """Return the fields that an override replaces. Setting `preempt` also adjusts `when`, unless given."""
     words = {"severity": override.severity, "action": override.action, "when": override.when}
     fields = {name: word for name, word in words.items() if word is not None}
@@ -344,14 +344,14 @@ def parse_table(text: str, row: type[_R], name: str) -> list[_R]:
 def builtin() -> DetectPolicy:
     """Return the policy that ships with gridctl."""
     return DetectPolicy(
-        xids={row.xid: row for row in parse_table(delivered("xid.tsv"), XidRow, "xid.tsv")},
+        xids={row.xid: row for row in parse_table(read_data_file("xid.tsv"), XidRow, "xid.tsv")},
         recovery={
-            row.value: row for row in parse_table(delivered("recovery.tsv"), RecoveryRow, "recovery.tsv")
+            row.value: row for row in parse_table(read_data_file("recovery.tsv"), RecoveryRow, "recovery.tsv")
         },
-        devices={row.metric: row for row in parse_table(delivered("device.tsv"), DeviceRow, "device.tsv")},
-        thresholds=msgspec.convert(tomllib.loads(delivered("thresholds.toml")), Thresholds),
-        sources=parse_table(delivered("sources.tsv"), SourceRow, "sources.tsv"),
-        levels=_levels(parse_table(delivered("levels.tsv"), LevelRow, "levels.tsv")),
+        devices={row.metric: row for row in parse_table(read_data_file("device.tsv"), DeviceRow, "device.tsv")},
+        thresholds=msgspec.convert(tomllib.loads(read_data_file("thresholds.toml")), Thresholds),
+        sources=parse_table(read_data_file("sources.tsv"), SourceRow, "sources.tsv"),
+        levels=_levels(parse_table(read_data_file("levels.tsv"), LevelRow, "levels.tsv")),
     )
 
 
@@ -362,7 +362,7 @@ def _levels(rows: list[LevelRow]) -> dict[str, list[LevelRow]]:
     return levels
 
 
-def delivered(name: str) -> str:
+def read_data_file(name: str) -> str:
     """Return the text of a data file of this package."""
     content = pkgutil.get_data(__name__, name)
     assert content is not None, f"{name} is missing from this package"

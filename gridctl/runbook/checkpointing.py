@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.wire import Checkpointing, Holder, Member, Schedule, SessionReport, plain
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Node, several
+from gridctl.model.fleet import Job, Node, join_names
 from gridctl.model.plans import Call, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
@@ -17,12 +17,12 @@ from gridctl.runbook.replication import buddies
 from gridctl.runbook.swap.selection import members_of, status_of
 
 #: With an interval in seconds: clock checks per interval (roughly), and the most steps between two checks.
-_LOOKS, _LOOK_STEPS_MAX = 16, 20
+_CLOCK_CHECKS, _CLOCK_CHECK_STEPS_MAX = 16, 20
 #: liberasurecode's limit.
 _FRAGMENTS_MAX = 32
 
 
-def orders(
+def node_settings(
     names: Iterable[str], nodes: Mapping[str, Node], wanted: Checkpointing
 ) -> dict[str, Checkpointing]:
     """Return each node's checkpoint settings. A stripe alternates racks and reaches the node itself last."""
@@ -44,12 +44,12 @@ def orders(
     }
 
 
-def expectations(
-    job: str, told: Mapping[str, Checkpointing], nodes: Mapping[str, Node], tried: Schedule
+def expect_calls(
+    job: str, settings: Mapping[str, Checkpointing], nodes: Mapping[str, Node], tried: Schedule
 ) -> list[Call]:
     """Return the calls that give each node its senders and have it test the tiers of `tried`."""
     senders = defaultdict(set)
-    for name, order in told.items():
+    for name, order in settings.items():
         for holder in (*order.buddy, *order.stripe):
             senders[holder.node].add(name)
     about = {"job": job, "schedule": plain(tried)}
@@ -60,7 +60,7 @@ def expectations(
             job,
             {**about, "series": order.series, "senders": sorted(senders[n])},
         )
-        for n, order in sorted(told.items())
+        for n, order in sorted(settings.items())
     ]
 
 
@@ -68,8 +68,8 @@ def steps(
     job: str, members: Sequence[Member], nodes: Mapping[str, Node], wanted: Checkpointing, *, strict: bool
 ) -> list[Step]:
     """Return the steps, which are idempotent. Unless `strict`, a full disk fails checkpoints, not the run."""
-    by_node = orders((member.node for member in members), nodes, wanted)
-    expect = expectations(job, by_node, nodes, wanted.schedule if strict else Schedule())
+    by_node = node_settings((member.node for member in members), nodes, wanted)
+    expect = expect_calls(job, by_node, nodes, wanted.schedule if strict else Schedule())
     calls = [to_session(m, "job.checkpoint", job, plain(by_node[m.node]), tolerate=GONE) for m in members]
     return [
         Step(
@@ -77,11 +77,11 @@ def steps(
             text="prepare each node to store its own and other nodes' checkpoints",
             calls=expect if strict else [replace(call, tolerate=["op-failed"]) for call in expect],
         ),
-        Step(name="checkpoint", text=f"checkpoints: {in_words(wanted.schedule)}", calls=calls),
+        Step(name="checkpoint", text=f"checkpoints: {describe_schedule(wanted.schedule)}", calls=calls),
     ]
 
 
-def in_words(schedule: Schedule) -> str:
+def describe_schedule(schedule: Schedule) -> str:
     """Describe a schedule, for a plan and for `gridctl jobs JOB`."""
     if not schedule.every_steps:
         return "turned off"
@@ -102,8 +102,8 @@ def build(
     members, schedule = members_of(job, nodes), new.schedule
     names = {member.node for member in members}
     if schedule.every_s:
-        stride = int(schedule.every_s / _LOOKS / (report.step_s_median or schedule.every_s))
-        schedule = replace(schedule, every_steps=min(max(1, stride), _LOOK_STEPS_MAX))
+        stride = int(schedule.every_s / _CLOCK_CHECKS / (report.step_s_median or schedule.every_s))
+        schedule = replace(schedule, every_steps=min(max(1, stride), _CLOCK_CHECK_STEPS_MAX))
     if len(names) == 1:
         schedule = replace(schedule, memory_each=0)
     wanted = replace(new, schedule=schedule)
@@ -116,8 +116,8 @@ def build(
     if schedule.erasure_each and (width := schedule.data + schedule.parity) > min(len(names), _FRAGMENTS_MAX):
         text = f"{width} fragments need one node each (at most {_FRAGMENTS_MAX}); {job.name} has {len(names)}"
         raise Refused("bad-request", f"{text}: choose another --code")
-    if schedule.object_each and (bare := [name for name in names if not status_of(nodes[name]).object_store]):
-        raise Refused("bad-request", f"checkpoint_object is not set in agent.toml of {several(bare)}")
+    if schedule.object_each and (unconfigured := [name for name in names if not status_of(nodes[name]).object_store]):
+        raise Refused("bad-request", f"checkpoint_object is not set in agent.toml of {join_names(unconfigured)}")
     notes = [
         *(f"a restore is NOT bit-identical: {blocker.text}" for blocker in report.blockers),
         *(f"unverified for a restore: {text}" for text in report.unverified),

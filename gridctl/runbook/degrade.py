@@ -7,28 +7,28 @@ from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridagent.wire import Member, Portions, PowerCap, SessionReport, plain
 from gridctl.errors import Refused
-from gridctl.model.fleet import Node, Sample, at_work
+from gridctl.model.fleet import Node, Sample, active_ranks
 from gridctl.model.plans import Call, Request, Step
 from gridctl.runbook.engine.calls import GONE, to_node, to_session
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap.selection import status_of
 
 
-def dealt(counts: Sequence[int], rank: int, speed: float) -> list[int]:
+def rebalanced(counts: Sequence[int], rank: int, speed: float) -> list[int]:
     """Return the micro-batch counts with the shortest step, if `rank` runs at `speed` times the others'.
 
     Ties go to the most even split. Ranks below an even share were slow before, and keep their counts.
     """
     even = Portions.even(sum(counts), len(counts)).counts
-    takers = [at for at, count in enumerate(counts) if at != rank and count >= even[-1]]
-    total = counts[rank] + sum(counts[at] for at in takers)
-    if not takers:
+    receivers = [at for at, count in enumerate(counts) if at != rank and count >= even[-1]]
+    total = counts[rank] + sum(counts[at] for at in receivers)
+    if not receivers:
         return list(counts)
     own = min(
-        range(min(even[rank], total - len(takers)), 0, -1),
-        key=lambda count: max(count / speed, math.ceil((total - count) / len(takers))),
+        range(min(even[rank], total - len(receivers)), 0, -1),
+        key=lambda count: max(count / speed, math.ceil((total - count) / len(receivers))),
     )
-    new = {rank: own, **dict(zip(takers, Portions.even(total - own, len(takers)).counts, strict=True))}
+    new = {rank: own, **dict(zip(receivers, Portions.even(total - own, len(receivers)).counts, strict=True))}
     return [new.get(at, count) for at, count in enumerate(counts)]
 
 
@@ -48,7 +48,7 @@ def shares(request: Request, members: list[Member], own: SessionReport, peer: Se
         if not (request.speed or (own.micro_batch_s and peer.micro_batch_s)):
             raise Refused("bad-request", f"could not measure the speed of rank {rank}: pass --speed")
         speed = request.speed or min(1.0, peer.micro_batch_s / own.micro_batch_s)
-        counts = dealt(now, rank, speed)
+        counts = rebalanced(now, rank, speed)
         basis = "from --speed" if request.speed else f"relative to rank {peer.rank}"
         notes = [
             f"rank {rank} runs at {speed:.0%} speed ({basis}):"
@@ -84,7 +84,7 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Jo
         raise Refused(
             "unknown-device", f"{node.name} {'reports' if limit_w else 'has a gridctl power cap on'} {which}"
         )
-    job = next((rank.job for rank in at_work(node)), "")
+    job = next((rank.job for rank in active_ranks(node)), "")
 
     def call(device: str, to_w: float) -> Call:
         return to_node(node, "gpu.cap", job, plain(PowerCap(device, uuids[device], to_w)))
@@ -99,10 +99,10 @@ def power_cap(request: Request, node: Node, samples: Mapping[str, Sample]) -> Jo
         return JobCommand(members=[], steps=[step], notes=["a limit set by someone else since then is kept"])
     drawn_w = max(number(samples[device].values.get("power_w")) or 0.0 for device in devices)
     back = f"the cap lasts until a reboot or `gridctl degrade power {node.name} --restore`"
-    return JobCommand(members=[], steps=[step], notes=[_cost_of_a_cap(limit_w, drawn_w), back])
+    return JobCommand(members=[], steps=[step], notes=[_cap_cost_note(limit_w, drawn_w), back])
 
 
-def _cost_of_a_cap(limit_w: float, drawn_w: float) -> str:
+def _cap_cost_note(limit_w: float, drawn_w: float) -> str:
     """Estimate the throughput loss. Power is clock x voltage^2: cubic while voltage falls, else linear."""
     if not drawn_w:
         return "expected throughput loss: unknown, power draw is not reported"

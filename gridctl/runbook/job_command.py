@@ -9,7 +9,7 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Plan, Request, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine import preconditions
-from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal
 
@@ -31,8 +31,8 @@ class JobCommand(msgspec.Struct, frozen=True, kw_only=True):
     ) -> Plan:
         """Return the digested plan. `ids` is (plan, incident). Raises `Refused` if a node forbids actions."""
         for name in sorted({member.node for member in self.members}):
-            refuse_if_fatal(list(preflight.of_node(nodes[name], request.job, policy)))
-        return seal(
+            refuse_if_fatal(list(preflight.node_blockers(nodes[name], request.job, policy)))
+        return with_digest(
             Plan(
                 id=ids[0],
                 runbook=request.runbook,
@@ -46,8 +46,8 @@ class JobCommand(msgspec.Struct, frozen=True, kw_only=True):
                 expires_unix_s=now_unix_s + policy.plan_expiry_s,
                 members=self.members,
                 steps=self.steps,
-                relied_on=preconditions.of_nodes(self.members, nodes)
-                or preconditions.of_node(request.node, nodes),
+                relied_on=preconditions.member_facts(self.members, nodes)
+                or preconditions.node_facts(request.node, nodes),
                 notes=self.notes,
             )
         )

@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 
-from gridctl.model.fleet import Node, several
-from gridctl.model.maintenance import Case, Hardware
+from gridctl.model.fleet import Node, join_names
+from gridctl.model.maintenance import QuarantineCase, Hardware
 
 
 def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Hardware:
@@ -15,31 +15,31 @@ def hardware_of(serial: str, identities: Mapping[str, Mapping[str, str]]) -> Har
     return {part: value for part, value in {"chassis": serial, **serials}.items() if value}
 
 
-def not_replaced(name: str, before: Hardware, now: Hardware, cases: Iterable[Case]) -> str:
+def not_replaced(name: str, before: Hardware, now: Hardware, cases: Iterable[QuarantineCase]) -> str:
     """Return why the hardware does not look replaced, or "". Parts that only swap places do not count."""
     if not before.keys() & now.keys():
         return f"{name} reports no serial to compare: set `serial` in its agent.toml, or record a repair"
     new = {serial for part, serial in now.items() if part in before} - set(before.values())
     if not new:
-        return f"{name} is the same machine with the same parts ({several(now.values())})"
+        return f"{name} is the same machine with the same parts ({join_names(now.values())})"
     for case in cases:
         if again := new.intersection(case.hardware.values()):
-            return f"{several(again)} in {name} comes from {case.node}, which is in quarantine"
+            return f"{join_names(again)} in {name} comes from {case.node}, which is in quarantine"
     return ""
 
 
-def renamed(cases: Iterable[Case], nodes: Mapping[str, Node]) -> dict[str, str]:
+def renamed(cases: Iterable[QuarantineCase], nodes: Mapping[str, Node]) -> dict[str, str]:
     """Return the nodes that are a quarantined machine under another name, each with an explanation.
 
     A serial shared by several reachable nodes is a vendor's placeholder and is ignored.
     """
-    bearers = defaultdict(list)
+    nodes_by_serial = defaultdict(list)
     for node in nodes.values():
         if node.reachable and node.status:
-            bearers[node.status.serial].append(node.name)
+            nodes_by_serial[node.status.serial].append(node.name)
     return {
         names[0]: f"{names[0]} is the machine {serial}, which is in quarantine as {case.node}"
         for case in cases
-        if (serial := case.hardware.get("chassis")) and len(names := bearers[serial]) == 1
+        if (serial := case.hardware.get("chassis")) and len(names := nodes_by_serial[serial]) == 1
         if names[0] != case.node
     }

@@ -1,11 +1,11 @@
 """The checks of all runbooks, for the engine."""
 
-from gridctl.model.plans import CUTS
+from gridctl.model.plans import HANDOVER_RUNBOOKS
 from gridctl.runbook import reset
 from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.machine import Checks
 
 CHECKS = Checks(
     by_name={**checks.CHECKS, **reset.CHECKS},
-    settled={**dict.fromkeys(CUTS, checks.settled), "reset": reset.settled},
+    settled={**dict.fromkeys(HANDOVER_RUNBOOKS, checks.settled), "reset": reset.settled},
 )

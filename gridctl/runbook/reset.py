@@ -18,8 +18,8 @@ from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine import preconditions
 from gridctl.runbook.engine.checks import Check, Context, Problem
-from gridctl.runbook.engine.evidence import LOST_BY, missing, newest
-from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.engine.evidence import DESTROYED_BY, missing, newest
+from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import must_stay_up
 from gridctl.runbook.swap.preflight import fatal
@@ -28,7 +28,7 @@ from gridctl.runbook.swap.selection import refuse_if_fatal, status_of
 #: The names of the two among the actions of findings.
 GPU, REBOOT = "drain_and_reset_gpu", "evacuate_and_reboot"
 #: Finding actions that this runbook handles with a GPU reset.
-OF_A_GPU = (GPU, "evacuate_and_reset_gpu", "reset_gpu_before_reuse", "defer_reset_to_window")
+GPU_RESET_ACTIONS = (GPU, "evacuate_and_reset_gpu", "reset_gpu_before_reuse", "defer_reset_to_window")
 #: The keys of agent.toml, with an example.
 COMMANDS = {
     "gpu": 'reset_gpu = ["nvidia-smi", "--gpu-reset", "-i", "{uuid}"]',
@@ -44,14 +44,14 @@ BACK_S = {"gpu": 120.0, "reboot": 1800.0}
 FRESH_S = 5.0
 
 #: Failure codes of a call that the agent did not answer.
-NO_WORD = ("node-unreachable", "rank-silent")
+NO_ANSWER_CODES = ("node-unreachable", "rank-silent")
 #: States of a live rank as agents report them; a process that is merely disconnected may come back.
-_LIVES = ("training", "standing", "frozen")
+_LIVE_STATES = ("training", "standing", "frozen")
 
 
 def command_for(action: str, node: str, device: str) -> str:
     """Return the command line for a finding's action; "" if it is no reset or the GPU is unknown."""
-    if action in OF_A_GPU and device.startswith("gpu:"):
+    if action in GPU_RESET_ACTIONS and device.startswith("gpu:"):
         return f"gridctl reset plan {node} --gpu {device.removeprefix('gpu:')}"
     return f"gridctl reset plan {node} --reboot" if action == REBOOT else ""
 
@@ -70,11 +70,11 @@ def build(
     node = nodes.get(request.node)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them")
-    refuse_if_fatal(list(preflight.of_node(node, "", policy)))
-    refuse_if_fatal([*_standing(node, nodes), *in_the_way(node), *_impossible(request, node, samples)])
+    refuse_if_fatal(list(preflight.node_blockers(node, "", policy)))
+    refuse_if_fatal([*_stalled_job_blockers(node, nodes), *process_blockers(node), *_request_blockers(request, node, samples)])
     action = GPU if request.devices else REBOOT
     collects = not request.waiver and missing(incident, action) is not None
-    return seal(
+    return with_digest(
         Plan(
             id=plan_id,
             runbook="reset",
@@ -86,7 +86,7 @@ def build(
             created_unix_s=now_unix_s,
             expires_unix_s=now_unix_s + policy.plan_expiry_s,
             steps=list(_steps(request, node, samples, collects=collects)),
-            relied_on=preconditions.of_node(node.name, nodes),
+            relied_on=preconditions.node_facts(node.name, nodes),
             action=action,
             waiver=request.waiver,
             notes=list(_notes(request, node, samples, incident, action)),
@@ -94,14 +94,14 @@ def build(
     )
 
 
-def in_the_way(node: Node) -> Iterator[Blocker]:
+def process_blockers(node: Node) -> Iterator[Blocker]:
     """Yield a blocker for every rank and spare, known to the agent, that a reset would kill."""
     status = status_of(node)
     if not status.complete:
         text = f"the agent of {node.name} has just started: some processes may not have reconnected yet"
         yield fatal("not-idle", f"{text}. Plan again in ten seconds")
     for rank in status.ranks:
-        if rank.state in _LIVES:
+        if rank.state in _LIVE_STATES:
             text = f"rank {rank.rank} of {rank.job} (process {rank.pid}) is {rank.state} on {node.name}"
             yield fatal("not-idle", f"{text}: move it with `gridctl swap plan {node.name}`")
     for spare in status.spares:
@@ -109,14 +109,14 @@ def in_the_way(node: Node) -> Iterator[Blocker]:
         yield fatal("not-idle", f"{text} elsewhere (`gridagent park`)")
 
 
-def _standing(node: Node, nodes: Mapping[str, Node]) -> Iterator[Blocker]:
+def _stalled_job_blockers(node: Node, nodes: Mapping[str, Node]) -> Iterator[Blocker]:
     for job in jobs(nodes.values()):
         if job.state == "standing" and any(rank.node == node.name for rank in job.ranks):
             text = f"{job.name} is stalled, waiting for a rank that was on {node.name}: recover it first"
             yield fatal("job-stands", f"{text} (`gridctl swap plan {node.name}`)")
 
 
-def _impossible(request: Request, node: Node, samples: Mapping[str, Sample]) -> Iterator[Blocker]:
+def _request_blockers(request: Request, node: Node, samples: Mapping[str, Sample]) -> Iterator[Blocker]:
     kind = _kind(request.devices)
     if len(request.devices) > 1 or any(not device.startswith("gpu:") for device in request.devices):
         yield fatal("bad-request", f"{request.devices} is not a single GPU: expected gpu:N")
@@ -147,7 +147,7 @@ def _kind(devices: list[str]) -> str:
     return "gpu" if devices else "reboot"
 
 
-def _which(sample: Sample) -> dict[str, str]:
+def _gpu_identity(sample: Sample) -> dict[str, str]:
     """Return the GPU's UUID and PCI address, as far as its driver reported them."""
     return {name: sample.about[name] for name in ("uuid", "pci") if name in sample.about}
 
@@ -183,7 +183,7 @@ def _steps(request: Request, node: Node, samples: Mapping[str, Sample], *, colle
         )
     reset = {"boot": status_of(node).boot_id}
     if request.devices:  # after an agent restart the index may refer to another GPU
-        reset |= {"device": request.devices[0], **_which(samples[request.devices[0]])}
+        reset |= {"device": request.devices[0], **_gpu_identity(samples[request.devices[0]])}
     yield Step(
         name="reset",
         text=f"{what} with the command in its agent.toml; this cannot be undone",
@@ -206,7 +206,7 @@ def _notes(
     request: Request, node: Node, samples: Mapping[str, Sample], incident: Incident, action: str
 ) -> Iterator[str]:
     status = status_of(node)
-    yield f"this cannot be undone; it discards {LOST_BY[action]}"
+    yield f"this cannot be undone; it discards {DESTROYED_BY[action]}"
     if request.waiver:
         yield f"evidence for {incident.id} was waived by {request.who}: {request.waiver}"
     elif taken := newest(incident):
@@ -215,7 +215,7 @@ def _notes(
         yield f"no evidence for {incident.id} yet: it is collected first, and nothing is reset without it"
     if action == REBOOT:
         yield "processes not started with `gridagent exec` or `park` are not detected, and will be killed"
-    if request.devices and (which := _which(samples[request.devices[0]])):
+    if request.devices and (which := _gpu_identity(samples[request.devices[0]])):
         yield f"{request.devices[0]} is {' at '.join(which.values())}"
     if request.devices and "nvlink_down" in samples[request.devices[0]].values:
         yield f"the NVLinks of {request.devices[0]} go down during the reset: other GPUs lose them meanwhile"
@@ -247,11 +247,11 @@ def may_be_reset(context: Context) -> Problem | None:
         return Problem("stale-plan", f"{plan.node} has rebooted since the plan was made: nothing was reset")
     if not node.status.cordoned:
         return Problem("not-idle", f"{plan.node} is no longer cordoned: nothing was reset")
-    blocker = next(in_the_way(node), None)
+    blocker = next(process_blockers(node), None)
     return Problem(blocker.code, f"{blocker.text}. Nothing was reset") if blocker else None
 
 
-def _carried_out(context: Context) -> Problem | None:
+def _command_succeeded(context: Context) -> Problem | None:
     report = msgspec.convert(context.values[0], ResetReport)
     if report.status in (0, None) or _has_booted(context):
         return None
@@ -264,9 +264,9 @@ def _carried_out(context: Context) -> Problem | None:
 
 def _gpu_back(context: Context) -> Problem | None:
     """Check that the GPU has reported since the reset and that its driver requests no further recovery."""
-    device, status = context.plan.devices[0], _answers(context)
+    device, status = context.plan.devices[0], _reachable_status(context)
     if status is None:
-        return _silent(context)
+        return _unreachable(context)
     value = next(iter(context.done.get("reset", [])), None)
     ended_unix_s = None if value is None else msgspec.convert(value, ResetReport).t_unix_s
     since_unix_s = status.now_unix_s - FRESH_S if ended_unix_s is None else ended_unix_s
@@ -274,7 +274,7 @@ def _gpu_back(context: Context) -> Problem | None:
     if sample is None or sample.t_unix_s <= since_unix_s:
         return _not_back(f"{device} of {status.node} has not reported since the reset")
     requested = _reset_call(context.plan).args
-    if any(requested.get(name, known) != known for name, known in _which(sample).items()):
+    if any(requested.get(name, known) != known for name, known in _gpu_identity(sample).items()):
         return _not_back(f"{device} of {status.node} is a different GPU now")
     values = sample.values
     if values.get("lost"):
@@ -298,8 +298,8 @@ def _recovery(sample: Sample) -> float | None:
 
 
 def _reboot_back(context: Context) -> Problem | None:
-    if _answers(context) is None:
-        return _silent(context)
+    if _reachable_status(context) is None:
+        return _unreachable(context)
     if _has_booted(context):
         return None
     return _not_back(f"{context.plan.node} responds but has not rebooted: its boot id is unchanged")
@@ -316,13 +316,13 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     why = failure.text if failure else "no details"
     if plan.devices:
         text = f"it is unknown whether {plan.devices[0]} of {plan.node} was reset ({why})"
-        if failure and failure.code in NO_WORD:
+        if failure and failure.code in NO_ANSWER_CODES:
             return Problem("node-unreachable", f"{text}: `gridctl run resume` queries the outcome again")
         again = "The reset is not repeated: check the GPU, then continue with `gridctl run resume`"
         return Problem("outcome-unknown", f"{text}. {again}")
     if _has_booted(context):
         return Problem("committed", f"{plan.node} responds with a new boot id: it was rebooted")
-    if final and _answers(context):
+    if final and _reachable_status(context):
         text = f"{plan.node} responds with the same boot id: it was not rebooted ({why})"
         return Problem("reset-failed", text)
     return None
@@ -330,7 +330,7 @@ def settled(context: Context, *, final: bool) -> Problem | None:
 
 CHECKS: dict[str, Check] = {
     "may-be-reset": may_be_reset,
-    "carried-out": _carried_out,
+    "carried-out": _command_succeeded,
     "gpu-back": _gpu_back,
     "reboot-back": _reboot_back,
 }
@@ -340,13 +340,13 @@ def _not_back(text: str) -> Problem:
     return Problem("not-back", text, final=False)
 
 
-def _silent(context: Context) -> Problem:
+def _unreachable(context: Context) -> Problem:
     node = context.nodes.get(context.plan.node)
     why = node.error if node else "not polled"
     return _not_back(f"{context.plan.node} is unreachable ({why}): its state is unknown")
 
 
-def _answers(context: Context) -> NodeStatus | None:
+def _reachable_status(context: Context) -> NodeStatus | None:
     node = context.nodes.get(context.plan.node)
     return node.status if node and node.reachable else None
 
@@ -361,5 +361,5 @@ def _reset_call(plan: Plan) -> Call:
 
 
 def _has_booted(context: Context) -> bool:
-    status = _answers(context)
+    status = _reachable_status(context)
     return not context.plan.devices and status is not None and status.boot_id != _boot_before(context.plan)

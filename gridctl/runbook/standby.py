@@ -14,7 +14,7 @@ from gridctl.runbook.swap.selection import member_of
 from gridctl.runbook.swap.spares import standbys_of
 
 #: How long a report of a blocked or lost rank counts as current: that state ends only through an action.
-_JUST_S = 0.25
+_FRESH_S = 0.25
 
 
 def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
@@ -23,11 +23,11 @@ def covered(job: Job, nodes: Mapping[str, Node]) -> list[Rank]:
     return missing if missing and len(standbys_of(missing, nodes)) == len(missing) else []
 
 
-def to_ask(job: Job, nodes: Mapping[str, Node], now_unix_s: float) -> set[str]:
+def nodes_to_poll(job: Job, nodes: Mapping[str, Node], now_unix_s: float) -> set[str]:
     """Return the nodes to poll before a takeover: the standbys', and the job's unless just seen stalled."""
     job_nodes = [nodes[rank.node] for rank in job.ranks]
     fresh = {
-        node.name for node in job_nodes if node.reachable and 0 <= now_unix_s - node.seen_unix_s < _JUST_S
+        node.name for node in job_nodes if node.reachable and 0 <= now_unix_s - node.seen_unix_s < _FRESH_S
     }
     stale = {node.name for node in job_nodes} - (fresh if job.state == "standing" else set())
     return stale | {spare.node for spare in standbys_of(job.ranks, nodes).values()}

@@ -8,14 +8,14 @@ import msgspec
 
 from gridagent.wire import StreamRecord
 from gridctl.model.truth import Truth
-from gridctl.ports.recording.reader import packing, truth_path
+from gridctl.ports.recording.reader import compressing_writer, truth_path
 
 
 def write(path: Path, header: dict[str, Any], records: Iterable[StreamRecord], truth: Truth) -> int:
     """Write both files and return the number of records. Streams line by line; the bytes are reproducible."""
     encode = msgspec.json.Encoder().encode
     count = 0
-    with path.open("wb") as raw, packing(path, raw) as out:
+    with path.open("wb") as raw, compressing_writer(path, raw) as out:
         out.write(encode(header) + b"\n")
         for record in records:
             line = {"t": record.t_unix_s, "node": record.node, "kind": record.kind, **record.v}

@@ -16,13 +16,13 @@ from gridctl.trust.errors import TrustError
 
 FILE = "acts.jsonl"
 
-What = Literal["init", "renew-issuer", "enroll", "grant", "revoke"]
+ActionKind = Literal["init", "renew-issuer", "enroll", "grant", "revoke"]
 
 
-class Act(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TrustAction(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One action. `serials`: of the certificates that it issued or revoked, in hexadecimal."""
 
-    what: What
+    what: ActionKind
     target: str  #: a fleet, a node, operator/NAME, viewer/NAME or a serial
     who: str
     t_unix_s: float
@@ -30,9 +30,9 @@ class Act(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     serials: list[str] = []
 
 
-def note(trust_dir: Path, act: Act) -> None:
+def note(trust_dir: Path, action: TrustAction) -> None:
     """Append an action and fsync it. Raises `TrustError`, which does not undo the action."""
-    line = msgspec.json.encode(act) + b"\n"
+    line = msgspec.json.encode(action) + b"\n"
     try:
         fd = os.open(trust_dir / FILE, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         try:
@@ -46,11 +46,11 @@ def note(trust_dir: Path, act: Act) -> None:
         finally:
             os.close(fd)
     except OSError as error:
-        text = f"{act.what} of {act.target} succeeded, but cannot be logged in {trust_dir / FILE}: {error}"
+        text = f"{action.what} of {action.target} succeeded, but cannot be logged in {trust_dir / FILE}: {error}"
         raise TrustError(text) from None
 
 
-def read_acts(trust_dir: Path) -> Iterator[tuple[int, Act]]:
+def read_acts(trust_dir: Path) -> Iterator[tuple[int, TrustAction]]:
     """Yield each action with its line number, skipping partial and unparsable lines."""
     try:
         lines = (trust_dir / FILE).read_bytes().split(b"\n")[:-1]
@@ -58,6 +58,6 @@ def read_acts(trust_dir: Path) -> Iterator[tuple[int, Act]]:
         return
     for number, line in enumerate(lines):
         try:
-            yield number, msgspec.json.decode(line, type=Act)
+            yield number, msgspec.json.decode(line, type=TrustAction)
         except msgspec.MsgspecError:
             continue

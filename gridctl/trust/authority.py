@@ -46,7 +46,7 @@ REASONS = {
 AGENT_PORT = 7443
 OPERATOR_DAYS_RANGE = (7.0, 90.0)
 
-Keep = Callable[[Path, x509.Certificate, certificates.Key], None]
+StoreRootKey = Callable[[Path, x509.Certificate, certificates.Key], None]
 
 
 class Authority:
@@ -72,7 +72,7 @@ class Authority:
     # Creating
 
     @classmethod
-    def init(cls, trust_dir: Path, fleet: str, *, ask: rootkey.Ask | None, say: Callable[[str], Any]) -> Self:
+    def init(cls, trust_dir: Path, fleet: str, *, ask: rootkey.Prompt | None, say: Callable[[str], Any]) -> Self:
         """Create a fleet's root, its issuer and the local user's operator certificate.
 
         The root key goes into the keyring, or else into a file under a passphrase from `ask` (None: no
@@ -86,7 +86,7 @@ class Authority:
         return cls._make(trust_dir, fleet, lambda folder, ca, key: None)
 
     @classmethod
-    def _make(cls, trust_dir: Path, fleet: str, keep: Keep) -> Self:
+    def _make(cls, trust_dir: Path, fleet: str, store_root_key: StoreRootKey) -> Self:
         _check_name("fleet", fleet)
         if trust_dir.exists() and any(trust_dir.iterdir()):
             raise TrustError(f"{trust_dir} is not empty: a fleet already exists; move the folder away first")
@@ -99,7 +99,7 @@ class Authority:
             root_key, issuer_key = certificates.new_key(), certificates.new_key()
             ca = certificates.root_certificate(fleet, root_key, now)
             issuer = certificates.issuer_certificate(ca, root_key, issuer_key.public_key(), now)
-            keep(folder, ca, root_key)
+            store_root_key(folder, ca, root_key)
             by_issuer = certificates.revocation_list(issuer, issuer_key, 1, [], now)
             by_root = certificates.revocation_list(ca, root_key, 1, [], now)
             write_file(folder / "ca.crt", certificates.pem(ca), 0o644)
@@ -231,10 +231,10 @@ class Authority:
             "addresses": list(addresses),
             "not_after_unix_s": leaf.not_valid_after_utc.timestamp(),
         }
-        with (self.trust_dir / "issued.jsonl").open("a") as ledger:
-            ledger.write(json.dumps(record) + "\n")
-            ledger.flush()
-            os.fsync(ledger.fileno())
+        with (self.trust_dir / "issued.jsonl").open("a") as issued_file:
+            issued_file.write(json.dumps(record) + "\n")
+            issued_file.flush()
+            os.fsync(issued_file.fileno())
         return certificates.pem(leaf) + certificates.pem(issuer)
 
     # ----------------------------------------------------------------------------------------------
@@ -269,7 +269,7 @@ class Authority:
                 self._publish(lists.number + 1, entries, now)
             return new
 
-    def renew_issuer(self, ask: rootkey.Ask | None, *, compromised: bool = False) -> None:
+    def renew_issuer(self, ask: rootkey.Prompt | None, *, compromised: bool = False) -> None:
         """Sign a new issuer with the root key, when its 90 days are nearly over or its key was stolen.
 
         `compromised` also revokes the old issuer and thus every certificate it signed: all nodes and
@@ -327,7 +327,7 @@ class Authority:
         return identity.read_lists(self.crl_pem(), self.ca)
 
     def _issuer(self) -> tuple[x509.Certificate, certificates.Key]:
-        identity.settle(self.trust_dir)
+        identity.finish_replacement(self.trust_dir)
         issuer = x509.load_pem_x509_certificate((self.trust_dir / "issuer.crt").read_bytes())
         key = serialization.load_pem_private_key((self.trust_dir / "issuer.key").read_bytes(), password=None)
         if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != issuer.public_key():

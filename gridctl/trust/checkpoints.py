@@ -53,7 +53,7 @@ class AuditKey:
         self.id = key_id(self.public)
 
     @classmethod
-    def of(cls, fleet: str, *, make: bool) -> "AuditKey | None":
+    def from_keyring(cls, fleet: str, *, make: bool) -> "AuditKey | None":
         """Return the key from the keyring. If it is missing, create it if `make` is set, else return None.
 
         Raises `KeyringUnavailable`, `KeyringIsLocked`, or `TrustError` if the stored value is not a key.
@@ -118,7 +118,7 @@ def key_id(public: str) -> str:
     return hashlib.sha256(public.encode()).hexdigest()[:32]
 
 
-def sound(checkpoint: Checkpoint, public: str = "") -> bool:
+def is_valid(checkpoint: Checkpoint, public: str = "") -> bool:
     """Return whether the signature matches the key it names, and that key is `public` if one is given."""
     if public and checkpoint.public != public:
         return False

@@ -31,7 +31,7 @@ class Escrow:
         try:
             self.generations = msgspec.json.decode(self.path.read_bytes(), type=dict[str, str])
             if any(
-                private and keys.public_of(_key(private)) != public
+                private and keys.public_key_hex(_key(private)) != public
                 for public, private in self.generations.items()
             ):
                 raise ValueError("a private key does not match its public key")
@@ -47,8 +47,8 @@ class Escrow:
     def rotate(self) -> str:
         """Generate a key and return its public half. Older keys still unwrap what was wrapped with them."""
         key = X25519PrivateKey.generate()
-        self._save(self.generations | {keys.public_of(key): key.private_bytes_raw().hex()})
-        return keys.public_of(key)
+        self._save(self.generations | {keys.public_key_hex(key): key.private_bytes_raw().hex()})
+        return keys.public_key_hex(key)
 
     def retire(self) -> None:
         """Destroy all keys but the newest."""
@@ -56,7 +56,7 @@ class Escrow:
 
     def release(self, shards: Sequence[Shard], terms: Terms) -> str:
         """Return the shards' data keys, wrapped for `terms.offer`, as `Release.wrapped_keys`."""
-        return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.purpose_of(terms))
+        return keys.wrap(terms.offer, b"".join(map(self._data_key, shards)), keys.key_purpose(terms))
 
     def _data_key(self, shard: Shard) -> bytes:
         order, name = shard.order, shard.checkpoint
@@ -75,7 +75,7 @@ class Escrow:
             )
         try:
             return keys.unwrap(
-                _key(self.generations[order.escrow]), shard.wrapped_key, keys.purpose_of(shard)
+                _key(self.generations[order.escrow]), shard.wrapped_key, keys.key_purpose(shard)
             )
         except CheckpointError as error:
             raise Refused("no-key", f"{name}, rank {shard.rank}: {error}") from None

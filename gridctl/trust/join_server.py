@@ -37,7 +37,7 @@ Audit = Callable[[dict[str, Any]], object]
 
 JOIN_URL_FILE = "join.url"
 _BODY_BYTES_MAX = 64 << 10
-_LOOK_EVERY_S = 60.0
+_REFRESH_S = 60.0
 
 
 class _Request(msgspec.Struct):
@@ -130,7 +130,7 @@ class _Listener:
 
     async def keep_fresh(self) -> None:
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_REFRESH_S)
             with suppress(TrustError, OSError, ValueError):  # `doctor` reports an expired issuer
                 self.refresh()
 
@@ -148,13 +148,13 @@ class _Endpoint:
         return web.json_response({"ca": certificates.pem(self._authority.ca).decode()})
 
     async def join(self, request: "web.Request") -> "web.Response":
-        return await self._answer("join", request, self._join)
+        return await self._respond("join", request, self._join)
 
     async def renew(self, request: "web.Request") -> "web.Response":
-        return await self._answer("renew", request, self._renew)
+        return await self._respond("renew", request, self._renew)
 
-    async def _answer(
-        self, what: str, request: "web.Request", act: Callable[[_Request, Any], bytes]
+    async def _respond(
+        self, what: str, request: "web.Request", handler: Callable[[_Request, Any], bytes]
     ) -> "web.Response":
         from aiohttp import web
 
@@ -163,7 +163,7 @@ class _Endpoint:
             body = msgspec.json.decode(await request.read(), type=_Request)
             transport = request.transport
             peer_tls = transport.get_extra_info("ssl_object") if transport is not None else None
-            chain = await asyncio.to_thread(act, body, peer_tls)
+            chain = await asyncio.to_thread(handler, body, peer_tls)
         except (msgspec.MsgspecError, _Refused, TrustError, IdentityError) as error:
             status, code = (error.status, error.code) if isinstance(error, _Refused) else (403, "forbidden")
             self._audit(event | {"refused": str(error)})

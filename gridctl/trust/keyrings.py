@@ -41,12 +41,12 @@ def name(backend: "KeyringBackend") -> str:
     return f"{type(backend).__module__}.{type(backend).__qualname__}"
 
 
-def call(backend: "KeyringBackend", act: Callable[[], Any]) -> Any:
+def call(backend: "KeyringBackend", operation: Callable[[], Any]) -> Any:
     """Run one backend call, converting any error to `KeyringIsLocked` or `KeyringUnavailable`."""
     from keyring.errors import KeyringLocked
 
     try:
-        return act()
+        return operation()
     except KeyringLocked as error:
         raise KeyringIsLocked(
             f"the keyring is locked ({error}): unlock it (log in on the desktop, or start the keyring"

@@ -21,7 +21,7 @@ from gridctl.trust import certificates, keyrings
 from gridctl.trust.errors import KeyringUnavailable, TrustError
 
 #: Prompts for a passphrase with the given text.
-Ask = Callable[[str], str]
+Prompt = Callable[[str], str]
 
 ENCRYPTED_FILE = "root.key.enc"
 PASSPHRASE_CHARS_MIN = 12
@@ -30,31 +30,31 @@ _SERVICE = "gridctl root key"
 _SCRYPT = {"n": 1 << 17, "r": 8, "p": 1}
 
 
-def store(folder: Path, ca: x509.Certificate, key: certificates.Key, ask: Ask | None, say: Ask) -> None:
+def store(folder: Path, ca: x509.Certificate, key: certificates.Key, prompt: Prompt | None, report: Prompt) -> None:
     """Store the key of `ca` in the keyring, or else in `folder` under a passphrase.
 
-    `say` receives one line with the key's location and, if it is not the keyring, the reason. Raises
+    `report` receives one line with the key's location and, if it is not the keyring, the reason. Raises
     `KeyringIsLocked`, or `TrustError` if neither a keyring nor a passphrase is available.
     """
     try:
         where = _store_in_keyring(ca, key)
     except KeyringUnavailable as reason:
-        if ask is None:
+        if prompt is None:
             raise TrustError(
                 f"{reason}, and there is no terminal to ask for a passphrase: start a keyring service"
                 " (Secret Service), run this on a terminal, or pass --passphrase-file FILE"
             ) from None
         path = folder / ENCRYPTED_FILE
-        say(f"{reason}: storing the root key in a passphrase-encrypted file instead")
-        _store_in_file(path, ca, key, ask)
+        report(f"{reason}: storing the root key in a passphrase-encrypted file instead")
+        _store_in_file(path, ca, key, prompt)
         return
-    say(f"the root key is in the keyring ({where})")
+    report(f"the root key is in the keyring ({where})")
 
 
-def load(folder: Path, ca: x509.Certificate, ask: Ask | None) -> certificates.Key:
+def load(folder: Path, ca: x509.Certificate, prompt: Prompt | None) -> certificates.Key:
     """Return the root key. Raises `TrustError` (locked, missing, wrong passphrase, not the key of `ca`)."""
     path = folder / ENCRYPTED_FILE
-    text = _load_from_file(path, ca, ask) if path.exists() else _load_from_keyring(ca)
+    text = _load_from_file(path, ca, prompt) if path.exists() else _load_from_keyring(ca)
     key = serialization.load_pem_private_key(text, password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != ca.public_key():
         raise TrustError(f"the stored root key does not belong to {folder / 'ca.crt'}")
@@ -92,11 +92,11 @@ def _load_from_keyring(ca: x509.Certificate) -> bytes:
 # Encrypted file
 
 
-def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, ask: Ask) -> None:
-    passphrase = ask(f"New passphrase for the fleet's root key, at least {PASSPHRASE_CHARS_MIN} characters: ")
+def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, prompt: Prompt) -> None:
+    passphrase = prompt(f"New passphrase for the fleet's root key, at least {PASSPHRASE_CHARS_MIN} characters: ")
     if len(passphrase) < PASSPHRASE_CHARS_MIN:
         raise TrustError(f"the passphrase is too short: at least {PASSPHRASE_CHARS_MIN} characters")
-    if ask("Repeat the passphrase: ") != passphrase:
+    if prompt("Repeat the passphrase: ") != passphrase:
         raise TrustError("the two passphrases differ; run this again")
     salt, nonce = os.urandom(16), os.urandom(12)
     ciphertext = AESGCM(_stretch(passphrase, salt)).encrypt(
@@ -107,8 +107,8 @@ def _store_in_file(path: Path, ca: x509.Certificate, key: certificates.Key, ask:
     write_file(path, json.dumps({"cipher": "scrypt-aes256gcm", **_SCRYPT, **document}).encode(), 0o600)
 
 
-def _load_from_file(path: Path, ca: x509.Certificate, ask: Ask | None) -> bytes:
-    if ask is None:
+def _load_from_file(path: Path, ca: x509.Certificate, prompt: Prompt | None) -> bytes:
+    if prompt is None:
         raise TrustError(
             f"{path} needs its passphrase, but no terminal is available: pass --passphrase-file FILE"
         )
@@ -122,7 +122,7 @@ def _load_from_file(path: Path, ca: x509.Certificate, ask: Ask | None) -> bytes:
         salt, nonce, ciphertext = (base64.b64decode(document[name]) for name in ("salt", "nonce", "sealed"))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise TrustError(f"{path} is damaged ({error}): restore it from a backup") from None
-    key = _stretch(ask("Passphrase of the fleet's root key: "), salt)
+    key = _stretch(prompt("Passphrase of the fleet's root key: "), salt)
     try:
         return AESGCM(key).decrypt(nonce, ciphertext, _account(ca).encode())
     except InvalidTag:

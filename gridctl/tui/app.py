@@ -24,16 +24,16 @@ from gridctl.tui.actions.commands import Commands
 from gridctl.tui.actions.flow import ActionFlow
 from gridctl.tui.actions.palette import PaletteProvider
 from gridctl.tui.bindings import ACTIONS, BINDINGS, ONLY_IN, REPLAY_HINTS
-from gridctl.tui.data.feed import Feed, Lost, Lull, Told, in_thread
+from gridctl.tui.data.feed import Feed, Lost, KeyPriority, Told, in_thread
 from gridctl.tui.data.navigation import Trail
 from gridctl.tui.data.replay import Player
 from gridctl.tui.settings.keys import bindings
-from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import DEFAULT, MONO
 from gridctl.tui.terminal.clipboard import copy
-from gridctl.tui.terminal.monochrome import Colourless, Letters
+from gridctl.tui.terminal.monochrome import Colourless, AsciiFilter
 from gridctl.tui.terminal.screen_diff import ScreenDiffApp
-from gridctl.tui.typeahead import at_once
+from gridctl.tui.typeahead import handle_key_now
 from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.detail import Page, PageView
@@ -44,7 +44,7 @@ from gridctl.tui.views.registry import ABOUT, BY_NUMBER, OTHERS
 from gridctl.tui.widgets.heatmap import Heat
 from gridctl.tui.widgets.prompt import Line
 from gridctl.tui.widgets.scroll import CoveredScreen, CoveredSwitcher
-from gridctl.tui.widgets.status_bar import COUNTED, counted, hints, last_lines
+from gridctl.tui.widgets.status_bar import SUMMARY_FIELDS, fleet_summary, hints, footer_text
 from gridctl.tui.widgets.table import Table
 from gridctl.tui.widgets.text import short
 from gridctl.visible import visible
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: Updates arrive once a second; data older than this is marked stale.
-OLD_S = 3.0
+STALE_S = 3.0
 #: Width limits for the header and footer, so that one long name does not crowd out the rest.
 _NAME_CELLS, _WHY_CELLS = 24, 60
 
@@ -88,7 +88,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         listen: Callable[[], Iterator[Live]],
         client: "Callable[[], Client]",
         themes: Mapping[str, Theme],
-        seat: Seat | None = None,
+        seat: Preferences | None = None,
         player: Player | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -96,21 +96,21 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.picture = Picture()
         self.lost = ""  #: why updates have stopped
         self.player = player
-        self.seat = seat or Seat()
+        self.seat = seat or Preferences()
         self.clock = clock
-        self.acting = ActionFlow(self, self.seat.who, self.seat.why_not)
-        self.commands = Commands(self, self.acting)
+        self.action_flow = ActionFlow(self, self.seat.who, self.seat.why_not)
+        self.commands = Commands(self, self.action_flow)
         self.client = client
-        self._told_s, self._counted = 0.0, ""
-        self._listen, self._lull = listen, Lull()
+        self._updated_s, self._summary = 0.0, ""
+        self._listen, self._key_priority = listen, KeyPriority()
         self._feed = self._new_feed()
         # Kept as attributes, not queried: they are still updated during shutdown.
         self._top = Static("", id="top", markup=False)
         self._foot = Static("", id="foot", markup=False)
-        self._nothing = Static("", id="nothing", markup=False)
-        self._line = Line(self.commands.complete, lambda: self.seen.read_ahead(), self._submitted)
+        self._empty_notice = Static("", id="nothing", markup=False)
+        self._line = Line(self.commands.complete, lambda: self.current_view.read_ahead(), self._submitted)
         self._trail = Trail((BY_NUMBER[0].name, ""))
-        self._said = self.seat.kept.problem
+        self._message = self.seat.saved_layouts.problem
         self._hints: dict[str, str] = {}  #: key hints by view name
         self.themes = themes  #: Textual's own have no colours for states
         for theme in themes.values():
@@ -127,7 +127,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def get_line_filters(self) -> Sequence[LineFilter]:
         """Return the filters applied to all terminal output."""
         colour_filters: list[LineFilter] = [Colourless()] if os.environ.get("NO_COLOR") else []
-        return [*super().get_line_filters(), *colour_filters, *([Letters()] if View.ascii else [])]
+        return [*super().get_line_filters(), *colour_filters, *([AsciiFilter()] if View.ascii else [])]
 
     def get_default_screen(self) -> CoveredScreen:
         """Return the screen that holds everything but the dialogs."""
@@ -135,7 +135,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def compose(self) -> ComposeResult:
         yield self._top
-        yield self._nothing
+        yield self._empty_notice
         yield self._switcher
         yield self._line
         yield self._foot
@@ -153,19 +153,19 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.call_after_refresh(self._switcher.complete)
         self._feed.start()
         self.set_interval(1.0, self.show_age)
-        self.seen.point()
+        self.current_view.take_focus()
         self.show_age()
 
     async def on_event(self, event: events.Event) -> None:
         """Handle an event. Input first mounts all views, since a key typed ahead may open any of them."""
         if isinstance(event, events.InputEvent):
-            self._lull.pressed()
+            self._key_priority.pressed()
             await self._switcher.complete()
-        if not (isinstance(event, events.Key) and await at_once(self, event)):
+        if not (isinstance(event, events.Key) and await handle_key_now(self, event)):
             await super().on_event(event)
 
     def post_display_hook(self) -> None:
-        self._lull.painted()
+        self._key_priority.painted()
 
     def on_unmount(self) -> None:
         self._feed.end()
@@ -184,7 +184,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if not what:
             raise UsageError("usage: :replay FILE or :replay INCIDENT")
         self.say(f"opening {what} ...")
-        in_thread(self, lambda: self.seat.play(what), self._follow, self._say_error)
+        in_thread(self, lambda: self.seat.play(what), self._follow, self._show_error)
 
     def live(self) -> None:
         """Return to the live fleet."""
@@ -205,23 +205,23 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self.player, self.picture, self.lost = player, Picture(), ""
         self._feed = self._new_feed()
         self._feed.start()
-        self.acting.disarm()
+        self.action_flow.disarm()
         self.go(BY_NUMBER[0].name)
 
     def _new_feed(self) -> Feed:
         """Create the feed. A player's updates are responses to keys, so typing does not delay them."""
-        return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._lull)
+        return Feed(self, self.player.listen) if self.player else Feed(self, self._listen, self._key_priority)
 
-    def on_told(self, told: Told) -> None:
+    def on_told(self, update: Told) -> None:
         # During shutdown the views have lost their styles, and can no longer paint.
-        if told.feed is not self._feed or not self.is_running:
+        if update.feed is not self._feed or not self.is_running:
             return
-        change = Change.by(told.line, self.picture, anew=bool(self.lost))
-        self.picture, self.lost, self._told_s = change.now, "", self.clock()
-        if change.touches(*COUNTED) or told.line.incidents is not None:
-            self._counted = counted(self.picture)
+        change = Change.by(update.line, self.picture, was_stale=bool(self.lost))
+        self.picture, self.lost, self._updated_s = change.now, "", self.clock()
+        if change.touches(*SUMMARY_FIELDS) or update.line.incidents is not None:
+            self._summary = fleet_summary(self.picture)
         for view in self.views.values():
-            view.told(change)
+            view.apply_change(change)
         self.show_age()
 
     def on_lost(self, lost: Lost) -> None:
@@ -236,30 +236,30 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self,
         call: "Callable[[Client], T]",
         then: Callable[[T], None],
-        no: Callable[[GridctlError], None] | None = None,
+        on_error: Callable[[GridctlError], None] | None = None,
     ) -> None:
-        """Call the controller in a thread. `then` gets the result, `no` an error (default: show it)."""
-        no = no or self._say_error
+        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: show it)."""
+        on_error = on_error or self._show_error
         if self.replaying:
             error = Refused("read-only", "controller queries are not available in a replay")
-            self.call_later(no, error)
+            self.call_later(on_error, error)
             return
 
-        def asked() -> T:
+        def call_controller() -> T:
             with self.client() as client:
                 return call(client)
 
-        in_thread(self, asked, then, no)
+        in_thread(self, call_controller, then, on_error)
 
     @property
     def age_s(self) -> float:
         """Return the seconds since the last update."""
-        return self.clock() - self._told_s
+        return self.clock() - self._updated_s
 
     def show_age(self) -> None:
         """Update the header: the fleet's name, the age of the data and a summary."""
         top, health = self._top, self.picture.health
-        old = bool(self.lost) or self.age_s > OLD_S
+        old = bool(self.lost) or self.age_s > STALE_S
         if old and health and not (self.lost or self.player):
             self.on_lost(Lost(self._feed, "no updates from the controller"))
         top.set_class(old and health is not None, "old")
@@ -267,49 +267,49 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if health is None:
             text = f"no controller yet: {short(self.lost, _WHY_CELLS) or 'connecting'}"
         elif self.player:
-            text = f"{self.player.told}  {self._counted}  {short(self.replaying, _WHY_CELLS)}"
+            text = f"{self.player.status_text}  {self._summary}  {short(self.replaying, _WHY_CELLS)}"
         else:
             age = f"{self.age_s:.0f} s"
             freshness = f"STALE {age}: {short(self.lost, _WHY_CELLS)}" if old else f"{age} old"
-            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {freshness}  {self._counted}"
+            text = f"{short(health.fleet, _NAME_CELLS)}  {self._mode}  {freshness}  {self._summary}"
         top.update(visible(f" {text}"), layout=False)
-        self.show_foot()
+        self.show_footer()
 
     @property
     def _mode(self) -> str:
-        left_s = self.acting.arming.left_s
+        left_s = self.action_flow.arming.left_s
         return f"ARMED {left_s // 60:.0f}:{left_s % 60:02.0f}" if left_s else "read-only"
 
-    def show_foot(self) -> None:
+    def show_footer(self) -> None:
         """Update the footer: message, breadcrumbs, key hints and the equivalent command."""
-        view = self.seen
-        if nothing := view.nothing():
+        view = self.current_view
+        if nothing := view.empty_text():
             answered = self.picture.health is not None
-            self._nothing.update(nothing if answered else "No data yet: no controller has responded.")
-        self._nothing.display = bool(nothing)
+            self._empty_notice.update(nothing if answered else "No data yet: no controller has responded.")
+        self._empty_notice.display = bool(nothing)
         crumbs = " > ".join(
             name if name == "help" else short(about, _NAME_CELLS) or name
             for name, about in self._trail.crumbs
         )
-        key_hints = "" if self._said else self._hints.get("replay" if self.player else view.name, "")
-        text = last_lines(
-            self._said, [crumbs, *view.notes(), view.twin(), key_hints], max(1, self.size.width - 1)
+        key_hints = "" if self._message else self._hints.get("replay" if self.player else view.name, "")
+        text = footer_text(
+            self._message, [crumbs, *view.notes(), view.cli_command(), key_hints], max(1, self.size.width - 1)
         )
         if text != self._foot.content:
             self._foot.update(text, layout=text.count("\n") != str(self._foot.content).count("\n"))
 
     def say(self, text: str) -> None:
         """Show a message in the footer until another view is opened."""
-        self._said = text
-        self.show_foot()
+        self._message = text
+        self.show_footer()
 
-    def _say_error(self, error: GridctlError) -> None:
+    def _show_error(self, error: GridctlError) -> None:
         self.say(str(error))
 
     # Navigation
 
     @property
-    def seen(self) -> View:
+    def current_view(self) -> View:
         """Return the visible view."""
         return self.views[self._trail.at[0]]
 
@@ -319,22 +319,22 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         self._open()
 
     def _open(self) -> None:
-        self._said = ""
+        self._message = ""
         name, about = self._trail.at
         self._switcher.current = name
-        self.seen.open(about)
-        self.seen.point()
-        self.show_foot()
+        self.current_view.open(about)
+        self.current_view.take_focus()
+        self.show_footer()
 
     def action_view(self, name: str) -> None:
         """Open a view. The help describes the view that it is opened from."""
         if name != HelpView.name:
             self.go(name)
-        elif self.seen.name != name:
+        elif self.current_view.name != name:
             help_view = self.views[name]
             assert isinstance(help_view, HelpView)
-            help_view.take(self.seen)
-            self.go(name, self.seen.name)
+            help_view.take(self.current_view)
+            self.go(name, self.current_view.name)
 
     def action_return(self) -> None:
         """Close the prompt, or go back in the history."""
@@ -371,7 +371,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
     def action_type(self, begin: str) -> None:
         """Open the prompt: `:` for a command, `/` for a filter."""
         line = self._line
-        if begin == "/" and self._says_why_not("type('/')"):
+        if begin == "/" and self._report_unavailable("type('/')"):
             return
         line.value = begin
         line.cursor_position = 1
@@ -387,7 +387,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def _close_line(self) -> None:
         self._line.display = False
-        self.seen.point()
+        self.current_view.take_focus()
 
     def command(self, text: str) -> None:
         """Run a command typed after `:`."""
@@ -398,10 +398,10 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def filter(self, text: str) -> None:
         """Filter the visible list. An invalid filter leaves the previous one in place."""
-        if isinstance(self.seen, ListView):
-            self._said = ""
+        if isinstance(self.current_view, ListView):
+            self._message = ""
             try:
-                self.seen.filter(text)
+                self.current_view.filter(text)
             except UsageError as error:
                 self.say(str(error))
 
@@ -409,46 +409,46 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
 
     def offers(self, view: View) -> list[tuple[str, str, str]]:
         """Return keys, text and obstacle of each action that fits what the view points at."""
-        return [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.acting.offers(view)]
+        return [(f"a {verb.key}", f"{verb.name}: {verb.text}", why) for verb, why in self.action_flow.offers(view)]
 
     def action_acts(self) -> None:
         """Show the action menu for the marked rows or the row under the cursor."""
-        self.acting.menu()
+        self.action_flow.menu()
 
     def action_arm(self) -> None:
         """Toggle between armed and read-only."""
-        if self.acting.arming.left_s:
-            self.acting.disarm()
+        if self.action_flow.arming.left_s:
+            self.action_flow.disarm()
         else:
-            self.acting.arm()
+            self.action_flow.arm()
 
     # Copying
 
     def action_copy(self) -> None:
         """Copy the item under the cursor, or the whole text of a page view."""
-        self.say(copy(self, self.seen.copied()))
+        self.say(copy(self, self.current_view.copied()))
 
     def action_copy_command(self) -> None:
         """Copy the command that prints what is shown."""
-        self.say(copy(self, self.seen.twin()))
+        self.say(copy(self, self.current_view.cli_command()))
 
     # Replay
 
     def action_pause(self) -> None:
         """Pause or resume the replay."""
-        if not self._says_why_not("pause") and self.player:
+        if not self._report_unavailable("pause") and self.player:
             self.player.pause()
             self.show_age()
 
     def action_pace(self, by: int) -> None:
         """Change the replay's speed."""
-        if not self._says_why_not("pace") and self.player:
+        if not self._report_unavailable("pace") and self.player:
             self.player.faster(by)
             self.show_age()
 
     def action_event(self, by: int) -> None:
         """Jump to the next or previous finding or decision."""
-        if not self._says_why_not("event") and self.player:
+        if not self._report_unavailable("event") and self.player:
             self.player.event(by)
 
     def why_not(self, action: str) -> str:
@@ -456,37 +456,37 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         if action in ("pause", "pace", "event") and not self.player:
             return "no replay is open: :replay FILE or :replay INCIDENT"
         where, what = ONLY_IN.get(action, (View, ""))
-        return "" if isinstance(self.seen, where) else what
+        return "" if isinstance(self.current_view, where) else what
 
-    def _says_why_not(self, action: str) -> bool:
+    def _report_unavailable(self, action: str) -> bool:
         if why := self.why_not(action):
             self.say(why)
         return bool(why)
 
     def action_sort(self, by: int) -> None:
         """Sort by the next or previous column."""
-        if not self._says_why_not("sort") and isinstance(self.seen, ListView):
-            self.seen.sort_on(by)
+        if not self._report_unavailable("sort") and isinstance(self.current_view, ListView):
+            self.current_view.sort_on(by)
 
     def action_faults(self) -> None:
         """Toggle showing only unhealthy nodes."""
-        if not self._says_why_not("faults") and isinstance(self.seen, NodesView):
-            self.seen.toggle_faults()
+        if not self._report_unavailable("faults") and isinstance(self.current_view, NodesView):
+            self.current_view.toggle_faults()
 
     def action_wide(self) -> None:
         """Toggle between all columns and the usual ones."""
-        if not self._says_why_not("wide") and isinstance(self.seen, ListView):
-            self.seen.table.wide = not self.seen.table.wide
+        if not self._report_unavailable("wide") and isinstance(self.current_view, ListView):
+            self.current_view.table.wide = not self.current_view.table.wide
 
     def action_freeze(self) -> None:
         """Freeze or unfreeze the order of the rows."""
-        if not self._says_why_not("freeze") and isinstance(self.seen, ListView):
-            self.seen.table.frozen = not self.seen.table.frozen
-            self.show_foot()
+        if not self._report_unavailable("freeze") and isinstance(self.current_view, ListView):
+            self.current_view.table.frozen = not self.current_view.table.frozen
+            self.show_footer()
 
     def action_mode(self) -> None:
         """Switch to the fleet view's next colour mode."""
-        if not self._says_why_not("mode"):
+        if not self._report_unavailable("mode"):
             self.colour_by()
 
     def draw_ascii(self, only: bool) -> None:
@@ -496,7 +496,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
             view.draw_ascii(only)
         for widget in self.query("*"):
             widget.refresh()  # everything painted so far is outdated
-        self.seen.open(self._trail.at[1])
+        self.current_view.open(self._trail.at[1])
 
     def use_theme(self, name: str) -> None:
         """Switch to one of `themes`."""
@@ -506,7 +506,7 @@ class ConsoleApp(ScreenDiffApp, inherit_bindings=False):
         fleet = self.views[FleetView.name]
         assert isinstance(fleet, FleetView)
         fleet.colour_by(mode)
-        self.show_foot()
+        self.show_footer()
 
 
 def known_keys() -> dict[str, Binding]:

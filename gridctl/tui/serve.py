@@ -22,14 +22,14 @@ from gridctl.errors import UsageError
 
 HOST = "127.0.0.1"
 _PAGES = Path(__file__).parent / "browser"
-_LEAVE_S = 2.0  # time to notify open pages; whatever still runs then is killed on exit
+_SHUTDOWN_S = 2.0  # time to notify open pages; whatever still runs then is killed on exit
 
 _POLICY = "default-src 'self' 'unsafe-inline' data: blob:; connect-src 'self' ws:; frame-ancestors 'none'"
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class Served(Server):
+class ConsoleServer(Server):
     """textual-serve's server behind the token check. It prints nothing itself."""
 
     def __init__(self, command: str, port: int) -> None:
@@ -42,14 +42,14 @@ class Served(Server):
         """Return the URL that opens the console. It contains the secret token."""
         return f"http://{HOST}:{self.port}/?token={self._token}"
 
-    def run(self, listening: socket.socket, told: Callable[[str], None]) -> None:
-        """Serve until a signal arrives. `told` is called with the URL once it can be opened."""
+    def run(self, listening: socket.socket, on_ready: Callable[[str], None]) -> None:
+        """Serve until a signal arrives. `on_ready` is called with the URL once it can be opened."""
         web.run_app(
             self._make_app(),
             sock=listening,
-            print=lambda *_: told(self.address),
+            print=lambda *_: on_ready(self.address),
             access_log=None,
-            shutdown_timeout=_LEAVE_S,
+            shutdown_timeout=_SHUTDOWN_S,
         )
 
     async def on_startup(self, app: web.Application) -> None:
@@ -81,7 +81,7 @@ class Served(Server):
         return hmac.compare_digest(text.encode(errors="replace"), self._token.encode())
 
 
-def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> None:
+def serve(port: int, arguments: Sequence[str], on_ready: Callable[[str], None]) -> None:
     """Serve `gridctl tui ARGUMENTS` until a signal arrives. Raises `UsageError` if the port is taken."""
     with socket.socket() as listening:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -93,4 +93,4 @@ def serve(port: int, arguments: Sequence[str], told: Callable[[str], None]) -> N
         # exec makes the console our direct child, with no shell in between.
         command = f"exec {shlex.join([sys.executable, '-m', 'gridctl', 'tui', *arguments])}"
         signal.signal(signal.SIGHUP, lambda *_: signal.raise_signal(signal.SIGTERM))
-        Served(command, int(listening.getsockname()[1])).run(listening, told)
+        ConsoleServer(command, int(listening.getsockname()[1])).run(listening, on_ready)

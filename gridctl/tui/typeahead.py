@@ -12,7 +12,7 @@ from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.widgets.prompt import Line
 
 
-async def at_once(app: App[None], event: events.Key) -> bool:
+async def handle_key_now(app: App[None], event: events.Key) -> bool:
     """Handle a key immediately. Return False if it is unbound or for a dialog, which handles its own."""
     if event.is_forwarded or isinstance(app.screen, ModalScreen) or isinstance(app.focused, Chooser):
         return False

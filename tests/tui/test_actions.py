@@ -9,7 +9,7 @@ from gridctl.model.plans import Call, Plan, Step
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.actions.menu import Menu
-from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Said
+from gridctl.tui.actions.registry import BLAST_FROM, BULK_MAX, VERBS, Answers
 from gridctl.tui.app import ConsoleApp
 from gridctl.tui.views.plan import plan_lines, run_lines
 from support.console.asked_world import asked, painted
@@ -27,13 +27,13 @@ def test_what_was_typed_before_the_question_stood_there_is_no_answer() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("4", "a", "a")
         question = asked(world)
-        if not question.listens:
+        if not question.accepts_input:
             assert all(widget.disabled for widget in question.query("Input, Button"))
             assert "one moment" in painted(world)
-        await world.until(pilot, lambda: question.listens)
+        await world.until(pilot, lambda: question.accepts_input)
         assert question.focused is question.query_one("#cancel", Button)
         await pilot.press("enter")
         assert not isinstance(world.app.screen, Confirm)
@@ -47,10 +47,10 @@ def test_a_question_is_answered_at_any_size(size: tuple[int, int]) -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("1", "a", "t")
         question = asked(world)
-        await world.until(pilot, lambda: question.listens)
+        await world.until(pilot, lambda: question.accepts_input)
         for name, text in (("phrase", "thaw 3 nodes"), ("second", "bob"), ("reason", "because")):
             assert question.query_one("#do").disabled
             question.query_one(f"#field-{name}", Input).value = text
@@ -74,7 +74,7 @@ def test_what_cannot_be_done_says_why() -> None:
         await pilot.press("u")
         assert "uncordon: n2 is ready, not cordoned" in painted(world)
         await pilot.press("q", "1", "escape")
-        assert world.app.seen.name == "nodes", "the console's keys do nothing under a menu"
+        assert world.app.current_view.name == "nodes", "the console's keys do nothing under a menu"
         await pilot.press("5", "a")
         assert "nothing here that can be acted on" in world.text("foot")
 
@@ -85,14 +85,14 @@ def test_many_at_once_need_a_second_person_and_too_many_are_refused() -> None:
     world = World(many(BULK_MAX + 1))
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("4", *["space", "j"] * BLAST_FROM, "a", "a")
         question = asked(world)
         fields = [field.name for field in question.question.fields]
         assert fields == ["phrase", "second", "reason"]
         assert question.question.fields[0].wanted == (f"ack {BLAST_FROM} incidents",)
         assert f"and so on, {BLAST_FROM} times" in painted(world)
-        await world.until(pilot, lambda: question.listens)
+        await world.until(pilot, lambda: question.accepts_input)
         await pilot.press("escape", "g", "ctrl+@", "G", "ctrl+@", "a")
         assert f"at most {BULK_MAX} are acted on at once" in painted(world)
 
@@ -109,7 +109,7 @@ def test_a_replay_is_not_acted_on(monkeypatch: pytest.MonkeyPatch) -> None:
         await pilot.press("4", "a")
         assert "this is a replay" in painted(world)
         await pilot.press("a", "escape")
-        assert not world.app.acting.arming.left_s
+        assert not world.app.action_flow.arming.left_s
 
     play(world, test)
 
@@ -141,11 +141,11 @@ def test_text_from_outside_in_a_question_shows_and_does_nothing(size: tuple[int,
     world = World(Live(t_unix_s=T0, whole=True, health=health, nodes=[node], incidents=[incident]))
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         for keys in (("2", "a", "u"), ("4", "a", "a")):
             await pilot.press(*keys)
             question = asked(world)
-            await world.until(pilot, lambda question=question: question.listens)
+            await world.until(pilot, lambda question=question: question.accepts_input)
             assert not {"\x1b", "\u202e", "\x07"} & set(painted(world))
             await pilot.press("escape")
 
@@ -158,7 +158,7 @@ def test_every_verb_has_a_key_of_its_own_and_a_command() -> None:
         assert len(keys) == len(set(keys)), kind
     assert not {v.key for v in VERBS if v.on == "node"} & {v.key for v in VERBS if v.on == "fleet"}
     for verb in VERBS:
-        twin = verb.twin("a b; rm -rf", Said(who="ann", reason="it's", value="$x" if verb.value else ""))
+        twin = verb.cli_command("a b; rm -rf", Answers(who="ann", reason="it's", value="$x" if verb.value else ""))
         assert twin.startswith("gridctl ")
         assert "'a b; rm -rf'" in twin
         assert verb.level == "looks" or verb.name == "collect" or "'it'\"'\"'s'" in twin

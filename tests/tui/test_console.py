@@ -28,11 +28,11 @@ def test_from_the_fleet_to_a_node_and_back_with_keys() -> None:
         told = world.page("node")
         assert all(words in told for words in ("verdict:  faulty", "f fatal", "90 °C")), told
         await pilot.press("escape", "escape")
-        assert world.app.seen.name == "fleet"
+        assert world.app.current_view.name == "fleet"
         await pilot.press("3", "enter")
         assert "gridctl jobs llm" in world.text("foot")
         await pilot.press("enter")
-        assert world.app.seen.name == "nodes"
+        assert world.app.current_view.name == "nodes"
         assert "0 of 3" in world.text("foot"), "no rank of the job is told of a node"
         await pilot.press("4", "enter")
         assert "gridctl incident show i-1" in world.text("foot")
@@ -84,7 +84,7 @@ def test_a_filter_is_the_command_lines_and_one_that_is_none_changes_nothing() ->
         assert "2 of 3" in world.text("foot"), "blind is not well"
         await pilot.press("slash", "x", "escape")
         assert "2 of 3" in world.text("foot")
-        assert world.app.seen.name == "nodes"
+        assert world.app.current_view.name == "nodes"
 
     play(world, test)
 

@@ -48,9 +48,9 @@ def test_keys_that_arrive_at_once_mean_what_they_mean_one_by_one() -> None:
         await world.until(pilot, lambda: "gridctl nodes n2" in world.text("foot"))
         burst(world, "4", "enter")
         await world.until(pilot, lambda: "gridctl incident show i-1" in world.text("foot"))
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         burst(world, "a", "n")
-        await world.until(pilot, lambda: isinstance(world.app.screen, Confirm) and asked(world).listens)
+        await world.until(pilot, lambda: isinstance(world.app.screen, Confirm) and asked(world).accepts_input)
         burst(world, "tab", *"ok", "enter")
         await world.until(pilot, lambda: asked(world).answers == {"reason": "ok"})
         await pilot.press("tab", "enter")
@@ -67,13 +67,13 @@ def test_a_key_that_is_pressed_twice_ends_a_question_once(keys: tuple[str, ...])
 
     async def test(pilot: Pilot[None]) -> None:
         burst(world, "4", "a", "a", "a")
-        await world.until(pilot, lambda: isinstance(world.app.screen, Confirm) and asked(world).listens)
+        await world.until(pilot, lambda: isinstance(world.app.screen, Confirm) and asked(world).accepts_input)
         burst(world, *keys)
         await world.until(
             pilot, lambda: not isinstance(world.app.screen, Confirm) or "ack" in asked(world).question.title
         )
         burst(world, "escape", "escape", "a", "escape", "escape", "2")
-        await world.until(pilot, lambda: world.app.seen.name == "nodes")
+        await world.until(pilot, lambda: world.app.current_view.name == "nodes")
 
     play(world, test)
 
@@ -82,10 +82,10 @@ def test_a_question_is_about_what_is_and_not_about_what_was() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("4", "a", "a")
         question = asked(world)
-        await world.until(pilot, lambda: question.listens and "i-1: open" in painted(world))
+        await world.until(pilot, lambda: question.accepts_input and "i-1: open" in painted(world))
         await pilot.press(*"mine")
         assert not question.query_one("#do").disabled
         closed = IncidentRow(id="i-1", state="closed", kind="ecc", node="n2", title="t")
@@ -101,9 +101,9 @@ def test_answers_that_arrive_at_once_stand_in_their_lines() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("4", "a", "c")
-        await world.until(pilot, lambda: asked(world).listens)
+        await world.until(pilot, lambda: asked(world).accepts_input)
         assert "true_fault or false_alarm" in painted(world)
         burst(world, *"unknown", "enter", *"why")
         await world.until(pilot, lambda: asked(world).answers == {"value": "unknown", "reason": "why"})
@@ -115,10 +115,10 @@ def test_a_question_takes_what_is_typed_and_no_second_enter() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("3", "a", "f")
         question = asked(world)
-        await world.until(pilot, lambda: question.listens)
+        await world.until(pilot, lambda: question.accepts_input)
         assert question.focused is question.query_one("#cancel")
         await pilot.press(*"llm", "enter", *"hot", "enter", "enter")
         await world.until(pilot, lambda: "Tab to the button" in painted(world))

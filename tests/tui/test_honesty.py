@@ -49,10 +49,10 @@ def test_a_question_does_not_outlast_the_arming() -> None:
     world = World(WHOLE)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         await pilot.press("4", "a", "a")
         question = asked(world)
-        await world.until(pilot, lambda: question.listens)
+        await world.until(pilot, lambda: question.accepts_input)
         question.query_one("#field-reason", Input).value = "mine"
         await world.until(pilot, lambda: not question.query_one("#do").disabled)
         world.now_s += 3600
@@ -74,7 +74,7 @@ def test_a_filter_ends_and_leaves_no_mark_out_of_sight() -> None:
 
 @pytest.mark.parametrize("name", ["ann", "Ann", "ann@elsewhere"])
 def test_nobody_is_their_own_second_person(name: str) -> None:
-    assert Field("second", "who", unwanted="ann").wrong(name)
+    assert Field("second", "who", rejected_user="ann").wrong(name)
 
 
 @pytest.mark.parametrize("line", ['"console.acts"="banana"', '"console.acts"="Ctrl+X"', '"replay.pause"="j"'])

@@ -7,7 +7,7 @@ from textual.pilot import Pilot
 
 from gridctl.errors import ConfigError
 from gridctl.tui.app import known_keys
-from gridctl.tui.settings.keys import TAKEN, keymap
+from gridctl.tui.settings.keys import RESERVED, keymap
 from gridctl.tui.views.base import View
 from support.console.console_world import WHOLE, World, play
 
@@ -22,11 +22,11 @@ def test_keys_of_ones_own_take_the_place_of_the_usual_ones(tmp_path: Path) -> No
 
     async def test(pilot: Pilot[None]) -> None:
         await pilot.press("2")
-        assert world.app.seen.name == "fleet", "the old key means nothing now"
+        assert world.app.current_view.name == "fleet", "the old key means nothing now"
         await pilot.press("f2")
-        assert world.app.seen.name == "nodes"
+        assert world.app.current_view.name == "nodes"
         await pilot.press("1", "x")
-        assert world.app.seen.name == "nodes"
+        assert world.app.current_view.name == "nodes"
         await pilot.press("exclamation_mark")
         assert " x f2 " in world.page("help")
 
@@ -55,14 +55,14 @@ def test_a_file_that_is_wrong_is_refused_by_name(tmp_path: Path, text: str, said
 
 def test_without_a_file_all_is_usual_and_no_usual_key_is_one_that_terminals_take(tmp_path: Path) -> None:
     assert keymap(tmp_path / "keys.toml", known_keys()) == {}
-    assert not TAKEN & {key for binding in known_keys().values() for key in binding.key.split(",")}
+    assert not RESERVED & {key for binding in known_keys().values() for key in binding.key.split(",")}
 
 
 def test_letters_alone_leave_no_block_and_no_dot() -> None:
     world = World(WHOLE, ascii=True)
 
     async def test(pilot: Pilot[None]) -> None:
-        world.app.acting.arm()
+        world.app.action_flow.arm()
         for keys in (("1",), ("2", "j", "enter"), ("question_mark",), ("4",), ("a",), ("a",)):
             await pilot.press(*keys)
             painted = "\n".join(strip.text for strip in world.app.screen._compositor.render_strips())

@@ -11,8 +11,8 @@ from textual.pilot import Pilot
 from textual.widgets import Input
 
 from gridctl.tui.data.navigation import Trail
-from gridctl.tui.settings.list_layouts import Kept, Liking
-from gridctl.tui.terminal.clipboard import BYTES_MAX, cut
+from gridctl.tui.settings.list_layouts import SavedLayouts, ListLayout
+from gridctl.tui.terminal.clipboard import BYTES_MAX, truncate
 from support.console.console_world import WHOLE, World, play
 
 #: Of tmux, screen and terminals: a default of ours on them would never arrive, or do something else.
@@ -106,7 +106,7 @@ async def types(world: World, pilot: Pilot[None], text: str) -> None:
 
 def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
     file = tmp_path / "state" / "console.json"
-    world = World(WHOLE, kept=Kept(file))
+    world = World(WHOLE, kept=SavedLayouts(file))
 
     async def arrange(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -123,7 +123,7 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         assert "only lists have columns" in world.text("foot")
 
     play(world, arrange)
-    again = World(WHOLE, kept=Kept(file))
+    again = World(WHOLE, kept=SavedLayouts(file))
 
     async def look(pilot: Pilot[None]) -> None:
         await pilot.press("2")
@@ -139,14 +139,14 @@ def test_order_and_columns_are_kept_over_restarts(tmp_path: Path) -> None:
         assert "by name" in again.text("foot")
 
     play(again, look)
-    assert Kept(file).likings == {"nodes": Liking("name")}
+    assert SavedLayouts(file).layouts == {"nodes": ListLayout("name")}
 
 
 @pytest.mark.parametrize("text", ["{", '{"nodes": 7}', "", '{"nodes": {"sort": "grue", "columns": ["x"]}}'])
 def test_a_file_that_is_broken_keeps_nobody_from_looking(tmp_path: Path, text: str) -> None:
     file = tmp_path / "console.json"
     file.write_text(text)
-    world = World(WHOLE, kept=Kept(file))
+    world = World(WHOLE, kept=SavedLayouts(file))
 
     async def test(pilot: Pilot[None]) -> None:
         assert "grue" in text or "is left aside" in " ".join(world.text("foot").split())
@@ -205,7 +205,7 @@ def test_copies_go_through_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None
     play(world, test)
     copied = [base64.b64decode(text[7:-1]).decode() for text in written if text.startswith("\x1b]52;c;")]
     assert copied == ["n2", "gridctl nodes", "i-1"]
-    assert len(cut("é" * BYTES_MAX).encode()) == BYTES_MAX
+    assert len(truncate("é" * BYTES_MAX).encode()) == BYTES_MAX
 
 
 def test_the_palette_finds_by_letters_and_does_it() -> None:

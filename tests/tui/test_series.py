@@ -14,9 +14,9 @@ def test_one_figure_each_ten_seconds_and_no_more_than_are_kept() -> None:
     figures = NodeFigures()
     for at in range(2 * KEPT):
         now_unix_s = T0 + at * EVERY_S
-        figures.take(replace(ROW, temp_c=[at, None]), now_unix_s)
-        figures.take(replace(ROW, temp_c=[200, 200]), now_unix_s + 1)
-    told = figures.of(ROW, now_unix_s)
+        figures.record(replace(ROW, temp_c=[at, None]), now_unix_s)
+        figures.record(replace(ROW, temp_c=[200, 200]), now_unix_s + 1)
+    told = figures.history_for(ROW, now_unix_s)
     assert told["temp_c"][0] == list(range(KEPT, 2 * KEPT))
     assert told["temp_c"][1] == [None] * KEPT
     assert told["power_w"] == [[600] * KEPT, [700] * KEPT]
@@ -25,39 +25,39 @@ def test_one_figure_each_ten_seconds_and_no_more_than_are_kept() -> None:
 
 def test_what_is_not_told_again_has_not_changed_and_what_nobody_heard_is_unknown() -> None:
     figures = NodeFigures()
-    figures.take(ROW, T0)
-    assert figures.of(ROW, T0 + 3 * EVERY_S)["temp_c"][0] == [50] * 4
-    figures.deaf(T0 + EVERY_S, T0 + 3 * EVERY_S)
-    figures.take(replace(ROW, temp_c=[70, 70]), T0 + 3 * EVERY_S)
-    assert figures.of(ROW, T0 + 3 * EVERY_S)["temp_c"][0] == [50, 50, None, 70]
-    figures.take(ROW, T0 + 1e9)
-    assert len(figures.of(ROW, T0 + 2e9)["temp_c"][0]) == KEPT
+    figures.record(ROW, T0)
+    assert figures.history_for(ROW, T0 + 3 * EVERY_S)["temp_c"][0] == [50] * 4
+    figures.record_gap(T0 + EVERY_S, T0 + 3 * EVERY_S)
+    figures.record(replace(ROW, temp_c=[70, 70]), T0 + 3 * EVERY_S)
+    assert figures.history_for(ROW, T0 + 3 * EVERY_S)["temp_c"][0] == [50, 50, None, 70]
+    figures.record(ROW, T0 + 1e9)
+    assert len(figures.history_for(ROW, T0 + 2e9)["temp_c"][0]) == KEPT
 
 
 def test_other_gpus_another_clock_and_other_nodes_begin_anew() -> None:
     figures = NodeFigures()
-    figures.take(ROW, T0)
+    figures.record(ROW, T0)
     more = replace(ROW, gpus=4, temp_c=[1, 2, 3, 4])
-    assert figures.of(more, T0)["temp_c"] == [[]] * 4
-    figures.take(more, T0 + EVERY_S)
-    assert figures.of(more, T0 + EVERY_S)["temp_c"] == [[1], [2], [3], [4]]
-    assert figures.of(more, T0 + EVERY_S)["power_w"] == [[600], [700], [None], [None]]
-    figures.take(more, T0 - EVERY_S)
-    assert len(figures.of(more, T0 - EVERY_S)["temp_c"][0]) == 1
-    figures.take(replace(ROW, name="n2", gpus=0), T0)
-    assert figures.of(replace(ROW, name="n2", gpus=0), T0)["temp_c"] == []
-    figures.take(replace(ROW, name="n3", gpus=10**9, temp_c=[-5, 10**6]), T0)
-    wide = figures.of(replace(ROW, name="n3", gpus=10**9), T0)["temp_c"]
+    assert figures.history_for(more, T0)["temp_c"] == [[]] * 4
+    figures.record(more, T0 + EVERY_S)
+    assert figures.history_for(more, T0 + EVERY_S)["temp_c"] == [[1], [2], [3], [4]]
+    assert figures.history_for(more, T0 + EVERY_S)["power_w"] == [[600], [700], [None], [None]]
+    figures.record(more, T0 - EVERY_S)
+    assert len(figures.history_for(more, T0 - EVERY_S)["temp_c"][0]) == 1
+    figures.record(replace(ROW, name="n2", gpus=0), T0)
+    assert figures.history_for(replace(ROW, name="n2", gpus=0), T0)["temp_c"] == []
+    figures.record(replace(ROW, name="n3", gpus=10**9, temp_c=[-5, 10**6]), T0)
+    wide = figures.history_for(replace(ROW, name="n3", gpus=10**9), T0)["temp_c"]
     assert (len(wide), wide[0], wide[1]) == (GPUS_MAX, [0], [0xFFFE])
     figures.keep({"n2"})
-    assert figures.of(more, T0)["temp_c"] == [[]] * 4
+    assert figures.history_for(more, T0)["temp_c"] == [[]] * 4
 
 
 def test_points_of_a_job_reach_back_to_the_first_however_long() -> None:
     points = JobPoints(T0)
     for step in range(10 * POINTS_MAX):
         for _ in range(2):
-            points.take(replace(JOB, step=step), T0 + step)
+            points.record(replace(JOB, step=step), T0 + step)
     assert len(points.points) <= POINTS_MAX
     assert points.points[0].step == 0
     assert points.points[-1].step == 10 * POINTS_MAX - 1
@@ -66,15 +66,15 @@ def test_points_of_a_job_reach_back_to_the_first_however_long() -> None:
 
 def test_gaps_stay_while_points_are_let_go_until_there_are_only_gaps() -> None:
     points = JobPoints(T0)
-    points.deaf(T0)
+    points.record_gap(T0)
     assert points.points == []
-    points.take(JOB, T0)
-    points.deaf(T0 + 1)
+    points.record(JOB, T0)
+    points.record_gap(T0 + 1)
     for step in range(1, POINTS_MAX + 9):
-        points.take(replace(JOB, step=step), T0 + 1 + step)
+        points.record(replace(JOB, step=step), T0 + 1 + step)
     assert points.points[1] == (T0 + 1, 0, None, None)
     for step in range(1, 3 * POINTS_MAX):
-        points.take(replace(JOB, step=step, loss=None), T0 + 9999 + step)
+        points.record(replace(JOB, step=step, loss=None), T0 + 9999 + step)
     assert len(points.points) <= POINTS_MAX
     assert points.since_unix_s == points.points[0].t_unix_s > T0
 
@@ -85,7 +85,7 @@ def test_what_became_of_a_job_is_kept_in_words() -> None:
         (JOB, replace(JOB, step=9), replace(JOB, step=5, epoch=2, state="standing"),
          replace(JOB, step=5, epoch=2, world_size=3))
     ):  # fmt: skip
-        points.take(row, T0 + at)
+        points.record(row, T0 + at)
     assert [text for _, text in points.events] == [
         "epoch 1 -> 2, at step 5", "went back from step 9 to 5", "training -> standing, at step 5",
         "standing -> training, at step 5", "world size 2 -> 3",

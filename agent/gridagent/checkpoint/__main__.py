@@ -16,7 +16,7 @@ if __name__ == "__main__":
     with contextlib.suppress(OSError):
         os.setsid()
         Path("/proc/self/autogroup").write_text(str(rpc.NICE))
-    rpc.give_way()
+    rpc.lower_priority()
     listener = socket.socket(fileno=int(sys.argv[2]))
     threading.Thread(target=CheckpointServer(Home(sys.argv[1])).serve, args=(listener,), daemon=True).start()
     sys.stdin.read()

@@ -14,7 +14,7 @@ from gridagent.checkpoint import manifest
 from gridagent.checkpoint.manifest import Signed
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.stores import FILE
-from gridagent.checkpoint.tiers import Places, flaw_of, path_of
+from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path
 from gridagent.checkpoint.writer import COPYING
 from gridagent.wire import MEMORY_KEPT, Copy
 
@@ -22,16 +22,16 @@ from gridagent.wire import MEMORY_KEPT, Copy
 ORPHAN_S = 86_400.0
 
 
-class Stock:
+class Inventory:
     """The current files of one tier below one folder. Raises `OSError`."""
 
-    def __init__(self, places: Places, tier: str, folder: str) -> None:
-        self._places, self._tier, self._store = places, tier, places.here(tier)
+    def __init__(self, places: TierStores, tier: str, folder: str) -> None:
+        self._places, self._tier, self._store = places, tier, places.direct_store(tier)
         self._files = {
             path: entry for path, entry in self._store.listed(folder).items() if FILE.fullmatch(path)
         }
         self._signed: dict[str, Signed] = {}
-        self.flaws: dict[str, str] = {}  #: path -> why the manifest is invalid
+        self.invalid_manifests: dict[str, str] = {}  #: path -> why the manifest is invalid
         for path in [path for path in self._files if path.endswith(".manifest")]:
             try:
                 self._signed[path] = manifest.read(self._store.get(path), path, places.trust)
@@ -40,13 +40,13 @@ class Stock:
             except ConnectionError:
                 raise
             except (CheckpointError, OSError) as error:
-                self.flaws[path] = f"{self._store}/{path}: {error}"
+                self.invalid_manifests[path] = f"{self._store}/{path}: {error}"
 
     def copies(self) -> list[Copy]:
         """Return a `Copy` for each valid manifest."""
         node, found = self._places.node, []
         for content, sha256, signer in self._signed.values():
-            flaws = ((c, flaw_of(content.shard, c, self._tier, node, self._files)) for c in content.chunks)
+            flaws = ((c, chunk_defect(content.shard, c, self._tier, node, self._files)) for c in content.chunks)
             flaw = next((f"chunk {chunk.name[:16]} {flaw}" for chunk, flaw in flaws if flaw), "")
             revoked = identity.is_revoked(signer, self._places.trust)
             found.append(Copy(content.shard, sha256, self._tier, node, flaw, revoked))
@@ -59,7 +59,7 @@ class Stock:
         }
         return self._remove(named - set(COPYING if self._tier == "disk" else []))
 
-    def thin(self) -> None:
+    def prune(self) -> None:
         """Keep each rank's newest `MEMORY_KEPT` checkpoints, to bound memory even without a controller."""
         ranks = defaultdict(list)
         for path, signed in self._signed.items():
@@ -73,9 +73,9 @@ class Stock:
         for path, (content, *_) in self._signed.items():
             newest[content.shard.folder] = max(newest.get(content.shard.folder, 0), content.shard.number)
             if path not in manifests:
-                needed |= {path_of(content.shard, c, self._tier, self._places.node) for c in content.chunks}
+                needed |= {chunk_path(content.shard, c, self._tier, self._places.node) for c in content.chunks}
         # A damaged manifest's chunks are unknown, and another tier may have an intact copy of it.
-        unknown = {_folder(path): _number(path) for path in sorted(self.flaws, key=_number)}
+        unknown = {_folder(path): _number(path) for path in sorted(self.invalid_manifests, key=_number)}
         garbage = [
             path
             for path, entry in self._files.items()

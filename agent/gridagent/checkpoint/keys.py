@@ -20,31 +20,31 @@ from gridagent.wire import Release, Shard, Terms
 KEY_BYTES = 32
 _NONCE_BYTES = 12
 #: The overhead of encryption: nonce and tag.
-SEAL_BYTES = _NONCE_BYTES + 16
+OVERHEAD_BYTES = _NONCE_BYTES + 16
 _OFFERS_MAX = 64
 
 Bytes = bytes | bytearray | memoryview
 
 
-def seal(key: bytes, plain: Bytes, name: str, into: memoryview | None = None) -> memoryview:
+def encrypt(key: bytes, plain: Bytes, name: str, into: memoryview | None = None) -> memoryview:
     """Encrypt `plain` with `name` as associated data, into the start of `into` if given."""
-    size = len(plain) + SEAL_BYTES
+    size = len(plain) + OVERHEAD_BYTES
     encrypted = memoryview(bytearray(size)) if into is None else into[:size]
     encrypted[:_NONCE_BYTES] = nonce = os.urandom(_NONCE_BYTES)
     AESGCM(key).encrypt_into(nonce, plain, name.encode(), encrypted[_NONCE_BYTES:])
     return encrypted
 
 
-def unseal(key: bytes, sealed: Bytes, name: str) -> bytes:
-    """Decrypt and authenticate the output of `seal`. Raises `CheckpointError`."""
-    view = memoryview(sealed)
+def decrypt(key: bytes, ciphertext: Bytes, name: str) -> bytes:
+    """Decrypt and authenticate the output of `encrypt`. Raises `CheckpointError`."""
+    view = memoryview(ciphertext)
     try:
         return AESGCM(key).decrypt(view[:_NONCE_BYTES], view[_NONCE_BYTES:], name.encode())
     except (InvalidTag, ValueError):
         raise CheckpointError("decryption failed: damaged data or wrong key") from None
 
 
-def public_of(key: X25519PrivateKey) -> str:
+def public_key_hex(key: X25519PrivateKey) -> str:
     """Return the public key in hexadecimal."""
     return key.public_key().public_bytes_raw().hex()
 
@@ -52,19 +52,19 @@ def public_of(key: X25519PrivateKey) -> str:
 def wrap(public: str, secret: bytes, purpose: str) -> str:
     """Encrypt a secret for the holder of a public key, bound to a purpose."""
     own = X25519PrivateKey.generate()
-    return public_of(own) + seal(_agreed(own, public), secret, purpose).hex()
+    return public_key_hex(own) + encrypt(_derive_shared_key(own, public), secret, purpose).hex()
 
 
 def unwrap(key: X25519PrivateKey, wrapped: str, purpose: str) -> bytes:
     """Decrypt the output of `wrap`. Raises `CheckpointError` for another key or purpose."""
-    theirs, encrypted = wrapped[: 2 * KEY_BYTES], wrapped[2 * KEY_BYTES :]
+    peer_public, encrypted = wrapped[: 2 * KEY_BYTES], wrapped[2 * KEY_BYTES :]
     try:
-        return unseal(_agreed(key, theirs), bytes.fromhex(encrypted), purpose)
+        return decrypt(_derive_shared_key(key, peer_public), bytes.fromhex(encrypted), purpose)
     except (CheckpointError, ValueError):
         raise CheckpointError("foreign key: wrapped for another recipient or purpose") from None
 
 
-def purpose_of(what: Shard | Terms) -> str:
+def key_purpose(what: Shard | Terms) -> str:
     """Return the purpose that a wrapped key is bound to."""
     if isinstance(what, Shard):
         return f"escrow {what.order.tenant} {what.folder}"
@@ -89,10 +89,10 @@ class Offers:
     def make(self) -> str:
         """Create a key pair and return its public key."""
         key = X25519PrivateKey.generate()
-        self._open[public_of(key)] = key
+        self._open[public_key_hex(key)] = key
         for old in list(self._open)[:-_OFFERS_MAX]:
             self._open.pop(old, None)
-        return public_of(key)
+        return public_key_hex(key)
 
     def redeem(self, release: Release) -> list[bytes]:
         """Return each rank's data key. Raises `CheckpointError` for a foreign, stale or expired release."""
@@ -103,11 +103,11 @@ class Offers:
         if key is None:
             raise CheckpointError("stale key: already used, or the agent has restarted; request a new one")
         check_unexpired(terms)
-        keys = unwrap(key, release.wrapped_keys, purpose_of(terms))
+        keys = unwrap(key, release.wrapped_keys, key_purpose(terms))
         return [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
 
 
-def _agreed(own: X25519PrivateKey, theirs: str) -> bytes:
-    shared = own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(theirs)))
-    both = " ".join(["gridctl checkpoint", *sorted([public_of(own), theirs])])
+def _derive_shared_key(own: X25519PrivateKey, peer_public: str) -> bytes:
+    shared = own.exchange(X25519PublicKey.from_public_bytes(bytes.fromhex(peer_public)))
+    both = " ".join(["gridctl checkpoint", *sorted([public_key_hex(own), peer_public])])
     return HKDF(SHA256(), KEY_BYTES, salt=None, info=both.encode()).derive(shared)

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from gridagent.checkpoint import keys, manifest
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.tiers import Places, coder, path_of
+from gridagent.checkpoint.tiers import TierStores, coder, chunk_path
 from gridagent.wire import CHECKPOINT_TIERS, Chunk, Holder, Manifest, Release
 
 T = TypeVar("T")
@@ -16,18 +16,18 @@ _MISSING = "file not found"
 class Reader:
     """Reads one checkpoint. Raises `CheckpointError`, naming every location that was tried."""
 
-    def __init__(self, places: Places, release: Release, data_keys: list[bytes]) -> None:
+    def __init__(self, places: TierStores, release: Release, data_keys: list[bytes]) -> None:
         self.terms = release.terms
         self.flaws: dict[str, str] = {}  #: location -> its first fault, even if another copy made up for it
-        self._trust, self._sought, self._keys = places.trust, release.shards, data_keys
-        self._store = functools.cache(places.at)
-        self._silent: dict[str, str] = {}  #: unresponsive locations, not tried again
+        self._trust, self._shards, self._keys = places.trust, release.shards, data_keys
+        self._store = functools.cache(places.holder_store)
+        self._unresponsive: dict[str, str] = {}  #: unresponsive locations, not tried again
         self.manifests = [self._manifest(rank) for rank in range(len(release.shards))]
 
     def launch(self, rank: int) -> bytes:
         """Return the rank's launch spec as JSON."""
         content = self.manifests[rank]
-        return keys.unseal(self._keys[rank], bytes.fromhex(content.launch), content.shard.path)
+        return keys.decrypt(self._keys[rank], bytes.fromhex(content.launch), content.shard.path)
 
     def chunk(self, rank: int, index: int) -> bytes:
         """Return a decrypted chunk. The caller checks its hash."""
@@ -57,14 +57,14 @@ class Reader:
                     list(self._pieces(rank, chunk, tier, []))
 
     def _pieces(self, rank: int, chunk: Chunk, tier: str, tried: list[str]) -> Iterator[bytes]:
-        for holder in self._sought[rank].places.get(tier, []):
-            path = path_of(self.manifests[rank].shard, chunk, tier, holder.node)
-            yield from self._read(tier, holder, path, functools.partial(keys.unseal, self._keys[rank]), tried)
+        for holder in self._shards[rank].places.get(tier, []):
+            path = chunk_path(self.manifests[rank].shard, chunk, tier, holder.node)
+            yield from self._read(tier, holder, path, functools.partial(keys.decrypt, self._keys[rank]), tried)
 
     def _manifest(self, rank: int) -> Manifest:
-        wanted, tried = self._sought[rank], list[str]()
+        wanted, tried = self._shards[rank], list[str]()
 
-        def opened(content: bytes, path: str) -> Manifest:
+        def parse(content: bytes, path: str) -> Manifest:
             found, sha256, _ = manifest.read(content, path, self._trust)
             if (sha256, found.shard.checkpoint, found.shard.rank) != (
                 wanted.sha256,
@@ -76,22 +76,22 @@ class Reader:
 
         for tier in CHECKPOINT_TIERS:
             for holder in wanted.places.get(tier, []):
-                for found in self._read(tier, holder, wanted.path, opened, tried):
+                for found in self._read(tier, holder, wanted.path, parse, tried):
                     return found
         raise CheckpointError(f"rank {rank}'s manifest is lost: {'; '.join(tried)}")
 
     def _read(
-        self, tier: str, holder: Holder, path: str, opened: Callable[[bytes, str], T], tried: list[str]
+        self, tier: str, holder: Holder, path: str, parse: Callable[[bytes, str], T], tried: list[str]
     ) -> list[T]:
-        """Return the file, decoded by `opened`, as a one-item list; [] on failure."""
+        """Return the file, decoded by `parse`, as a one-item list; [] on failure."""
         place = "the object store" if tier == "object" else f"{tier} of {holder.node}"
-        if not (reason := self._silent.get(place, "")):
+        if not (reason := self._unresponsive.get(place, "")):
             try:
-                return [opened(self._store(tier, holder).get(path), path)]
+                return [parse(self._store(tier, holder).get(path), path)]
             except FileNotFoundError:
                 reason = _MISSING
             except ConnectionError as error:
-                reason = self._silent[place] = str(error)
+                reason = self._unresponsive[place] = str(error)
             except (OSError, CheckpointError) as error:
                 reason = str(error)
         tried.append(f"{place}: {reason}")

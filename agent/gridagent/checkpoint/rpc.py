@@ -16,7 +16,7 @@ class CheckpointError(Exception):
     """A checkpoint cannot be written or read; the text says which part and why."""
 
 
-class Line:
+class RpcConnection:
     """One client connection. Raises `CheckpointError`; it is `broken` after a call gets no reply."""
 
     def __init__(self, path: str) -> None:
@@ -33,7 +33,7 @@ class Line:
         return self.socket.fileno() < 0
 
     def call(
-        self, verb: str, args: Any, answer: type[T], timeout_s: float = 60.0, files: Sequence[int] = ()
+        self, verb: str, args: Any, reply_type: type[T], timeout_s: float = 60.0, files: Sequence[int] = ()
     ) -> T:
         try:
             self.socket.settimeout(timeout_s)
@@ -44,13 +44,13 @@ class Line:
             raise CheckpointError(f"this node's checkpoint server did not respond: {failure}") from None
         if error:
             raise CheckpointError(error)
-        return msgspec.msgpack.decode(value, type=answer)
+        return msgspec.msgpack.decode(value, type=reply_type)
 
     def close(self) -> None:
         self.socket.close()
 
 
-def give_way() -> None:
+def lower_priority() -> None:
     """Lower the CPU priority of this thread and those it starts, in favour of training. Used by both ends.
 
     Not SCHED_IDLE: a checkpoint must finish even if all cores are busy.
@@ -60,9 +60,9 @@ def give_way() -> None:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-def send(connection: socket.socket, word: str, value: Any, files: Sequence[int] = ()) -> None:
-    """Send a message. `word` is a call's verb, or a reply's error ("" if none). Raises `OSError`."""
-    body = msgspec.msgpack.encode((word, value))
+def send(connection: socket.socket, verb_or_error: str, value: Any, files: Sequence[int] = ()) -> None:
+    """Send a message. `verb_or_error` is a call's verb, or a reply's error ("" if none). Raises `OSError`."""
+    body = msgspec.msgpack.encode((verb_or_error, value))
     socket.send_fds(connection, [len(body).to_bytes(4)], list(files))
     connection.sendall(body)
 

@@ -11,10 +11,10 @@ from typing import Any, get_type_hints
 import msgspec
 
 from gridagent.checkpoint import keys, manifest, rpc
-from gridagent.checkpoint.gc import Stock
+from gridagent.checkpoint.gc import Inventory
 from gridagent.checkpoint.reader import Reader
 from gridagent.checkpoint.rpc import CheckpointError
-from gridagent.checkpoint.tiers import Places, coder
+from gridagent.checkpoint.tiers import TierStores, coder
 from gridagent.checkpoint.writer import Writer
 from gridagent.home import Home
 from gridagent.launcher.spec import Launches
@@ -34,34 +34,34 @@ class CheckpointServer:
     """The state that all connections share."""
 
     def __init__(self, home: Home) -> None:
-        self.places, self.launches = Places(home, home.config()), Launches(home.launch)
+        self.places, self.launches = TierStores(home, home.config()), Launches(home.launch)
         self.offers = keys.Offers(self.places.node)
         self.readers: dict[str, Reader] = {}  #: by offer
 
     def serve(self, listener: socket.socket) -> None:
         """Accept connections forever, with one thread each."""
         while True:
-            threading.Thread(target=_Caller(self, listener.accept()[0]).serve, daemon=True).start()
+            threading.Thread(target=_ClientConnection(self, listener.accept()[0]).serve, daemon=True).start()
 
 
-class _Caller:
+class _ClientConnection:
     """One connection. Its data key and the keys that it redeemed are dropped when it closes."""
 
-    def __init__(self, vault: CheckpointServer, connection: socket.socket) -> None:
-        self._vault, self._places, self._connection = vault, vault.places, connection
-        self._writer = Writer(vault.places)
+    def __init__(self, server: CheckpointServer, connection: socket.socket) -> None:
+        self._server, self._places, self._connection = server, server.places, connection
+        self._writer = Writer(server.places)
         self._memory, self._inode = memoryview(b""), 0
         self._launch, self._redeemed = b"", ""
 
     def serve(self) -> None:
         with self._connection, contextlib.suppress(OSError, EOFError):
             while True:
-                rpc.send(self._connection, *self._answer(*rpc.receive(self._connection)))
-        self._vault.readers.pop(self._redeemed, None)
+                rpc.send(self._connection, *self._dispatch(*rpc.receive(self._connection)))
+        self._server.readers.pop(self._redeemed, None)
         self._memory = memoryview(b"")
         self._writer.close()
 
-    def _answer(self, verb: str, args: msgspec.Raw, files: list[int]) -> tuple[str, Any]:
+    def _dispatch(self, verb: str, args: msgspec.Raw, files: list[int]) -> tuple[str, Any]:
         try:
             for file in files:
                 self._map(file)
@@ -81,7 +81,7 @@ class _Caller:
 
     @_verb
     def begin(self, shard: Shard) -> None:
-        self._launch = msgspec.json.encode(self._vault.launches.get(shard.job, shard.rank))
+        self._launch = msgspec.json.encode(self._server.launches.get(shard.job, shard.rank))
         self._writer.begin(shard, self._memory)
 
     @_verb
@@ -112,7 +112,7 @@ class _Caller:
         return self._reader(offer).launch(rank)
 
     def _reader(self, offer: str) -> Reader:
-        if (reader := self._vault.readers.get(offer)) is None:
+        if (reader := self._server.readers.get(offer)) is None:
             raise CheckpointError("stale key: the operation it was released for has ended; request a new one")
         return reader
 
@@ -120,13 +120,13 @@ class _Caller:
 
     @_verb
     def offer(self) -> str:
-        return self._vault.offers.make()
+        return self._server.offers.make()
 
     @_verb
     def redeem(self, release: Release) -> None:
-        reader = Reader(self._places, release, self._vault.offers.redeem(release))
+        reader = Reader(self._places, release, self._server.offers.redeem(release))
         self._redeemed = release.terms.offer
-        self._vault.readers[self._redeemed] = reader
+        self._server.readers[self._redeemed] = reader
 
     @_verb
     def scrub(self) -> None:
@@ -141,16 +141,16 @@ class _Caller:
         if schedule.erasure_each:
             coder(schedule)
         if schedule.object_each:
-            self._places.here("object").listed(f"{series}/{self._places.node}")
+            self._places.direct_store("object").listed(f"{series}/{self._places.node}")
 
     @_verb
     def holdings(self, job: str, tiers: list[str]) -> Holdings:
         found = Holdings()
         for tier in tiers:
             try:
-                stock = Stock(self._places, tier, job)
+                stock = Inventory(self._places, tier, job)
                 if any(copy.flaw for copy in stock.copies()):  # a listing is not atomic: retry once
-                    stock = Stock(self._places, tier, job)
+                    stock = Inventory(self._places, tier, job)
             except OSError as error:
                 found.unread.append(f"{tier}: {error}")
             else:
@@ -160,12 +160,12 @@ class _Caller:
 
     @_verb
     def items(self, tier: str, path: str) -> list[Item]:
-        return manifest.read(self._places.here(tier).get(path), path, self._places.trust).manifest.items
+        return manifest.read(self._places.direct_store(tier).get(path), path, self._places.trust).manifest.items
 
     @_verb
     def drop(self, job: str, checkpoints: dict[str, list[str]]) -> int:
-        return sum(Stock(self._places, tier, job).drop(names) for tier, names in checkpoints.items())
+        return sum(Inventory(self._places, tier, job).drop(names) for tier, names in checkpoints.items())
 
     @_verb
     def thin(self, series: str) -> None:
-        Stock(self._places, "memory", series).thin()
+        Inventory(self._places, "memory", series).thin()

@@ -36,7 +36,7 @@ _RESERVE_SHARE, _RESERVE_BYTES_MAX = 0.05, 1 << 30
 _CONNECT_S = 3.0
 
 
-class Listed(NamedTuple):
+class FileInfo(NamedTuple):
     """A file's entry in a listing."""
 
     bytes: int
@@ -50,7 +50,7 @@ class Store(Protocol):
 
     def get(self, path: str) -> bytes: ...
 
-    def listed(self, folder: str) -> dict[str, Listed]:
+    def listed(self, folder: str) -> dict[str, FileInfo]:
         """List all files below a folder, recursively."""
         ...
 
@@ -101,14 +101,14 @@ class Folder:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # the next read hits the disk too
             return content
 
-    def listed(self, folder: str) -> dict[str, Listed]:
+    def listed(self, folder: str) -> dict[str, FileInfo]:
         found = {}
-        for directory, _, names in os.walk(self.root / folder, onerror=_unless_gone):
+        for directory, _, names in os.walk(self.root / folder, onerror=_raise_unless_missing):
             below = os.path.relpath(directory, self.root)
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
                     info = os.lstat(f"{directory}/{name}")
-                    found[f"{below}/{name}"] = Listed(info.st_size, info.st_mtime)
+                    found[f"{below}/{name}"] = FileInfo(info.st_size, info.st_mtime)
         return found
 
     def remove(self, paths: Sequence[str]) -> None:
@@ -117,7 +117,7 @@ class Folder:
             (self.root / path).unlink(missing_ok=True)
 
 
-def _unless_gone(error: OSError) -> None:
+def _raise_unless_missing(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
 
@@ -141,7 +141,7 @@ def _write(path: Path, content: memoryview) -> None:
         os.close(descriptor)
 
 
-class Neighbour:
+class PeerStore:
     """A tier of another node, accessed through its agent."""
 
     def __init__(self, holder: Holder, tier: str, trust: Path, timeout_s: float) -> None:
@@ -152,15 +152,15 @@ class Neighbour:
         return f"{self._tier} of {self._holder.node}"
 
     def put(self, path: str, content: Bytes) -> None:
-        self._ask("PUT", path, content)
+        self._request("PUT", path, content)
 
     def get(self, path: str) -> bytes:
-        return self._ask("GET", path)
+        return self._request("GET", path)
 
-    def listed(self, folder: str) -> dict[str, Listed]:
-        return msgspec.json.decode(self._ask("GET", folder), type=dict[str, Listed])
+    def listed(self, folder: str) -> dict[str, FileInfo]:
+        return msgspec.json.decode(self._request("GET", folder), type=dict[str, FileInfo])
 
-    def _ask(self, method: str, path: str, body: Bytes | None = None) -> bytes:
+    def _request(self, method: str, path: str, body: Bytes | None = None) -> bytes:
         address = self._holder.url.removeprefix("https://").rstrip("/")
         connection = http.client.HTTPSConnection(address, context=self._tls, timeout=_CONNECT_S)
         try:
@@ -194,7 +194,7 @@ class Bucket:
         timeout = timedelta(seconds=timeout_s)
         # Passed explicitly, because `client_options` overrides the environment.
         allow_http = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true")
-        with _speaking():
+        with _translate_errors():
             self._store = from_url(
                 url,
                 client_options={"timeout": timeout, "allow_http": allow_http},
@@ -209,27 +209,27 @@ class Bucket:
 
         # A manifest is never replaced. An existing one is from an attempt whose response was lost.
         once = path.endswith(".manifest")
-        with _speaking(), contextlib.suppress(AlreadyExistsError):
+        with _translate_errors(), contextlib.suppress(AlreadyExistsError):
             self._store.put(path, bytes(content), mode="create" if once else "overwrite", use_multipart=False)
 
     def get(self, path: str) -> bytes:
-        with _speaking():
+        with _translate_errors():
             found = self._store.get(path)
             return bytes(found.bytes()) if found.meta["size"] <= FILE_BYTES_MAX else b""
 
-    def listed(self, folder: str) -> dict[str, Listed]:
-        with _speaking():
+    def listed(self, folder: str) -> dict[str, FileInfo]:
+        with _translate_errors():
             found = self._store.list(folder or None).collect()
-        return {entry["path"]: Listed(entry["size"], entry["last_modified"].timestamp()) for entry in found}
+        return {entry["path"]: FileInfo(entry["size"], entry["last_modified"].timestamp()) for entry in found}
 
     def remove(self, paths: Sequence[str]) -> None:
         """Delete objects; missing ones are ignored."""
-        with _speaking():
+        with _translate_errors():
             self._store.delete(list(paths))
 
 
 @contextlib.contextmanager
-def _speaking() -> Iterator[None]:
+def _translate_errors() -> Iterator[None]:
     try:
         yield
     except FileNotFoundError:

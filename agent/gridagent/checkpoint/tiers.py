@@ -8,15 +8,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gridagent.checkpoint.keys import SEAL_BYTES, Bytes
-from gridagent.checkpoint.stores import Bucket, Folder, Listed, Neighbour, Store
+from gridagent.checkpoint.keys import OVERHEAD_BYTES, Bytes
+from gridagent.checkpoint.stores import Bucket, Folder, FileInfo, PeerStore, Store
 from gridagent.home import AgentConfig, Home
 from gridagent.wire import Chunk, Holder, Schedule, Shard
 
-_making = threading.Lock()
+_coder_lock = threading.Lock()
 
 
-class Places:
+class TierStores:
     """The stores that a node can reach."""
 
     def __init__(self, home: Home, config: AgentConfig) -> None:
@@ -29,38 +29,38 @@ class Places:
             "erasure": Folder(disk / "fragments"),
         }
 
-    def here(self, tier: str) -> Folder | Bucket:
+    def direct_store(self, tier: str) -> Folder | Bucket:
         """Return the tier's store that needs no other agent. Raises `OSError`."""
         if tier == "object":
             return Bucket(self._config.checkpoint_object, self._config.checkpoint_timeout_s)
         return self.own[tier]
 
-    def at(self, tier: str, holder: Holder) -> Store:
+    def holder_store(self, tier: str, holder: Holder) -> Store:
         """Return a holder's store for a tier. Raises `OSError`."""
         if tier == "object" or holder.node == self.node:
-            return self.here(tier)
-        return Neighbour(holder, tier, self.trust, self._config.checkpoint_timeout_s)
+            return self.direct_store(tier)
+        return PeerStore(holder, tier, self.trust, self._config.checkpoint_timeout_s)
 
 
-def path_of(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:
+def chunk_path(shard: Shard, chunk: Chunk, tier: str, holder: str) -> str:
     """Return the path of this holder's copy or fragment of a chunk. Its encryption is bound to this path."""
     stripe = [member.node for member in shard.order.stripe] if tier == "erasure" else []
     return f"{shard.folder}/{chunk.name}" + (f".{stripe.index(holder)}" if holder in stripe else "")
 
 
-def flaw_of(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[str, Listed]) -> str:
+def chunk_defect(shard: Shard, chunk: Chunk, tier: str, holder: str, files: Mapping[str, FileInfo]) -> str:
     """Return what a listing shows to be wrong with a chunk, or ""."""
-    found = files.get(path_of(shard, chunk, tier, holder))
+    found = files.get(chunk_path(shard, chunk, tier, holder))
     if found is None:
         return "is missing"
-    size = found.bytes - SEAL_BYTES
+    size = found.bytes - OVERHEAD_BYTES
     fits = size * shard.order.schedule.data >= chunk.bytes if tier == "erasure" else size == chunk.bytes
     return "" if fits else f"has the wrong size, {found.bytes} bytes"
 
 
 def coder(schedule: Schedule) -> Any:
     """Return a Cauchy Reed-Solomon coder: any k fragments restore a chunk. Raises `OSError`."""
-    with _making:
+    with _coder_lock:
         return _coder(schedule.data, schedule.parity)
 
 
@@ -73,6 +73,6 @@ def _coder(data: int, parity: int) -> Any:
     return ECDriver(k=data, m=parity, ec_type="isa_l_rs_cauchy")
 
 
-def pieces_of(plain: bytes, tier: str, schedule: Schedule) -> list[Bytes]:
+def split_for_tier(plain: bytes, tier: str, schedule: Schedule) -> list[Bytes]:
     """Return the piece for each holder of a tier, in their order."""
     return list(coder(schedule).encode(plain)) if tier == "erasure" else [plain]

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from gridagent.checkpoint import keys, manifest
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.checkpoint.stores import Store
-from gridagent.checkpoint.tiers import Places, flaw_of, path_of, pieces_of
+from gridagent.checkpoint.tiers import TierStores, chunk_defect, chunk_path, split_for_tier
 from gridagent.wire import PARTS, Chunk, Holder, Item, Manifest, Shard
 
 #: Chunks in memory at a time, per tier. More would be encrypted in a burst that slows a short step.
@@ -22,9 +22,9 @@ THREADS = 4
 #: More for a large state, whose steps are long: the disk idles while all threads wait in fsync.
 LARGE_THREADS, LARGE_BYTES = 8, 1 << 30
 #: A data key's lifetime. A new key rewrites all chunks, so none stays unchecked in a tier forever.
-KEY_S = 86_400.0
+KEY_LIFETIME_S = 86_400.0
 #: How long a rank waits for a tier that is still copying the previous checkpoint.
-PATIENCE_S = 5.0
+COPY_WAIT_S = 5.0
 #: Manifests on this node's disk that are being copied, and so must not be removed.
 COPYING: list[str] = []
 
@@ -32,7 +32,7 @@ COPYING: list[str] = []
 class Writer:
     """Per checkpoint: `begin`, `put` as chunks are hashed, `commit`. Raises `CheckpointError`, `OSError`."""
 
-    def __init__(self, places: Places) -> None:
+    def __init__(self, places: TierStores) -> None:
         self._places, self._disk = places, places.own["disk"]
         self._pool = ThreadPoolExecutor(LARGE_THREADS)
         self._shard: Shard | None = None
@@ -41,7 +41,7 @@ class Writer:
         self._chunks: list[Chunk] = []
         self._puts: dict[str, tuple[Chunk, Future[bool]]] = {}
         self._copies: dict[str, threading.Thread] = {}
-        self._troubles: dict[str, str] = {}  #: by tier
+        self._copy_errors: dict[str, str] = {}  #: by tier
         self._scratch = threading.local()
 
     def begin(self, shard: Shard, memory: memoryview) -> None:
@@ -51,20 +51,20 @@ class Writer:
         if last and last.order == shard.order and time.monotonic() < self._key_until_s:
             shard = replace(shard, key_id=last.key_id, number=last.number + 1)
         else:
-            self._key, self._key_until_s = secrets.token_bytes(keys.KEY_BYTES), time.monotonic() + KEY_S
-            shard, self._born, self._troubles = replace(shard, key_id=secrets.token_hex(8)), {}, {}
-        wrapped = keys.wrap(shard.order.escrow, self._key, keys.purpose_of(shard))
+            self._key, self._key_until_s = secrets.token_bytes(keys.KEY_BYTES), time.monotonic() + KEY_LIFETIME_S
+            shard, self._born, self._copy_errors = replace(shard, key_id=secrets.token_hex(8)), {}, {}
+        wrapped = keys.wrap(shard.order.escrow, self._key, keys.key_purpose(shard))
         self._shard, self._memory = replace(shard, wrapped_key=wrapped), memory
-        self._room = threading.Semaphore(LARGE_THREADS if len(memory) > LARGE_BYTES else THREADS)
+        self._slots = threading.Semaphore(LARGE_THREADS if len(memory) > LARGE_BYTES else THREADS)
 
     def put(self, chunks: Iterable[Chunk]) -> None:
         """Queue chunks, blocking while all slots are busy, so that a rank hashes at the disk's pace."""
-        shard, slots = self._shard, self._room
+        shard, slots = self._shard, self._slots
         assert shard is not None
         for hashed in chunks:
             chunk = replace(hashed, born=self._born.get(hashed.digest, shard.number))
             self._chunks.append(chunk)
-            path = path_of(shard, chunk, "disk", shard.node)
+            path = chunk_path(shard, chunk, "disk", shard.node)
             if path not in self._puts:
                 slots.acquire()
                 self._puts[path] = (chunk, put := self._pool.submit(self._put, path, chunk))
@@ -76,20 +76,20 @@ class Writer:
         try:
             new = _by_part(chunk for chunk, put in self._puts.values() if put.result())
             shard = replace(self._shard, bytes=_by_part(self._chunks), written_bytes=new)
-            content = Manifest(shard, items, self._chunks, keys.seal(self._key, launch, shard.path).hex())
+            content = Manifest(shard, items, self._chunks, keys.encrypt(self._key, launch, shard.path).hex())
             signed = manifest.sign(content, self._places.trust)
             self._disk.put(shard.path, signed)
         except OSError:
             self.abandon()
             raise
         self._born, self._puts, self._chunks = {c.digest: c.born for c in content.chunks}, {}, []
-        late = [tier for tier in tiers if not self._pass_on(tier, content, signed)]
+        late = [tier for tier in tiers if not self._start_copy(tier, content, signed)]
         return [
             *(
                 f"step {shard.step} was not copied to {tier}: the previous copy is still running"
                 for tier in late
             ),
-            *filter(None, list(self._troubles.values())),
+            *filter(None, list(self._copy_errors.values())),
         ]
 
     def abandon(self) -> None:
@@ -115,54 +115,54 @@ class Writer:
         An existing chunk is read back: one bad bit in a frozen layer would corrupt all checkpoints.
         """
         with contextlib.suppress(OSError, CheckpointError):
-            if chunk.digest in self._born and keys.unseal(self._key, self._disk.get(path), path):
+            if chunk.digest in self._born and keys.decrypt(self._key, self._disk.get(path), path):
                 return False
-        if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.SEAL_BYTES:
-            self._scratch.room = memoryview(mmap.mmap(-1, chunk.bytes + keys.SEAL_BYTES, mmap.MAP_PRIVATE))
+        if len(getattr(self._scratch, "room", b"")) < chunk.bytes + keys.OVERHEAD_BYTES:
+            self._scratch.buffer = memoryview(mmap.mmap(-1, chunk.bytes + keys.OVERHEAD_BYTES, mmap.MAP_PRIVATE))
         plain = self._memory[chunk.at : chunk.at + chunk.bytes]
-        self._disk.put(path, keys.seal(self._key, plain, path, self._scratch.room))
+        self._disk.put(path, keys.encrypt(self._key, plain, path, self._scratch.buffer))
         return True
 
-    def _pass_on(self, tier: str, whole: Manifest, signed: bytes) -> bool:
+    def _start_copy(self, tier: str, shard_manifest: Manifest, signed: bytes) -> bool:
         if before := self._copies.get(tier):
-            before.join(PATIENCE_S)
+            before.join(COPY_WAIT_S)
             if before.is_alive():
                 return False
-        COPYING.append(whole.shard.path)
-        self._copies[tier] = threading.Thread(target=self._copy, args=(tier, whole, signed, self._key))
+        COPYING.append(shard_manifest.shard.path)
+        self._copies[tier] = threading.Thread(target=self._copy, args=(tier, shard_manifest, signed, self._key))
         self._copies[tier].start()
         return True
 
-    def _copy(self, tier: str, whole: Manifest, signed: bytes, key: bytes) -> None:
+    def _copy(self, tier: str, shard_manifest: Manifest, signed: bytes, key: bytes) -> None:
         try:
-            reason = _Spread(self._places, tier, whole, key).run(signed)
+            reason = _TierCopy(self._places, tier, shard_manifest, key).run(signed)
         except CheckpointError as error:
             reason, self._key_until_s = f"a chunk on this node's disk is damaged: {error}", 0.0
         except Exception as error:  # a library's too: nothing else would report it
             reason = str(error)
         finally:
-            COPYING.remove(whole.shard.path)
-        self._troubles[tier] = reason and f"step {whole.shard.step} is incomplete in {tier}: {reason}"
+            COPYING.remove(shard_manifest.shard.path)
+        self._copy_errors[tier] = reason and f"step {shard_manifest.shard.step} is incomplete in {tier}: {reason}"
 
 
-class _Spread:
+class _TierCopy:
     """Copies one shard to the holders of one tier. A holder that fails is skipped; the others go on."""
 
-    def __init__(self, places: Places, tier: str, whole: Manifest, key: bytes) -> None:
-        self._disk, self._tier, self._whole, self._key = places.own["disk"], tier, whole, key
-        order = whole.shard.order
+    def __init__(self, places: TierStores, tier: str, shard_manifest: Manifest, key: bytes) -> None:
+        self._disk, self._tier, self._manifest, self._key = places.own["disk"], tier, shard_manifest, key
+        order = shard_manifest.shard.order
         holders = {"memory": order.buddy, "erasure": order.stripe, "object": [Holder(places.node, "")]}[tier]
-        self._stores: dict[str, Store] = {holder.node: places.at(tier, holder) for holder in holders}
-        self._lacks: dict[str, set[str]] = {}
+        self._stores: dict[str, Store] = {holder.node: places.holder_store(tier, holder) for holder in holders}
+        self._missing: dict[str, set[str]] = {}
         self._failed: dict[str, str] = {}
 
     def run(self, signed: bytes) -> str:
-        shard, chunks = self._whole.shard, {chunk.name: chunk for chunk in self._whole.chunks}
+        shard, chunks = self._manifest.shard, {chunk.name: chunk for chunk in self._manifest.chunks}
         for node, store in self._stores.items():
             try:
                 listing = store.listed(shard.folder)
-                self._lacks[node] = {
-                    n for n, c in chunks.items() if flaw_of(shard, c, self._tier, node, listing)
+                self._missing[node] = {
+                    n for n, c in chunks.items() if chunk_defect(shard, c, self._tier, node, listing)
                 }
             except OSError as error:
                 self._failed[node] = f"{store}: {error}"
@@ -173,16 +173,16 @@ class _Spread:
         return "; ".join(self._failed.values()) if self._stores else "the job has too few nodes"
 
     def _chunk(self, chunk: Chunk) -> None:
-        shard = self._whole.shard
-        lacking = {n for n, names in self._lacks.items() if chunk.name in names and n not in self._failed}
+        shard = self._manifest.shard
+        lacking = {n for n, names in self._missing.items() if chunk.name in names and n not in self._failed}
         if not lacking:
             return
-        source = path_of(shard, chunk, "disk", shard.node)
-        plain = keys.unseal(self._key, self._disk.get(source), source)
-        for node, piece in zip(self._stores, pieces_of(plain, self._tier, shard.order.schedule), strict=True):
+        source = chunk_path(shard, chunk, "disk", shard.node)
+        plain = keys.decrypt(self._key, self._disk.get(source), source)
+        for node, piece in zip(self._stores, split_for_tier(plain, self._tier, shard.order.schedule), strict=True):
             if node in lacking:
-                path = path_of(shard, chunk, self._tier, node)
-                self._put(node, path, keys.seal(self._key, piece, path))
+                path = chunk_path(shard, chunk, self._tier, node)
+                self._put(node, path, keys.encrypt(self._key, piece, path))
 
     def _put(self, node: str, path: str, content: keys.Bytes) -> None:
         try:

@@ -11,18 +11,18 @@ from gridagent.evidence import Order, tools
 from gridagent.evidence.collect import collect
 
 
-def _end(*_: object) -> None:
-    tools.end_all()
+def _on_sigterm(*_: object) -> None:
+    tools.kill_children()
     os._exit(1)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, _end)
+    signal.signal(signal.SIGTERM, _on_sigterm)
     with contextlib.suppress(OSError):
         os.nice(10)  # training comes first
-    tools.adopt()
+    tools.become_subreaper()
     outcome = collect(msgspec.json.decode(sys.stdin.buffer.read(), type=Order))
-    tools.end_all()
+    tools.kill_children()
     sys.stdout.buffer.write(msgspec.json.encode(outcome))
     sys.stdout.buffer.flush()
     os._exit(0)  # do not wait for a thread that hangs in a read

@@ -23,7 +23,7 @@ from gridagent.redact import redacted, redacted_argv, redacted_text
 from gridagent.wire import EvidenceItem
 
 #: How many archives are kept; older ones are deleted.
-KEPT = 8
+ARCHIVES_KEPT = 8
 SMALL_BYTES = 4 << 20
 LOG_BYTES = 16 << 20
 LARGE_BYTES = 64 << 20
@@ -31,7 +31,7 @@ FILE_S = 15.0
 BMC_S = 30.0
 BUG_REPORT_S = 120.0
 
-Found = tuple[bytes, str]
+Collected = tuple[bytes, str]
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ class Item(msgspec.Struct, frozen=True):
     name: str
     bytes_max: int
     seconds: float
-    gather: Callable[[int, float], Found]
+    gather: Callable[[int, float], Collected]
 
 
 def collect(order: Order) -> Outcome:
@@ -54,10 +54,10 @@ def collect(order: Order) -> Outcome:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 return Outcome(error="another collection is running on this node; wait for it to finish")
-            _tidy(folder)
+            _remove_leftovers(folder)
             with tempfile.TemporaryDirectory(prefix="work-", dir=folder, ignore_cleanup_errors=True) as work:
                 outcome = _pack(order, part, work)
-            _forget(folder, but=part.with_suffix(".tar.gz"))
+            _prune_archives(folder, keep=part.with_suffix(".tar.gz"))
             return outcome
     except OSError as error:
         with contextlib.suppress(OSError):
@@ -74,8 +74,8 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
         with tarfile.open(fileobj=raw, mode="w:gz", compresslevel=6) as archive:
             for item in _items(order, work):
                 bytes_max, seconds = min(item.bytes_max, left), min(item.seconds, end_s - time.monotonic())
-                data, note = _bounded(item, bytes_max, seconds)
-                found.append(_described(item.name, data, note))
+                data, note = _gather_with_limits(item, bytes_max, seconds)
+                found.append(_describe_item(item.name, data, note))
                 if data:
                     _add(archive, item.name, data, order.t_unix_s)
                     left -= len(data)
@@ -90,11 +90,11 @@ def _pack(order: Order, part: Path, work: str) -> Outcome:
     return Outcome(bytes=size, sha256=digest, items=found)
 
 
-def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
+def _gather_with_limits(item: Item, bytes_max: int, seconds: float) -> Collected:
     """Gather an item in a thread that is abandoned on timeout: a read may hang in the kernel forever."""
     if seconds <= 0 or bytes_max <= 0:
         return b"", f"skipped: the collection reached its {'time' if seconds <= 0 else 'size'} limit"
-    result: list[Found] = []
+    result: list[Collected] = []
 
     def work() -> None:
         try:
@@ -108,7 +108,7 @@ def _bounded(item: Item, bytes_max: int, seconds: float) -> Found:
 
     thread = threading.Thread(target=work, daemon=True)
     thread.start()
-    thread.join(seconds + tools.KILLED_S + 1.0)
+    thread.join(seconds + tools.KILL_WAIT_S + 1.0)
     return result[0] if result else (b"", f"timed out after {seconds:.0f} s")
 
 
@@ -118,16 +118,16 @@ def _items(order: Order, work: str) -> Iterator[Item]:
     for rank in order.ranks:
         if rank.state == "finished":
             continue  # its pid may have been reused
-        name = f"stacks/{_plain(rank.job)}-{rank.rank}-{rank.pid}.txt"
-        yield Item(name, SMALL_BYTES, 2 * stacks.PY_SPY_S, partial(stacks.of_process, rank.pid, work))
+        name = f"stacks/{_safe_name(rank.job)}-{rank.rank}-{rank.pid}.txt"
+        yield Item(name, SMALL_BYTES, 2 * stacks.PY_SPY_S, partial(stacks.dump_process, rank.pid, work))
     root = Path(order.sysroot)
     yield Item("kernel.log", LOG_BYTES, FILE_S, partial(files.kernel_log, root))
     for rank in order.ranks:
         for variable, path in files.flight_recorder(rank):
-            name = f"flight-recorder/{_plain(rank.job)}-{rank.rank}-{rank.pid}-{variable.lower()}"
+            name = f"flight-recorder/{_safe_name(rank.job)}-{rank.rank}-{rank.pid}-{variable.lower()}"
             yield Item(name, LARGE_BYTES, FILE_S, partial(files.dump, path))
     for number, log in enumerate(dict.fromkeys(order.logs)):
-        name = f"logs/{number}-{_plain(log.strip('/'))}"
+        name = f"logs/{number}-{_safe_name(log.strip('/'))}"
         yield Item(name, LOG_BYTES, FILE_S, partial(files.tail, root / log.lstrip("/")))
     spool = files.Spool(order)
     yield Item("spool.jsonl", LARGE_BYTES, 2 * FILE_S, spool.last_hour)
@@ -136,7 +136,7 @@ def _items(order: Order, work: str) -> Iterator[Item]:
     yield Item("nvidia-bug-report.log", LARGE_BYTES, BUG_REPORT_S, partial(_bug_report, work))
 
 
-def _plain(text: str) -> str:
+def _safe_name(text: str) -> str:
     """Sanitize a job or file name, so that it cannot escape the folder when the archive is unpacked."""
     return re.sub(r"[^A-Za-z0-9._-]", "_", text)[:100]
 
@@ -149,7 +149,7 @@ def _rank(rank: RankProcess) -> dict[str, object]:
     return {**msgspec.to_builtins(rank), "argv": redacted_argv(rank.argv)}
 
 
-def _program(work: str, name: str, arguments: Iterable[str], bytes_max: int, seconds: float) -> Found:
+def _program(work: str, name: str, arguments: Iterable[str], bytes_max: int, seconds: float) -> Collected:
     """Return a program's redacted output, or a note that it is not installed."""
     program = tools.find(name)
     if program is None:
@@ -158,7 +158,7 @@ def _program(work: str, name: str, arguments: Iterable[str], bytes_max: int, sec
     return redacted_text(data.decode(errors="replace")).encode(), problem
 
 
-def _bug_report(work: str, bytes_max: int, seconds: float) -> Found:
+def _bug_report(work: str, bytes_max: int, seconds: float) -> Collected:
     """Run nvidia-bug-report.sh and decompress its report to redact it."""
     with tempfile.TemporaryDirectory(dir=work, ignore_cleanup_errors=True) as folder:
         target = Path(folder) / "nvidia-bug-report.log"
@@ -167,7 +167,7 @@ def _bug_report(work: str, bytes_max: int, seconds: float) -> Found:
         for path in (target.with_name(f"{target.name}.gz"), target):
             if path.is_file():
                 with gzip.open(path) if path.suffix == ".gz" else path.open("rb") as file:
-                    text, torn = _all_of(file, bytes_max)
+                    text, torn = _read_available(file, bytes_max)
                 return redacted_text(text.decode(errors="replace")).encode(), problem or torn
         return (
             b"",
@@ -175,7 +175,7 @@ def _bug_report(work: str, bytes_max: int, seconds: float) -> Found:
         )
 
 
-def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
+def _read_available(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Collected:
     """Read as much as possible of a file that may be truncated."""
     text = io.BytesIO()
     try:
@@ -187,7 +187,7 @@ def _all_of(file: gzip.GzipFile | io.BufferedReader, bytes_max: int) -> Found:
     return text.getvalue(), "" if text.tell() < bytes_max else f"truncated after {bytes_max} bytes"
 
 
-def _described(name: str, data: bytes, note: str) -> EvidenceItem:
+def _describe_item(name: str, data: bytes, note: str) -> EvidenceItem:
     digest = hashlib.sha256(data).hexdigest() if data else ""
     return EvidenceItem(name=name, bytes=len(data), sha256=digest, note=redacted_text(note))
 
@@ -198,7 +198,7 @@ def _add(archive: tarfile.TarFile, name: str, data: bytes, t_unix_s: float) -> N
     archive.addfile(entry, io.BytesIO(data))
 
 
-def _tidy(folder: Path) -> None:
+def _remove_leftovers(folder: Path) -> None:
     """Remove what a killed collection left."""
     for leftover in (*folder.glob("*.part"), *folder.glob("work-*")):
         if leftover.is_dir():
@@ -207,9 +207,9 @@ def _tidy(folder: Path) -> None:
             leftover.unlink(missing_ok=True)
 
 
-def _forget(folder: Path, but: Path) -> None:
-    """Delete the oldest archives beyond `KEPT`, but never the new one, whatever its mtime."""
-    others = sorted((p for p in folder.glob("*.tar.gz") if p != but), key=lambda path: path.stat().st_mtime)
-    for old in others[: max(0, len(others) - KEPT + 1)]:
+def _prune_archives(folder: Path, keep: Path) -> None:
+    """Delete the oldest archives beyond `ARCHIVES_KEPT`, but never the new one, whatever its mtime."""
+    others = sorted((p for p in folder.glob("*.tar.gz") if p != keep), key=lambda path: path.stat().st_mtime)
+    for old in others[: max(0, len(others) - ARCHIVES_KEPT + 1)]:
         with contextlib.suppress(OSError):
             old.unlink()

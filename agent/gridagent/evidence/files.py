@@ -22,7 +22,7 @@ KERNEL_FILES = ("var/log/kern.log", "var/log/messages", "var/log/syslog")
 #: Variables that locate torch's flight recorder dump: the file name is the value followed by the rank.
 FLIGHT_PREFIXES = ("TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE")
 
-Found = tuple[bytes, str]  #: the data, and what is wrong with it
+Collected = tuple[bytes, str]  #: the data, and what is wrong with it
 
 _SECRET = re.compile(
     rb"KEY|TOKEN|SECRET|PASS|CRED|AUTH|SIGNATURE|BASIC|BEARER|://|PRIVATE"
@@ -31,11 +31,11 @@ _SECRET = re.compile(
 )
 
 
-def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Found:
+def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Collected:
     """Return the kernel's ring buffer or, if it is unreadable, the end of a log daemon's file."""
     reason = ""
     try:
-        ring, note = _ring(sysroot / "dev/kmsg", bytes_max)
+        ring, note = _read_ring_buffer(sysroot / "dev/kmsg", bytes_max)
         if ring:
             return _text(ring), note
         reason = "/dev/kmsg is empty"
@@ -48,7 +48,7 @@ def kernel_log(sysroot: Path, bytes_max: int, seconds: float) -> Found:
     raise FileNotFoundError(errno.ENOENT, f"{reason}; no readable /{', /'.join(KERNEL_FILES)} either")
 
 
-def tail(path: Path, bytes_max: int, seconds: float) -> Found:
+def tail(path: Path, bytes_max: int, seconds: float) -> Collected:
     """Return the end of a text file, starting at a line boundary."""
     descriptor = _open(path)
     with os.fdopen(descriptor, "rb") as file:
@@ -67,7 +67,7 @@ def flight_recorder(rank: RankProcess) -> Iterator[tuple[str, Path]]:
             yield variable, Path(f"{prefix}{rank.rank}")
 
 
-def dump(path: Path, bytes_max: int, seconds: float) -> Found:
+def dump(path: Path, bytes_max: int, seconds: float) -> Collected:
     """Return a dump unchanged: it is a pickle, and is never loaded here."""
     with os.fdopen(_open(path), "rb") as file:
         data = file.read(bytes_max + 1)
@@ -84,7 +84,7 @@ class Spool:
         self._newest: dict[str, dict[str, Any]] = {}
         self._split: dict[str, SplitSecrets] = {}  #: by log source
 
-    def last_hour(self, bytes_max: int, seconds: float) -> Found:
+    def last_hour(self, bytes_max: int, seconds: float) -> Collected:
         """Return the records of the last hour, dropping the oldest beyond `bytes_max`."""
         decode = msgspec.json.Decoder(StreamRecord).decode
         kept: deque[bytes] = deque()
@@ -96,10 +96,10 @@ class Spool:
                         record = decode(line)
                     except msgspec.MsgspecError:
                         continue  # still being written
-                    clean = self._told(line, record)
+                    clean = self._redact_record(line, record)
                     if record.t_unix_s < self._since_unix_s:
                         continue
-                    self._see(record)
+                    self._merge_sample(record)
                     kept.append(clean)
                     size += len(kept[-1])
                     while size > bytes_max:
@@ -107,11 +107,11 @@ class Spool:
                         dropped += 1
         return b"".join(kept), f"truncated: dropped the hour's {dropped} oldest records" if dropped else ""
 
-    def newest_samples(self, bytes_max: int, seconds: float) -> Found:
+    def newest_samples(self, bytes_max: int, seconds: float) -> Collected:
         """Return the latest values of GPUs, ports and sensors. Call `last_hour` first."""
         return msgspec.json.format(msgspec.json.encode(redacted(self._newest))), ""
 
-    def _told(self, line: bytes, record: StreamRecord) -> bytes:
+    def _redact_record(self, line: bytes, record: StreamRecord) -> bytes:
         """Return the record's line with secrets redacted."""
         text = record.v.get("line") if record.kind == "log" else None
         if isinstance(text, str):
@@ -123,7 +123,7 @@ class Spool:
             msgspec.json.encode(redacted(msgspec.json.decode(line))) + b"\n" if _SECRET.search(line) else line
         )
 
-    def _see(self, record: StreamRecord) -> None:
+    def _merge_sample(self, record: StreamRecord) -> None:
         """Merge a sample into its device's latest values: some fields are reported only occasionally."""
         v = record.v
         if record.kind != "sample" or not isinstance(values := v.get("v"), dict):
@@ -142,7 +142,7 @@ class Spool:
         return found[::-1]
 
 
-def _ring(path: Path, bytes_max: int) -> Found:
+def _read_ring_buffer(path: Path, bytes_max: int) -> Collected:
     """Return the current records of a kernel log device, dropping the oldest beyond `bytes_max`."""
     kept: deque[bytes] = deque()
     size, dropped = 0, 0

@@ -14,7 +14,7 @@ PY_SPY_S = 15.0
 FILES = ("comm", "wchan", "syscall", "stack")
 
 
-def of_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[bytes, str]:
+def dump_process(pid: int, folder: str, bytes_max: int, seconds: float) -> tuple[bytes, str]:
     """Return a process's stacks and a note on what is missing. Raises `OSError` if it has exited."""
     process = Path("/proc") / str(pid)
     argv = process.joinpath("cmdline").read_bytes().decode(errors="replace").rstrip("\0").split("\0")

@@ -15,7 +15,7 @@ from pathlib import Path
 PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.05
 #: How long to wait for a killed program; one that hangs in the kernel is abandoned.
-KILLED_S = 1.0
+KILL_WAIT_S = 1.0
 
 
 def find(name: str) -> str | None:
@@ -59,14 +59,14 @@ def run(command: Sequence[str], folder: str, bytes_max: int, seconds: float) -> 
         return output.read(bytes_max), problem
 
 
-def adopt() -> None:
+def become_subreaper() -> None:
     """Become a subreaper, so that orphaned descendants in any session become this process's children."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
 
 
-def end_all() -> None:
-    """Kill every child of this process and, after `adopt`, all their descendants."""
-    end_s = time.monotonic() + KILLED_S
+def kill_children() -> None:
+    """Kill every child of this process and, after `become_subreaper`, all their descendants."""
+    end_s = time.monotonic() + KILL_WAIT_S
     while (left := _children()) and time.monotonic() < end_s:
         for pid in left:
             with contextlib.suppress(OSError):
@@ -101,4 +101,4 @@ def _kill(child: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(OSError):
         os.killpg(child.pid, signal.SIGKILL)
     with contextlib.suppress(subprocess.TimeoutExpired):
-        child.wait(KILLED_S)
+        child.wait(KILL_WAIT_S)

@@ -8,15 +8,15 @@ from gridagent import identity
 from gridagent.errors import AgentError
 from gridagent.home import Home
 
-STATUS_S = 10.0
+TIMEOUT_S = 10.0
 
 
-def ask(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
+def query_agent(home: Home, method: str = "GET", path: str = "/v1/status") -> dict[str, Any]:
     """Send a request and return the JSON response. Raises `AgentError`."""
     try:
         host, _, port = home.url_file.read_text().removeprefix("https://").rpartition(":")
         connection = http.client.HTTPSConnection(
-            host.strip("[]"), int(port), timeout=STATUS_S, context=identity.client_context(home.trust)
+            host.strip("[]"), int(port), timeout=TIMEOUT_S, context=identity.client_context(home.trust)
         )
         connection.request(method, path)
         answer: dict[str, Any] = json.loads(connection.getresponse().read())

@@ -15,18 +15,18 @@ class Outcome:
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s
         self.holder: Holding | None = None
-        self._heard_s = 0.0
+        self._last_notice_s = 0.0
         self._child: tuple[int, float] | None = None  #: exit status and time of the local process
         self._peer_status: int | None = None
         self._peers_alive_s = 0.0
         self._all_dead = False
 
-    def hear(self, notice: Notice, now_s: float) -> None:
+    def apply_notice(self, notice: Notice, now_s: float) -> None:
         """Apply a notice. A process of an earlier generation no longer holds the rank and is ignored."""
         if isinstance(notice, Ended):
             self._peer_status = self._peer_status or notice.status
         elif isinstance(notice, Holding) and (self.holder is None or notice.epoch >= self.holder.epoch):
-            self.holder, self._heard_s, self._all_dead = notice, now_s, False
+            self.holder, self._last_notice_s, self._all_dead = notice, now_s, False
 
     def child_ended(self, status: int, now_s: float) -> None:
         """Record the exit of the supervisor's child; a negative status is a signal number."""
@@ -43,9 +43,9 @@ class Outcome:
         if self.holder is None or not self.holder.moved:
             return self._child
         if self.holder.status is not None:
-            return self.holder.status, self._heard_s
+            return self.holder.status, self._last_notice_s
         silent_s = SILENT_AFTER_FAILURE_S if self._peer_status else SILENT_S
-        return (EXIT_REQUEUE, self._heard_s + silent_s) if now_s > self._heard_s + silent_s else None
+        return (EXIT_REQUEUE, self._last_notice_s + silent_s) if now_s > self._last_notice_s + silent_s else None
 
     def status(self, now_s: float) -> int | None:
         """Return the status for the launcher; None while the rank runs or may run again."""

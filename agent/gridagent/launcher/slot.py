@@ -23,18 +23,18 @@ from typing import Any
 from gridagent.environment import EXIT_LEFT
 from gridagent.errors import AgentError
 from gridagent.home import Home
-from gridagent.launcher.agent_client import ask
+from gridagent.launcher.agent_client import query_agent
 from gridagent.launcher.spec import LaunchError, check_job, place_in_job
 from gridagent.plural import plural
 
-LOOK_S, BEAT_S = 1.0, 10.0
+POLL_S, BEAT_S = 1.0, 10.0
 #: Training counts as ended after this long without a heartbeat. A file server may be down for a minute.
 SILENT_S = 120.0
 #: No more spares are parked after this many consecutive failures.
 FAILURES_MAX = 3
 
 
-class Pulse:
+class Heartbeat:
     """The job's heartbeat file. Content left by an earlier run is ignored."""
 
     def __init__(self, path: Path) -> None:
@@ -42,7 +42,7 @@ class Pulse:
         self._seen, self._changed_s = self._read(), time.monotonic()
         self.status: int | None = None  #: the job's exit status, once a task has reported it
 
-    def over(self) -> bool:
+    def has_ended(self) -> bool:
         """Return whether training has ended, successfully or not."""
         if (text := self._read()) not in ("", self._seen):
             self._seen, self._changed_s = text, time.monotonic()
@@ -52,17 +52,17 @@ class Pulse:
 
     def beat(self) -> None:
         """Write a heartbeat, unless another task just did or has reported the end."""
-        self.over()
+        self.has_ended()
         if self.status is None and time.monotonic() - self._changed_s > BEAT_S:
-            self._tell("trains")
+            self._write("trains")
 
     def end(self, status: int) -> None:
         self.status = status
-        self._tell(f"ended {status}")
+        self._write(f"ended {status}")
 
-    def _tell(self, word: str) -> None:
+    def _write(self, state: str) -> None:
         with contextlib.suppress(OSError):
-            self.path.write_text(f"{word} {secrets.token_hex(8)}\n")
+            self.path.write_text(f"{state} {secrets.token_hex(8)}\n")
 
     def _read(self) -> str:
         try:
@@ -72,17 +72,17 @@ class Pulse:
 
 
 class Slot:
-    """One task. `rank_words` are the `gridagent` arguments that start the rank. Raises `LaunchError`."""
+    """One task. `rank_args` are the `gridagent` arguments that start the rank. Raises `LaunchError`."""
 
-    def __init__(self, home: Home, job: str, spares: int, rank_words: list[str]) -> None:
+    def __init__(self, home: Home, job: str, spares: int, rank_args: list[str]) -> None:
         rank, tasks, _ = place_in_job()
         if not 0 <= spares < tasks:
             raise LaunchError(
                 f"invalid --spares {spares} for {plural(tasks, 'task')}: start one task per rank and spare"
             )
-        self._home, self._pulse = home, Pulse(Path(f".gridagent-{check_job(job)}").absolute())
-        self._pulse.path.touch()
-        self._rank_words = rank_words if rank < tasks - spares else []
+        self._home, self._heartbeat = home, Heartbeat(Path(f".gridagent-{check_job(job)}").absolute())
+        self._heartbeat.path.touch()
+        self._rank_args = rank_args if rank < tasks - spares else []
         self._child: subprocess.Popen[bytes] | None = None
         self._signal = 0
         self._failed = 1  #: the exit status of this task's last failed rank
@@ -95,58 +95,58 @@ class Slot:
     def run(self) -> int:
         """Run the task and return the training's exit status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, self._pass_on)
+            signal.signal(number, self._forward_signal)
         for number in (signal.SIGUSR1, signal.SIGUSR2):  # Slurm sends them to the child itself
             signal.signal(number, lambda *_: None)
         park, failures = ["park", "--home", str(self._home.root)], 0
-        status = self._attend(self._rank_words, trains=True) if self._rank_words else 0
+        status = self._run_child(self._rank_args, is_rank=True) if self._rank_args else 0
         while not self._signal:
-            if self._pulse.over():
-                if self._pulse.status is not None:
-                    return self._pulse.status
+            if self._heartbeat.has_ended():
+                if self._heartbeat.status is not None:
+                    return self._heartbeat.status
                 print(
-                    f"gridagent: no more heartbeats in {self._pulse.path}: training has ended",
+                    f"gridagent: no more heartbeats in {self._heartbeat.path}: training has ended",
                     file=sys.stderr,
                 )
                 return self._failed
             node = self._status()
             if node and not node.get("cordoned") and failures < FAILURES_MAX:
-                status = self._attend(park, trains=False)
+                status = self._run_child(park, is_rank=False)
                 failures = failures + 1 if status > 0 else 0
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         return _exit_status(status)
 
-    def _attend(self, words: list[str], *, trains: bool) -> int:
-        """Run one process until it exits. `trains`: whether it starts as a rank."""
-        self._child = child = subprocess.Popen([sys.executable, "-m", "gridagent", *words])
+    def _run_child(self, args: list[str], *, is_rank: bool) -> int:
+        """Run one process until it exits. `is_rank`: whether it starts as a rank."""
+        self._child = child = subprocess.Popen([sys.executable, "-m", "gridagent", *args])
         known = agent_silent = False
         while child.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                child.wait(LOOK_S)
+                child.wait(POLL_S)
             node = {} if known else self._status()
             known = known or bool(_state(node, "ranks", child.pid))
             agent_silent = agent_silent or not (known or node)
-            trains = trains or known
-            if trains:
-                self._pulse.beat()
-            elif self._pulse.over() and _state(node, "spares", child.pid):
+            is_rank = is_rank or known
+            if is_rank:
+                self._heartbeat.beat()
+            elif self._heartbeat.has_ended() and _state(node, "spares", child.pid):
                 child.kill()
-        if child.returncode == 0 and trains:
-            self._pulse.end(0)
-        elif trains and child.returncode != EXIT_LEFT:
+        if child.returncode == 0 and is_rank:
+            self._heartbeat.end(0)
+        elif is_rank and child.returncode != EXIT_LEFT:
             self._failed = _exit_status(child.returncode)
             if not (known or agent_silent):  # it died before it had a session, so no spare can take over
-                self._pulse.end(self._failed)
+                self._heartbeat.end(self._failed)
         return 0 if child.returncode == EXIT_LEFT else child.returncode
 
-    def _pass_on(self, number: int, _frame: object) -> None:
+    def _forward_signal(self, number: int, _frame: object) -> None:
         self._signal = number
         if self._child is not None:
             self._child.send_signal(number)
 
     def _status(self) -> dict[str, Any]:
         try:
-            return ask(self._home)
+            return query_agent(self._home)
         except AgentError:
             return {}
 

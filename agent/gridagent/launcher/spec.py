@@ -7,16 +7,16 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.environment import carried, withheld
+from gridagent.environment import carried_variables, count_withheld
 from gridagent.errors import AgentError
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import NAME, write_file
-from gridagent.names import job_flaw
+from gridagent.names import job_name_error
 from gridagent.redact import is_secret
 from gridagent.script import with_auto
 from gridagent.wire import LaunchSpec
 
-_OF_SRUN = {"RANK": "SLURM_PROCID", "WORLD_SIZE": "SLURM_STEP_NUM_TASKS", "LOCAL_RANK": "SLURM_LOCALID"}
+_SRUN_VARIABLES = {"RANK": "SLURM_PROCID", "WORLD_SIZE": "SLURM_STEP_NUM_TASKS", "LOCAL_RANK": "SLURM_LOCALID"}
 _SAFE_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
 
@@ -26,7 +26,7 @@ class LaunchError(AgentError):
 
 def check_job(job: str) -> str:
     """Return `job` if it is a valid job name. Raises `LaunchError`."""
-    if flaw := job_flaw(job):
+    if flaw := job_name_error(job):
         raise LaunchError(flaw)
     return job
 
@@ -59,17 +59,17 @@ class Launches:
         """Delete the spec of a rank that has left this node."""
         self._rank_file(job, rank).unlink(missing_ok=True)
 
-    def promise(self, session: str, spec: LaunchSpec) -> None:
+    def assign(self, session: str, spec: LaunchSpec) -> None:
         """Store the spec assigned to a spare (`session`); it applies once the spare holds the rank."""
-        write_file(self._promise_file(session), msgspec.json.encode(spec), 0o600)
+        write_file(self._assignment_file(session), msgspec.json.encode(spec), 0o600)
 
-    def promised(self, session: str) -> bool:
+    def is_assigned(self, session: str) -> bool:
         """Return whether this session was assigned a rank that it has not taken yet."""
-        return self._promise_file(session).exists()
+        return self._assignment_file(session).exists()
 
     def take(self, session: str, gpus: list[int]) -> LaunchSpec | None:
         """Make a spare's assigned spec the rank's spec, with the spare's own GPUs, and return it."""
-        path = self._promise_file(session)
+        path = self._assignment_file(session)
         spec = _read(path)
         if spec:
             spec = msgspec.structs.replace(spec, gpus=gpus)
@@ -79,19 +79,19 @@ class Launches:
 
     def forget(self, session: str) -> None:
         """Discard the spec assigned to a spare that will not take the rank."""
-        self._promise_file(session).unlink(missing_ok=True)
+        self._assignment_file(session).unlink(missing_ok=True)
 
     def _rank_file(self, job: str, rank: int) -> Path:
         return self._folder / f"{check_job(job)}-{rank}.json"
 
-    def _promise_file(self, session: str) -> Path:
+    def _assignment_file(self, session: str) -> Path:
         return self._folder / f"{_session_file(session)}.promise"
 
 
 def place_in_job() -> tuple[int, int, int]:
     """Return (rank, world size, local rank), copying srun's into torch's variables. Raises `LaunchError`."""
-    if "RANK" not in os.environ and all(name in os.environ for name in _OF_SRUN.values()):
-        os.environ.update({name: os.environ[slurm_name] for name, slurm_name in _OF_SRUN.items()})
+    if "RANK" not in os.environ and all(name in os.environ for name in _SRUN_VARIABLES.values()):
+        os.environ.update({name: os.environ[slurm_name] for name, slurm_name in _SRUN_VARIABLES.items()})
     try:
         rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         local_rank = int(os.environ.get("LOCAL_RANK", "0"))
@@ -141,8 +141,8 @@ def register(home: Home, config: AgentConfig, job: str, argv: list[str]) -> dict
         world_size=world_size,
         argv=argv,
         cwd=os.getcwd(),
-        env=carried(os.environ, config.env_allow),
-        withheld=withheld(os.environ),
+        env=carried_variables(os.environ, config.env_allow),
+        withheld=count_withheld(os.environ),
         local_rank=local_rank,
         gpus=_own_gpus(os.environ.get("CUDA_VISIBLE_DEVICES", ""), local_rank),
         python=sys.version,

@@ -22,19 +22,19 @@ from pathlib import Path
 
 import msgspec
 
-from gridagent.environment import EXIT_LEFT, hold_s, seat_of
+from gridagent.environment import EXIT_LEFT, hold_s, seat_from_environment
 from gridagent.launcher.detect import SUPERVISED, find_store
 from gridagent.launcher.notices import CONTACT, TIMEOUT_S, Contact, Ended, Holding, Notice, Probe, send
 from gridagent.launcher.outcome import Outcome
 from gridagent.launcher.registry import announce
 from gridagent.launcher.spec import LaunchError
 
-_LOOK_S, _PROBE_S = 0.05, 1.0
+_POLL_S, _PROBE_S = 0.05, 1.0
 #: How many of the following ranks are notified of this one's end; each then passes its own end on.
 _NOTIFIED_MAX = 32
 _NOTICE_BYTES_MAX = 16 << 20
 _PR_SET_PDEATHSIG = 1
-_ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Supervisor:
@@ -57,7 +57,7 @@ class Supervisor:
             node_rank=int(node_rank) if node_rank.isdecimal() else 0,
         )
         self._environment = {**environment, CONTACT: msgspec.json.encode(self._contact).decode()}
-        self._entry = announce(folder, environment["GRIDAGENT_JOB"], seat_of(environment))
+        self._entry = announce(folder, environment["GRIDAGENT_JOB"], seat_from_environment(environment))
         self._outcome, self._lock = Outcome(hold_s()), threading.Lock()
         self._peers: list[Contact] = []
         self._child: subprocess.Popen[bytes] | None = None
@@ -65,8 +65,8 @@ class Supervisor:
 
     def run(self, command: list[str]) -> int:
         """Run the rank and return its final status, wherever it ends. Raises `OSError` if it cannot start."""
-        for number in (*_ENDING, signal.SIGUSR1, signal.SIGUSR2):
-            signal.signal(number, self._pass_on)
+        for number in (*_TERMINATING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2):
+            signal.signal(number, self._forward_signal)
         parent = os.getpid()
         self._child = child = subprocess.Popen(
             command,
@@ -91,7 +91,7 @@ class Supervisor:
     def _wait(self, child: "subprocess.Popen[bytes]") -> int:
         probed_s, announced = 0.0, None
         while True:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
             with self._lock:
                 now_s = time.monotonic()
                 if child.poll() is not None:
@@ -107,7 +107,7 @@ class Supervisor:
             if last is not None and now_s - probed_s > _PROBE_S:
                 if announced != last:
                     announced = last
-                    self._say(f"has no process (status {last[0]}); waiting while the job can recover it")
+                    self._log(f"has no process (status {last[0]}); waiting while the job can recover it")
                 self._probe()
                 probed_s = time.monotonic()
 
@@ -123,11 +123,11 @@ class Supervisor:
     def _accept(self) -> None:
         while True:
             try:
-                threading.Thread(target=self._answer, args=self._listener.accept()[:1], daemon=True).start()
+                threading.Thread(target=self._handle_connection, args=self._listener.accept()[:1], daemon=True).start()
             except (OSError, RuntimeError):  # out of descriptors or threads: senders try again
-                time.sleep(_LOOK_S)
+                time.sleep(_POLL_S)
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _handle_connection(self, connection: socket.socket) -> None:
         token = f"{self._contact.token}\n".encode()
         with connection, connection.makefile("rb") as lines, contextlib.suppress(OSError, ValueError):
             connection.settimeout(TIMEOUT_S)
@@ -137,22 +137,22 @@ class Supervisor:
             with self._lock:
                 if isinstance(notice, Holding) and notice.peers:
                     self._peers = notice.peers[self._rank + 1 :] + notice.peers[: self._rank]
-                self._outcome.hear(notice, time.monotonic())
+                self._outcome.apply_notice(notice, time.monotonic())
                 alive = self._outcome.last_exit(time.monotonic()) is None
             connection.sendall(b"%d" % alive)
 
-    def _pass_on(self, number: int, _frame: object) -> None:
-        if number in _ENDING:
+    def _forward_signal(self, number: int, _frame: object) -> None:
+        if number in _TERMINATING_SIGNALS:
             self._signal = number
         if self._child is None or self._child.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):
             if self._launcher == "torchrun":
                 os.killpg(self._child.pid, number)
-            elif number in _ENDING or self._launcher != "srun":  # Slurm signals each process of a step
+            elif number in _TERMINATING_SIGNALS or self._launcher != "srun":  # Slurm signals each process of a step
                 os.kill(self._child.pid, number)
 
-    def _say(self, text: str) -> None:
+    def _log(self, text: str) -> None:
         with contextlib.suppress(OSError):  # a launcher that is gone has closed the pipe
             print(f"gridagent: rank {self._rank} {text}", file=sys.stderr, flush=True)
 

@@ -16,9 +16,9 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.checkpoint.stores import FILE, FOLDER
-from gridagent.checkpoint.tiers import Places
+from gridagent.checkpoint.tiers import TierStores
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import AgentConfig, Home
 from gridagent.identity import write_file
@@ -30,7 +30,7 @@ from gridagent.wire import Holdings, Item, Name, OpRequest, Release, Schedule, S
 T = TypeVar("T")
 
 #: A series that has received nothing for this long is removed from memory.
-_FORGOTTEN_S, _SWEEP_S = 86_400.0, 600.0
+_EXPIRY_S, _SWEEP_S = 86_400.0, 600.0
 _LIST_S, _BUCKET_S = 20.0, 90.0
 _TAIL_BYTES = 600
 
@@ -73,23 +73,23 @@ class Checkpoints:
     """The `Effect` of all `KINDS`. The checkpoint server is started only when needed."""
 
     def __init__(self, home: Home, config: AgentConfig, sessions: Sessions) -> None:
-        self._home, self._sessions, self._own = home, sessions, Places(home, config).own
-        self._vault: subprocess.Popen[bytes] | None = None
+        self._home, self._sessions, self._own = home, sessions, TierStores(home, config).own
+        self._server_process: subprocess.Popen[bytes] | None = None
         self._calls = ThreadPoolExecutor(32)  # a separate pool, so that a hung store blocks nothing else
         self._sweep_at_s = 0.0
 
-    def vault(self) -> str:
+    def ensure_server(self) -> str:
         """Start the checkpoint server if needed and return its listening socket's path. Raises `OSError`."""
-        path = str(self._home.vault_socket.absolute())
-        if self._vault is None or self._vault.poll() is not None:
+        path = str(self._home.checkpoint_socket.absolute())
+        if self._server_process is None or self._server_process.poll() is not None:
             self.close()
-            self._home.vault_socket.unlink(missing_ok=True)
+            self._home.checkpoint_socket.unlink(missing_ok=True)
             with socket.socket(socket.AF_UNIX) as listener:
                 os.fchmod(listener.fileno(), 0o600)
                 listener.bind(path)
                 listener.listen()
                 argv = ["-m", "gridagent.checkpoint", str(self._home.root), str(listener.fileno())]
-                self._vault = subprocess.Popen(
+                self._server_process = subprocess.Popen(
                     [sys.executable, *argv],
                     stdin=subprocess.PIPE,
                     pass_fds=[listener.fileno()],
@@ -99,7 +99,7 @@ class Checkpoints:
 
     def close(self) -> None:
         """Kill the checkpoint server, which is safe at any moment."""
-        if (server := self._vault) and server.stdin:
+        if (server := self._server_process) and server.stdin:
             server.kill()
             server.stdin.close()
 
@@ -110,18 +110,18 @@ class Checkpoints:
     async def run(self, request: OpRequest) -> Any:
         """Return a public key (offer), a list of `Vitals` (verify, load) or a byte count (drop)."""
         deadline_s = request.deadline_s
-        async with self._line() as line:
+        async with self._connect() as connection:
             match arguments(request, KINDS[request.kind]):
                 case _Expect(job, series, senders, schedule):
                     self._own["disk"].prepare(folder := f"{job}/{series}")
                     known = "\n".join({*senders, *self._senders(folder)})
                     write_file(self._own["disk"].root / folder / ".senders", known.encode(), 0o600)
-                    return await self._call(line, "usable", (folder, schedule), type(None), deadline_s)
+                    return await self._call(connection, "usable", (folder, schedule), type(None), deadline_s)
                 case _Drop(job, checkpoints):
-                    return await self._call(line, "drop", (job, checkpoints), int, deadline_s)
+                    return await self._call(connection, "drop", (job, checkpoints), int, deadline_s)
                 case _Verify() as wanted:
-                    return [plain(vitals) for vitals in await self._read(line, wanted, deadline_s)]
-            return await self._call(line, "offer", (), str, deadline_s)
+                    return [plain(vitals) for vitals in await self._read(connection, wanted, deadline_s)]
+            return await self._call(connection, "offer", (), str, deadline_s)
 
     async def holdings(self, job: str, *, bucket: bool) -> Holdings:
         """List a job's checkpoints ("": all jobs') on this node or in its object store. Raises `OpFailed`."""
@@ -132,19 +132,19 @@ class Checkpoints:
         )
         if not tiers:
             return Holdings()
-        async with self._line() as line:
+        async with self._connect() as connection:
             return await self._call(
-                line, "holdings", (job, tiers), Holdings, _BUCKET_S if bucket else _LIST_S
+                connection, "holdings", (job, tiers), Holdings, _BUCKET_S if bucket else _LIST_S
             )
 
     async def items(self, tier: str, path: str) -> list[Item]:
         """Return a manifest's items. Raises `OpFailed` or `Refused`."""
         if not FILE.fullmatch(path):
             raise Refused("not-found", f"{path!a} is not a manifest")
-        async with self._line() as line:
-            return await self._call(line, "items", (tier, path), list[Item], _LIST_S)
+        async with self._connect() as connection:
+            return await self._call(connection, "items", (tier, path), list[Item], _LIST_S)
 
-    async def give(self, tier: str, path: str) -> bytes:
+    async def read_file(self, tier: str, path: str) -> bytes:
         """Return a file, still encrypted, or a folder's listing. Raises `Refused` or `OSError`."""
         if FOLDER.fullmatch(path):
             return msgspec.json.encode(await asyncio.to_thread(self._own[tier].listed, path))
@@ -159,12 +159,12 @@ class Checkpoints:
         if not match or match["node"] != sender or sender not in self._senders(match["series"]):
             raise Refused("forbidden", f"unexpected file from {sender}: run `gridctl checkpoint start` again")
 
-    async def take(self, tier: str, path: str, content: bytes) -> None:
+    async def store_file(self, tier: str, path: str, content: bytes) -> None:
         """Store a file that `admit` has accepted. Raises `OSError` or `OpFailed`."""
         await asyncio.to_thread(self._own[tier].put, path, content)
         if tier == "memory" and path.endswith(".manifest"):
-            async with self._line() as line:
-                await self._call(line, "thin", (path.rsplit("/", 3)[0],), type(None), _LIST_S)
+            async with self._connect() as connection:
+                await self._call(connection, "thin", (path.rsplit("/", 3)[0],), type(None), _LIST_S)
 
     def sweep(self) -> None:
         """Free the memory held for jobs that have ended. Call it periodically."""
@@ -172,28 +172,28 @@ class Checkpoints:
             self._sweep_at_s = time.monotonic() + _SWEEP_S
             with contextlib.suppress(OSError):
                 for folder in self._own["memory"].root.glob("*/*/*/*"):
-                    if time.time() - folder.stat().st_mtime > _FORGOTTEN_S:
+                    if time.time() - folder.stat().st_mtime > _EXPIRY_S:
                         shutil.rmtree(folder)
 
     def _senders(self, series: str) -> list[str]:
         path = self._own["disk"].root / series / ".senders"
         return path.read_text().split() if path.exists() else []
 
-    async def _read(self, line: Line, wanted: _Verify, deadline_s: float) -> list[Vitals]:
+    async def _read(self, connection: RpcConnection, wanted: _Verify, deadline_s: float) -> list[Vitals]:
         terms = wanted.release.terms
-        await self._call(line, "redeem", (wanted.release,), type(None), deadline_s)
+        await self._call(connection, "redeem", (wanted.release,), type(None), deadline_s)
         if isinstance(wanted, _Load):
-            args = {"vault": self.vault(), "offer": terms.offer}
+            args = {"vault": self.ensure_server(), "offer": terms.offer}
             loads = [self._sessions.command(session, "load", args, deadline_s) for session in wanted.sessions]
             found = msgspec.convert(await asyncio.gather(*loads), list[Vitals])
         else:
             found = [await self._sandbox(terms)]
-            await self._call(line, "scrub", (), type(None), deadline_s)
-        found[0].notes.extend(await self._call(line, "flaws", (), list[str], deadline_s))
+            await self._call(connection, "scrub", (), type(None), deadline_s)
+        found[0].notes.extend(await self._call(connection, "flaws", (), list[str], deadline_s))
         return found
 
     async def _sandbox(self, terms: Terms) -> Vitals:
-        argv = ["-m", "gridagent.train.sandbox", self.vault(), terms.offer, terms.tenant]
+        argv = ["-m", "gridagent.train.sandbox", self.ensure_server(), terms.offer, terms.tenant]
         with tempfile.TemporaryFile() as stderr:
             child = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -221,13 +221,13 @@ class Checkpoints:
         return found
 
     @contextlib.asynccontextmanager
-    async def _line(self) -> AsyncIterator[Line]:
+    async def _connect(self) -> AsyncIterator[RpcConnection]:
         try:
-            with contextlib.closing(Line(self.vault())) as line:
-                yield line
+            with contextlib.closing(RpcConnection(self.ensure_server())) as connection:
+                yield connection
         except CheckpointError as error:
             raise OpFailed(str(error)) from None
 
-    async def _call(self, line: Line, verb: str, args: Any, answer: type[T], timeout_s: float) -> T:
+    async def _call(self, connection: RpcConnection, verb: str, args: Any, reply_type: type[T], timeout_s: float) -> T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._calls, lambda: line.call(verb, args, answer, timeout_s))
+        return await loop.run_in_executor(self._calls, lambda: connection.call(verb, args, reply_type, timeout_s))

@@ -22,13 +22,13 @@ DEADLINE_S_MAX = 3600.0
 GRACE_S = 5.0
 
 #: How many ended runs are remembered, to refuse their late calls.
-RUNS_OVER = 256
+ENDED_RUNS_MAX = 256
 #: These release a run's hold on the node.
 ENDS_RUN = frozenset({"handover.release", "handover.retire", "handover.abort", "run.end"})
 #: Allowed without a lease, during another run, and while frozen.
 READ_ONLY = frozenset({"job.describe", "evidence.collect", "snapshot.list"})
 #: These touch no rank and must not delay a recovery: allowed without a lease and during another run.
-BESIDE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
+LEASE_FREE = READ_ONLY | {"checkpoint.offer", "checkpoint.verify", "checkpoint.drop"}
 
 
 class Hold:
@@ -37,18 +37,18 @@ class Hold:
     def __init__(self) -> None:
         self.run = ""
         self._until_s = 0.0
-        self._over: deque[str] = deque(maxlen=RUNS_OVER)  #: runs that have ended
+        self._ended_runs: deque[str] = deque(maxlen=ENDED_RUNS_MAX)  #: runs that have ended
 
-    def see(self, entry: Entry, age_s: float = 0.0, *, again: bool = False) -> None:
-        """Update the hold when an operation is accepted, and with `again` when it has ended.
+    def update(self, entry: Entry, age_s: float = 0.0, *, ended: bool = False) -> None:
+        """Update the hold when an operation is accepted, and with `ended` when it has ended.
 
         An operation that ends after its run released the node (a join that outlives the abort) does not
         reacquire it.
         """
         kind, run = entry.request.kind, entry.request.run
         if kind == "run.end" and entry.status.state == "done":
-            self._over.append(run)
-        if again and self.run != run:
+            self._ended_runs.append(run)
+        if ended and self.run != run:
             return
         if kind in ENDS_RUN:
             if entry.status.state == "done" and self.run == run:
@@ -65,15 +65,15 @@ class Hold:
         if request.kind == "run.end":
             return
         if (
-            request.run in self._over
+            request.run in self._ended_runs
             and (request.kind.startswith("handover.") or request.kind == "node.reset")
             and request.kind not in ENDS_RUN
         ):
             raise Refused("run-over", f"run {request.run} has released this node; make a new plan")
-        others = [e for e in running if e.request.run != request.run and e.request.kind not in BESIDE]
+        others = [e for e in running if e.request.run != request.run and e.request.kind not in LEASE_FREE]
         # A hung rank never answers these, and they must not keep the next run from reaching it.
         copies = ("handover.startup", "handover.shadow")
-        others = [e for e in others if not (e.request.kind in copies and e.request.run in self._over)]
+        others = [e for e in others if not (e.request.kind in copies and e.request.run in self._ended_runs)]
         held = self.run if time.monotonic() < self._until_s else ""
         if others or held not in ("", request.run):
             run = others[0].request.run if others else held
@@ -115,7 +115,7 @@ class Dispatcher:
         now_unix_s = time.time()
         for entry in log.entries.values():
             last_unix_s = max(entry.status.t_unix_s, entry.t_end_unix_s)
-            self._hold.see(entry, max(0.0, now_unix_s - last_unix_s))  # the clock may have been set back
+            self._hold.update(entry, max(0.0, now_unix_s - last_unix_s))  # the clock may have been set back
 
     @property
     def running(self) -> str:
@@ -137,9 +137,9 @@ class Dispatcher:
             return await self.wait(request.id, DEADLINE_S_MAX)
         self._check(request, jobs)
         entry = self._log.accept(request, actor)
-        self._hold.see(entry)
-        self._tell(entry, actor)
-        self._tasks[request.id] = asyncio.ensure_future(self._carry_out(entry, actor))
+        self._hold.update(entry)
+        self._publish_status(entry, actor)
+        self._tasks[request.id] = asyncio.ensure_future(self._execute(entry, actor))
         return await self.wait(request.id, DEADLINE_S_MAX)
 
     async def wait(self, op: str, wait_s: float) -> OpStatus:
@@ -152,11 +152,11 @@ class Dispatcher:
             await asyncio.wait([task], timeout=wait_s)
         return entry.status
 
-    async def stop(self, patience_s: float) -> None:
-        """Refuse new operations and wait up to `patience_s` for the running ones."""
+    async def stop(self, timeout_s: float) -> None:
+        """Refuse new operations and wait up to `timeout_s` for the running ones."""
         self._stopping = True
         if self._tasks:
-            await asyncio.wait(list(self._tasks.values()), timeout=patience_s)
+            await asyncio.wait(list(self._tasks.values()), timeout=timeout_s)
 
     def _check(self, request: OpRequest, jobs: set[str]) -> None:
         effect = self._effects.get(request.kind)
@@ -173,15 +173,15 @@ class Dispatcher:
                 "forbidden",
                 "fault injection is for drills only: this agent was not started with --allow-damage",
             )
-        if request.kind not in BESIDE:
+        if request.kind not in LEASE_FREE:
             self._lease.check(request.holder, request.fence)
         if request.kind not in READ_ONLY:
             self._freezes.check(request.kind, jobs)
-        if request.kind not in BESIDE:
+        if request.kind not in LEASE_FREE:
             self._hold.check(request, [self._log.entries[op] for op in self._tasks])
         effect.check(request)
 
-    async def _carry_out(self, entry: Entry, actor: str) -> None:
+    async def _execute(self, entry: Entry, actor: str) -> None:
         request = entry.request
         value: Any = None
         error = ""
@@ -195,11 +195,11 @@ class Dispatcher:
         except Exception as failure:
             error = f"{request.kind} failed inside the agent: {failure!r}; please report it"
         self._log.end(entry, actor, error=error, value=value)
-        self._hold.see(entry, again=True)
-        self._tell(entry, actor)
+        self._hold.update(entry, ended=True)
+        self._publish_status(entry, actor)
         del self._tasks[request.id]
 
-    def _tell(self, entry: Entry, actor: str) -> None:
+    def _publish_status(self, entry: Entry, actor: str) -> None:
         request, status = entry.request, entry.status
         about = {"id": request.id, "kind": request.kind, "run": request.run, "job": request.job}
         self._spool.append("op", {**about, "state": status.state, "error": status.error, "actor": actor})

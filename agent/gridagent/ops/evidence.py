@@ -60,9 +60,9 @@ class CollectEvidence:
             raise Refused(
                 "busy", f"collection {self._running} is running on this node; wait for it to finish"
             )
-        self._room()
+        self._available_bytes()
 
-    def _room(self) -> int:
+    def _available_bytes(self) -> int:
         """Return how many bytes a collection may use. Raises `Refused`."""
         folder = self._home.evidence if self._home.evidence.exists() else self._home.root
         if not os.access(folder, os.W_OK):
@@ -83,7 +83,7 @@ class CollectEvidence:
         self._running = request.id
         try:
             order = self._order(request)
-            outcome = await _in_child(order, request.deadline_s)
+            outcome = await _run_collector(order, request.deadline_s)
         finally:
             self._running = ""
         if outcome.error:
@@ -125,7 +125,7 @@ class CollectEvidence:
             logs=[log for log in logs if log.startswith("/")],
             t_unix_s=time.time(),
             deadline_s=max(1.0, request.deadline_s - MARGIN_S),
-            bytes_max=self._room(),
+            bytes_max=self._available_bytes(),
         )
 
     def _process(self, job: str, rank: int, pid: int, state: str) -> RankProcess:
@@ -142,7 +142,7 @@ class CollectEvidence:
         )
 
 
-async def _in_child(order: Order, deadline_s: float) -> Outcome:
+async def _run_collector(order: Order, deadline_s: float) -> Outcome:
     """Run the collector process. Raises `OpFailed` if it times out or its output is unreadable."""
     child = await asyncio.create_subprocess_exec(
         sys.executable,

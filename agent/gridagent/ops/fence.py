@@ -8,7 +8,7 @@ import msgspec
 
 from gridagent.errors import Refused
 from gridagent.ops import arguments
-from gridagent.ops.handover import session_of
+from gridagent.ops.handover import target_session
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest
 
@@ -25,7 +25,7 @@ class KillRank:
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` unless the rank is connected and training at the given step."""
-        session = session_of(request, self._sessions)
+        session = target_session(request, self._sessions)
         if not session.connected:  # its pid may have been reused
             raise Refused("not-found", f"session {session.id} no longer has a process")
         if (session.state, session.step) != ("training", arguments(request, _Kill).step):
@@ -35,5 +35,5 @@ class KillRank:
 
     async def run(self, request: OpRequest) -> Any:
         """Send SIGKILL, which also ends a stopped process."""
-        os.kill(session_of(request, self._sessions).pid, signal.SIGKILL)
+        os.kill(target_session(request, self._sessions).pid, signal.SIGKILL)
         return {}

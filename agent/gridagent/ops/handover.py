@@ -62,7 +62,7 @@ class _ToSession(msgspec.Struct):
     session: str
 
 
-class _Told(msgspec.Struct):
+class _MembershipArgs(msgspec.Struct):
     """The args that open and join share and that the agent needs."""
 
     handover: str
@@ -102,7 +102,7 @@ class Relay:
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args or a session that is not on this node."""
         arguments(request, RELAYED[request.kind])
-        session_of(request, self._sessions)
+        target_session(request, self._sessions)
 
     async def run(self, request: OpRequest) -> Any:
         """Return the session's reply."""
@@ -124,7 +124,7 @@ class SpecialiseSpare(Relay):
     def check(self, request: OpRequest) -> None:
         """Also refuse a spare that is not parked, a quarantined node, and secrets in the launch spec."""
         super().check(request)
-        spare = session_of(request, self._sessions)
+        spare = target_session(request, self._sessions)
         if spare.role != "spare" or spare.state != "parked":
             raise Refused(
                 "bad-request",
@@ -142,8 +142,8 @@ class SpecialiseSpare(Relay):
 
     async def run(self, request: OpRequest) -> Any:
         """Return the session's `SessionReport` once it is warm."""
-        spare = session_of(request, self._sessions)
-        self._launches.promise(spare.id, arguments(request, Specialise).launch)
+        spare = target_session(request, self._sessions)
+        self._launches.assign(spare.id, arguments(request, Specialise).launch)
         spare.state = "specialising"
         try:
             value = await super().run(request)
@@ -162,7 +162,7 @@ class RetireSpare(Relay):
     def check(self, request: OpRequest) -> None:
         """Also refuse (not-taken) a spare that is known to be parked or to belong to another handover."""
         super().check(request)
-        spare, handover = session_of(request, self._sessions), arguments(request, _Retire).handover
+        spare, handover = target_session(request, self._sessions), arguments(request, _Retire).handover
         owner = self._handovers.owner(spare.id)
         if owner not in ("", handover) or (not owner and spare.role == "spare" and spare.state == "parked"):
             state = f"specialised for handover {owner}" if owner else "parked"
@@ -185,7 +185,7 @@ class Handovers:
         now_s = time.monotonic()
         self._members = {key: known for key, known in self._members.items() if known[0] > now_s}
         if request.kind in ("handover.startup", "handover.shadow", "handover.open", "handover.join"):
-            args = msgspec.convert(request.args, _Told)
+            args = msgspec.convert(request.args, _MembershipArgs)
             if args.ttl_s > age_s:
                 self._members[args.handover] = (now_s + args.ttl_s - age_s, args.members)
         elif request.kind == "handover.specialise":
@@ -197,7 +197,7 @@ class Handovers:
 
     def check_outgoing(self, request: MeetRequest, url: str, session: str) -> Member:
         """Return the member that `session` wants to meet at `url`. Raises `OpFailed` for non-members."""
-        members = self._of(request.handover)
+        members = self._live_members(request.handover)
         target = _find(members, request.to_session)
         callers = [(m.role, m.rank) for m in members if m.session == session]  # a donor is listed twice
         if (request.role, request.rank) not in callers:
@@ -208,7 +208,7 @@ class Handovers:
 
     def check_incoming(self, request: MeetRequest, peer: Peer) -> None:
         """Raise `Refused` unless `peer` is the caller's node and the target session is on this node."""
-        members = self._of(request.handover)
+        members = self._live_members(request.handover)
         if not members:
             raise Refused("starting", f"this node has not been notified of handover {request.handover} yet")
         callers = [m for m in members if (m.role, m.rank, m.node) == (request.role, request.rank, peer.name)]
@@ -223,14 +223,14 @@ class Handovers:
                 "forbidden", f"session {request.to_session} is not a member of {request.handover} here"
             )
 
-    def _of(self, handover: str) -> list[Member]:
+    def _live_members(self, handover: str) -> list[Member]:
         until_s, members = self._members.get(handover, (0.0, []))
         return members if until_s > time.monotonic() else []
 
 
 async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
     """Forward a `MeetRequest` to the local session. Raises `OpFailed` or `Refused`."""
-    _living(request.to_session, sessions)
+    _live_session(request.to_session, sessions)
     value = await sessions.command(request.to_session, "meet", plain(request), MEET_DEADLINE_S)
     try:
         return msgspec.convert(value, MeetReply)
@@ -238,12 +238,12 @@ async def meet_here(sessions: Sessions, request: MeetRequest) -> MeetReply:
         raise OpFailed(f"session {request.to_session} sent an invalid MeetReply: {error}") from None
 
 
-def session_of(request: OpRequest, sessions: Sessions) -> Any:
+def target_session(request: OpRequest, sessions: Sessions) -> Any:
     """Return the session that a request names. Raises `Refused`."""
-    return _living(arguments(request, _ToSession).session, sessions)
+    return _live_session(arguments(request, _ToSession).session, sessions)
 
 
-def _living(session: str, sessions: Sessions) -> Any:
+def _live_session(session: str, sessions: Sessions) -> Any:
     try:
         return sessions.get(session)
     except SessionLost as error:
@@ -254,7 +254,7 @@ def _living(session: str, sessions: Sessions) -> Any:
         raise Refused("not-found", str(error)) from None
 
 
-def jobs_of(request: OpRequest, sessions: Sessions) -> set[str]:
+def affected_jobs(request: OpRequest, sessions: Sessions) -> set[str]:
     """Return all jobs that a request affects, not only the one it declares."""
     launch = request.args.get("launch")
     named = [request.job, request.args.get("job"), launch.get("job") if isinstance(launch, dict) else ""]

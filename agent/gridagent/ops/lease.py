@@ -59,7 +59,7 @@ class Lease:
     def live(self) -> bool:
         return bool(self.holder) and self.left_s > 0
 
-    def ask(self, request: LeaseRequest) -> LeaseReply:
+    def acquire(self, request: LeaseRequest) -> LeaseReply:
         """Grant, renew or release the lease. Raises `OSError`, in which case nothing changed.
 
         Only a new fence must reach the disk. An unsaved renewal merely expires sooner after a restart, so the

@@ -18,55 +18,55 @@ from gridagent.errors import Refused
 from gridagent.home import AgentConfig, Home
 from gridagent.ops import arguments
 from gridagent.ops.cordon import Cordons
-from gridagent.ops.reset import ResetNode, unwritten
+from gridagent.ops.reset import ResetNode, missing_command_text
 from gridagent.telemetry.prometheus import Samples
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import LoadReport, OpRequest, plain
 
 KINDS = ("node.clear", "node.renew", "node.load")
 #: A device that is present reports more often than this.
-HEARD_S = 75.0
+READING_TIMEOUT_S = 75.0
 
 
 class _Load(msgspec.Struct):
     seconds: Annotated[float, msgspec.Meta(ge=0)]  #: 0: only take the readings
 
 
-class Upkeep:
+class NodeMaintenance:
     """The `Effect` of all `KINDS`."""
 
     def __init__(
         self,
         home: Home,
         config: AgentConfig,
-        alone: ResetNode,
+        reset_node: ResetNode,
         cordons: Cordons,
         samples: Samples,
         spool: Spool,
     ) -> None:
-        self._mark, self._config, self._alone = home.maintenance_file, config, alone
+        self._marker_file, self._config, self._reset_node = home.maintenance_file, config, reset_node
         self._cordons, self._samples, self._spool = cordons, samples, spool
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` unless the node is idle, as for a reset."""
-        self._alone.check_idle(self._command(request))
+        self._reset_node.check_idle(self._command(request))
 
     async def run(self, request: OpRequest) -> Any:
         """Run the operation. Raises `OpFailed` if a command had to be killed."""
         if request.kind == "node.clear":
-            self._mark.touch()
+            self._marker_file.touch()
             self._spool.append("note", {"action": "maintenance_begin", "text": f"requested by {request.who}"})
             return {}
         if request.kind == "node.renew":
-            return plain(await self._alone.carry_out(self._config.renew, request.deadline_s))
+            return plain(await self._reset_node.run_exclusive(self._config.renew, request.deadline_s))
         self._end()
-        before = await self._read_anew()
+        before = await self._fresh_readings()
         if not arguments(request, _Load).seconds:
             return plain(LoadReport(0, "", before, before))
-        report = await self._alone.carry_out(
-            self._command(request), request.deadline_s - 2 * HEARD_S, watched=True
+        report = await self._reset_node.run_exclusive(
+            self._command(request), request.deadline_s - 2 * READING_TIMEOUT_S, watched=True
         )
-        return plain(LoadReport(report.status or 0, report.text, before, await self._read_anew()))
+        return plain(LoadReport(report.status or 0, report.text, before, await self._fresh_readings()))
 
     def sweep(self) -> None:
         """End the maintenance once the node is uncordoned, by anyone, so that monitoring resumes."""
@@ -75,26 +75,26 @@ class Upkeep:
 
     def _end(self) -> None:
         with contextlib.suppress(OSError):
-            self._mark.unlink()
+            self._marker_file.unlink()
             self._spool.append("note", {"action": "maintenance_end", "text": "maintenance has ended"})
 
     def _command(self, request: OpRequest) -> list[str]:
         config = self._config
         if request.kind == "node.renew":
             if not config.renew:
-                raise Refused("no-command", unwritten("renew", '["/usr/local/sbin/update-firmware"]'))
+                raise Refused("no-command", missing_command_text("renew", '["/usr/local/sbin/update-firmware"]'))
             return config.renew
         seconds = math.ceil(arguments(request, _Load).seconds) if request.kind == "node.load" else 0
         burn_in = [sys.executable, "-m", "gridagent.ops.burn_in", "{seconds}", str(config.gpus)]
         return [word.replace("{seconds}", str(seconds)) for word in config.load or burn_in]
 
-    async def _read_anew(self) -> dict[str, dict[str, float]]:
-        """Wait up to `HEARD_S` for fresh readings of all values; firmware values are polled rarely."""
+    async def _fresh_readings(self) -> dict[str, dict[str, float]]:
+        """Wait up to `READING_TIMEOUT_S` for fresh readings of all values; firmware values are polled rarely."""
         since_s = time.monotonic()
         while True:
             values = self._samples.since(since_s)
             gpus = sum(name.startswith("gpu:") for name in values)
-            complete = gpus >= self._config.gpus and values == self._samples.since(since_s - HEARD_S)
-            if complete or time.monotonic() > since_s + HEARD_S:
+            complete = gpus >= self._config.gpus and values == self._samples.since(since_s - READING_TIMEOUT_S)
+            if complete or time.monotonic() > since_s + READING_TIMEOUT_S:
                 return values
             await asyncio.sleep(0.1)

@@ -55,7 +55,7 @@ class OpLog:
         """Record a new operation. Raises `Refused` (disk-full, journal), in which case it is not accepted."""
         written = {
             "event": "accepted",
-            "request": plain(_written(request)),
+            "request": plain(_for_journal(request)),
             "args_sha256": args_digest(request),
         }
         t_unix_s = self._append(actor, written)
@@ -118,7 +118,7 @@ def args_digest(request: OpRequest) -> str:
     return hashlib.sha256(_canonical(request.args)).hexdigest()
 
 
-def _written(request: OpRequest) -> OpRequest:
+def _for_journal(request: OpRequest) -> OpRequest:
     """Return the request as journaled, with its launch spec reduced to job, rank and digest."""
     launch = request.args.get("launch")
     if not isinstance(launch, dict):

@@ -49,18 +49,18 @@ class PowerCaps:
             raise OpFailed(f"{cap.device} has a limit of {before_w:g} W: a cap must be lower")
         if not cap.limit_w:
             now_w = now_w if now_w == before_w else await _limit_w(cap, before_w)
-            self._keep(cap.uuid, None)
+            self._save_cap(cap.uuid, None)
             return {"limit_w": now_w}
-        self._keep(cap.uuid, replace(cap, before_w=before_w))
+        self._save_cap(cap.uuid, replace(cap, before_w=before_w))
         try:
             now_w = await _limit_w(cap, cap.limit_w)
         except OpFailed:
-            self._keep(cap.uuid, existing)
+            self._save_cap(cap.uuid, existing)
             raise
-        self._keep(cap.uuid, replace(cap, limit_w=now_w, before_w=before_w))
+        self._save_cap(cap.uuid, replace(cap, limit_w=now_w, before_w=before_w))
         return {"limit_w": now_w}
 
-    def _keep(self, uuid: str, cap: PowerCap | None) -> None:
+    def _save_cap(self, uuid: str, cap: PowerCap | None) -> None:
         caps = {name: entry for name, entry in {**self.caps, uuid: cap}.items() if entry}
         write_file(self._path, msgspec.json.encode({self._boot: caps}), 0o600)
         self.caps = caps

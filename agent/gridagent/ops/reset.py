@@ -39,16 +39,16 @@ KIND = "node.reset"
 OUTPUT_BYTES_MAX = 4096
 POLL_S = 0.05
 #: Longer than a source waits for its library, after which it releases all GPUs anyway.
-LET_GO_S = 40.0
+GPU_RELEASE_S = 40.0
 #: Output beyond this is dropped.
 MEMORY_BYTES_MAX = 1 << 20
 NOT_BEGUN = 127
 #: The longest that an earlier agent's command keeps the sources from reading the GPUs.
-OUTLIVED_S = 1800.0
+EARLIER_COMMAND_WAIT_S = 1800.0
 
-_STILL = "a reset or reboot command started by a previous agent is still running"
+_STILL_RUNNING = "a reset or reboot command started by a previous agent is still running"
 #: Rank states in which the process or its job still uses this node.
-_LIVES = ("training", "standing", "frozen")
+_LIVE_STATES = ("training", "standing", "frozen")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
 #: A driver's name for a GPU, which no command can mistake for an option.
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9:._-]{0,99}")
@@ -81,7 +81,7 @@ class ResetNode:
         self._samples, self._spool = samples, spool
         self._evidence, self._gpus = evidence, gpus
 
-    def take_up(self, log: OpLog) -> None:
+    def resolve_interrupted(self, log: OpLog) -> None:
         """Mark an earlier agent's interrupted reboots as done if the boot ID has changed."""
         for entry in log.entries.values():
             args = entry.request.args
@@ -90,15 +90,15 @@ class ResetNode:
                 report = ResetReport(text="the node has since rebooted", t_unix_s=time.time())
                 log.end(entry, "agent", value=plain(report))
 
-    async def outlived(self) -> None:
+    async def wait_for_earlier_command(self) -> None:
         """Pause the GPU sources while a command that an earlier agent started is still running."""
         if not _is_held(self._lock):
             return
-        end_s = time.monotonic() + OUTLIVED_S
-        self._spool.append("note", {"text": f"{_STILL}: GPU telemetry is paused"})
+        end_s = time.monotonic() + EARLIER_COMMAND_WAIT_S
+        self._spool.append("note", {"text": f"{_STILL_RUNNING}: GPU telemetry is paused"})
         async with contextlib.AsyncExitStack() as stack:
             for source in self._gpus:
-                await stack.enter_async_context(source.let_go(OUTLIVED_S))
+                await stack.enter_async_context(source.release_gpus(EARLIER_COMMAND_WAIT_S))
             while _is_held(self._lock) and time.monotonic() < end_s:
                 await asyncio.sleep(POLL_S)
         ended = "is still running" if _is_held(self._lock) else "has ended"
@@ -127,13 +127,13 @@ class ResetNode:
                 "busy", f"this would destroy evidence that {name} is collecting: wait for it to finish"
             )
         if _is_held(self._lock):
-            raise Refused("busy", f"{_STILL}: check the node's process list")
+            raise Refused("busy", f"{_STILL_RUNNING}: check the node's process list")
         if not shutil.which(command[0]):
             raise Refused("no-command", f"{command[0]} (from agent.toml) is not found or not executable")
 
     def _refuse_processes(self) -> None:
         for rank in self._sessions.ranks():
-            if rank.state in _LIVES:
+            if rank.state in _LIVE_STATES:
                 text = f"rank {rank.rank} of {rank.job} (process {rank.pid}) is {rank.state} here"
                 raise Refused("not-idle", f"{text}: move it away first (`gridctl swap plan`)")
         for spare in self._sessions.spares():
@@ -143,11 +143,11 @@ class ResetNode:
         """Return the command line to run. Raises `Refused`."""
         if not args.device:
             if not self._config.reboot:
-                raise Refused("no-command", unwritten("reboot", '["systemctl", "reboot"]'))
+                raise Refused("no-command", missing_command_text("reboot", '["systemctl", "reboot"]'))
             return self._config.reboot
         if not self._config.reset_gpu:
             example = '["nvidia-smi", "--gpu-reset", "-i", "{uuid}"]'
-            raise Refused("no-command", unwritten("reset_gpu", example))
+            raise Refused("no-command", missing_command_text("reset_gpu", example))
         match = _GPU.fullmatch(args.device)
         if match is None:
             raise Refused("bad-request", f"invalid GPU {args.device[:64]!a}; expected gpu:N")
@@ -156,9 +156,9 @@ class ResetNode:
             if expected and names[name] != expected:
                 text = f"{args.device} is now {names[name] or 'an unidentified GPU'}"
                 raise Refused("bad-request", f"{text}, expected {expected[:64]!a}: plan again")
-        return [self._filled(word, names, args.device) for word in self._config.reset_gpu]
+        return [self._fill_placeholders(word, names, args.device) for word in self._config.reset_gpu]
 
-    def _filled(self, word: str, names: dict[str, str], device: str) -> str:
+    def _fill_placeholders(self, word: str, names: dict[str, str], device: str) -> str:
         for name in ("uuid", "pci", "index"):
             if (placeholder := f"{{{name}}}") in word:
                 if not _NAME.fullmatch(names[name]):
@@ -175,9 +175,9 @@ class ResetNode:
         except Refused as error:
             return plain(_not_begun(error))
         note = None if args.device else {"action": "reboot", "text": f"requested by {request.who}"}
-        return plain(await self.carry_out(command, request.deadline_s, note))
+        return plain(await self.run_exclusive(command, request.deadline_s, note))
 
-    async def carry_out(
+    async def run_exclusive(
         self,
         command: Sequence[str],
         deadline_s: float,
@@ -193,13 +193,13 @@ class ResetNode:
         async with contextlib.AsyncExitStack() as stack:
             try:
                 for source in [] if watched else self._gpus:
-                    await stack.enter_async_context(source.let_go(min(LET_GO_S, deadline_s / 2)))
+                    await stack.enter_async_context(source.release_gpus(min(GPU_RELEASE_S, deadline_s / 2)))
                 self._refuse_processes()  # one may have started meanwhile
             except (Refused, TimeoutError) as error:
                 return _not_begun(error)
             if note:
                 self._spool.append("note", note)
-            status, text = await _carried_out(command, end_s - time.monotonic(), self._lock)
+            status, text = await _run_command(command, end_s - time.monotonic(), self._lock)
         return ResetReport(status=status, text=text, t_unix_s=time.time())
 
 
@@ -207,13 +207,13 @@ def _not_begun(error: Exception) -> ResetReport:
     return ResetReport(status=NOT_BEGUN, text=f"not begun: {error}", t_unix_s=time.time())
 
 
-def unwritten(key: str, example: str) -> str:
+def missing_command_text(key: str, example: str) -> str:
     """Return the message for a command that agent.toml lacks."""
     return f"no command configured on this node: add {key} = {example} to agent.toml and restart the agent"
 
 
 @contextlib.contextmanager
-def _held(path: Path) -> Iterator[int]:
+def _hold_lock(path: Path) -> Iterator[int]:
     """Hold the lock, shared with any child that inherits the descriptor. Raises `BlockingIOError`."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -225,18 +225,18 @@ def _held(path: Path) -> Iterator[int]:
 
 def _is_held(path: Path) -> bool:
     try:
-        with _held(path):
+        with _hold_lock(path):
             return False
     except BlockingIOError:
         return True
 
 
-async def _carried_out(command: Sequence[str], limit_s: float, lock: Path) -> tuple[int, str]:
+async def _run_command(command: Sequence[str], limit_s: float, lock: Path) -> tuple[int, str]:
     """Run the command and return its exit status (`NOT_BEGUN` if it cannot start) and output.
 
     It writes to a memfd and keeps running if the agent dies. Raises `OpFailed` if it had to be killed.
     """
-    with open(memfd_create("output"), "rb", buffering=0) as output, _held(lock) as held:
+    with open(memfd_create("output"), "rb", buffering=0) as output, _hold_lock(lock) as held:
         fcntl.fcntl(output, fcntl.F_SETFL, os.O_APPEND)
         try:
             child = subprocess.Popen(

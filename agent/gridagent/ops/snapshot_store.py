@@ -26,7 +26,7 @@ from gridagent.wire import Snapshot
 #: The newest one may still be in transit to other nodes.
 MEMORY_KEPT = 2
 #: A series is removed if no local rank writes it and it has received nothing for this long.
-_FORGOTTEN_S = {"memory": 3600.0, "disk": 7 * 86400.0}
+_EXPIRY_S = {"memory": 3600.0, "disk": 7 * 86400.0}
 _FILE = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9]{1,18})\.snapshot")
 _SERIES = re.compile(r"[0-9a-f]{8,32}")
 
@@ -42,7 +42,7 @@ class SnapshotStore:
             **({"remote": Path(config.snapshot_remote)} if config.snapshot_remote else {}),
         }
         #: The series that may have files on this node.
-        self.series = {path.name for tier in _FORGOTTEN_S for path in self._folders(tier)}
+        self.series = {path.name for tier in _EXPIRY_S for path in self._folders(tier)}
         for part in self.roots["memory"].glob("*/*.part"):  # left by a killed agent
             with contextlib.suppress(OSError):
                 part.unlink()
@@ -77,7 +77,7 @@ class SnapshotStore:
                     found.append(Snapshot(series, rank, epoch, step, tier, path.stat().st_size))
         return sorted(found, key=lambda snapshot: (snapshot.epoch, snapshot.step))
 
-    def thin(self, newest: Snapshot, keep: int) -> None:
+    def prune(self, newest: Snapshot, keep: int) -> None:
         """Delete all but the newest `keep` snapshots of this rank in this tier."""
         for old in [
             snapshot for snapshot in self.listed(newest.tier, newest.series) if snapshot.rank == newest.rank
@@ -100,7 +100,7 @@ class SnapshotStore:
     def sweep(self, written: Collection[str]) -> None:
         """Remove expired series from memory and disk. `written`: the series of live local ranks."""
         left = set()
-        for tier, age_s in _FORGOTTEN_S.items():
+        for tier, age_s in _EXPIRY_S.items():
             for folder in self._folders(tier):
                 if folder.name not in written and time.time() - folder.stat().st_mtime > age_s:
                     shutil.rmtree(folder, ignore_errors=True)
@@ -113,7 +113,7 @@ class SnapshotStore:
 
 
 @contextlib.contextmanager
-def writing(path: Path) -> Iterator[BinaryIO]:
+def atomic_write(path: Path) -> Iterator[BinaryIO]:
     """Yield a file that durably replaces `path` on success and is discarded otherwise."""
     descriptor, draft = tempfile.mkstemp(".part", dir=path.parent)
     try:

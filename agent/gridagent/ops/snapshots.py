@@ -14,25 +14,25 @@ import msgspec
 from gridagent import identity
 from gridagent.errors import OpFailed, Refused
 from gridagent.ops import arguments
-from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, writing
-from gridagent.peers import OnlyTo
+from gridagent.ops.snapshot_store import MEMORY_KEPT, SnapshotStore, atomic_write
+from gridagent.peers import NodeConnector
 from gridagent.session_state import Session
 from gridagent.sessions import Sessions
 from gridagent.telemetry.spool import Spool
 from gridagent.wire import Ask, OpRequest, Refusal, Series, Snapshot, plain
 
 _PIECE_BYTES = 1 << 20
-#: Timeout for sending to a buddy: a base plus a second per `_PATIENCE_BYTES`; less than the rank waits.
-_PATIENCE_S, _PATIENCE_BYTES, _CONNECT_S = 8.0, 50e6, 3.0
+#: Timeout for sending to a buddy: a base plus a second per `_SEND_BYTES_PER_S`; less than the rank waits.
+_SEND_TIMEOUT_S, _SEND_BYTES_PER_S, _CONNECT_S = 8.0, 50e6, 3.0
 #: A remote store that takes longer to list is skipped.
 _LIST_S = 5.0
 
 
-class _Of(msgspec.Struct):
+class _SeriesArgs(msgspec.Struct):
     series: Series
 
 
-class _Expect(_Of):
+class _Expect(_SeriesArgs):
     senders: list[str]
     tiers: list[str] = []  #: these must be usable
 
@@ -45,10 +45,10 @@ class _Fetch(msgspec.Struct):
 
 #: Operation kind -> the type of its args.
 KINDS: dict[str, type[msgspec.Struct]] = {
-    "snapshot.list": _Of,
+    "snapshot.list": _SeriesArgs,
     "snapshot.expect": _Expect,
     "snapshot.fetch": _Fetch,
-    "snapshot.free": _Of,
+    "snapshot.free": _SeriesArgs,
 }
 
 
@@ -56,12 +56,12 @@ class Snapshots:
     """The `Effect` of all `KINDS`. Also handles snapshot requests from ranks and other nodes."""
 
     def __init__(
-        self, shelf: SnapshotStore, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path
+        self, snapshot_store: SnapshotStore, node: str, spool: Spool, tls: ssl.SSLContext, trust: Path
     ) -> None:
-        self.shelf = shelf
+        self.snapshot_store = snapshot_store
         self._node, self._spool, self._tls, self._trust = node, spool, tls, trust
         self._storing: dict[tuple[str, int, str], asyncio.Task[None]] = {}  #: by series, rank and tier
-        self._unstored: dict[tuple[str, int, str], str] = {}  #: why the last store failed
+        self._store_errors: dict[tuple[str, int, str], str] = {}  #: why the last store failed
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` for invalid args."""
@@ -72,53 +72,53 @@ class Snapshots:
         match arguments(request, KINDS[request.kind]):
             case _Expect(series, senders, tiers):
                 for tier in tiers:
-                    await asyncio.to_thread(self.shelf.folder, tier, series)
-                self.shelf.expect(series, {*senders, *self.shelf.senders(series)})
+                    await asyncio.to_thread(self.snapshot_store.folder, tier, series)
+                self.snapshot_store.expect(series, {*senders, *self.snapshot_store.senders(series)})
             case _Fetch(snapshot, node, url):
-                with await asyncio.to_thread(self._opened, snapshot) as file:
+                with await asyncio.to_thread(self._open_snapshot, snapshot) as file:
                     if node == self._node:
-                        await asyncio.to_thread(_copy, file, self.shelf.path(snapshot, wanted=True))
+                        await asyncio.to_thread(_copy, file, self.snapshot_store.path(snapshot, wanted=True))
                     else:
                         await self._send(
                             file, snapshot, node, f"{url}/v1/snapshot/wanted", request.deadline_s
                         )
-            case _Of(series) if request.kind == "snapshot.free":
-                self.shelf.free(series)
-            case _Of(series):
+            case _SeriesArgs(series) if request.kind == "snapshot.free":
+                self.snapshot_store.free(series)
+            case _SeriesArgs(series):
                 return [
-                    plain(stored) for tier in self.shelf.roots for stored in await self._listed(tier, series)
+                    plain(stored) for tier in self.snapshot_store.roots for stored in await self._listed(tier, series)
                 ]
         return {}
 
-    async def asked(self, session: Session, ask: Ask) -> Any:
-        """Return the memory folder (`shelf`) or store a rank's new `snapshot`. Raises `OpFailed`."""
+    async def handle_request(self, session: Session, ask: Ask) -> Any:
+        """Return the memory folder (`snapshot_store`) or store a rank's new `snapshot`. Raises `OpFailed`."""
         try:
             if ask.kind == "shelf":
-                return str(self.shelf.folder("memory", msgspec.convert(ask.args, _Of).series))
-            await self._keep(session, msgspec.convert(ask.args, Snapshot))
+                return str(self.snapshot_store.folder("memory", msgspec.convert(ask.args, _SeriesArgs).series))
+            await self._accept_snapshot(session, msgspec.convert(ask.args, Snapshot))
         except (OSError, msgspec.ValidationError) as error:
             raise OpFailed(str(error)) from None
         return {}
 
-    async def take(
+    async def receive(
         self, sender: str, snapshot: Snapshot, pieces: AsyncIterable[bytes], *, wanted: bool
     ) -> None:
         """Receive another node's snapshot. Raises `OSError`, or `Refused` if no operator announced it."""
-        if sender not in self.shelf.senders(snapshot.series):
+        if sender not in self.snapshot_store.senders(snapshot.series):
             raise Refused(
                 "forbidden", f"{self._node} expects no snapshots from {sender}: replicate the job again"
             )
         snapshot = msgspec.structs.replace(snapshot, tier="memory")
-        with writing(self.shelf.path(snapshot, wanted=wanted)) as file:
+        with atomic_write(self.snapshot_store.path(snapshot, wanted=wanted)) as file:
             async for piece in pieces:
                 file.write(piece)
             if file.tell() != snapshot.bytes:
                 raise Refused("bad-request", f"received {file.tell()} of {snapshot.bytes} bytes")
-        self.shelf.thin(snapshot, MEMORY_KEPT)
+        self.snapshot_store.prune(snapshot, MEMORY_KEPT)
 
     def sweep(self, sessions: Sessions) -> None:
         """Delete what ended jobs have left."""
-        if not self.shelf.series:
+        if not self.snapshot_store.series:
             return
         states = {
             (replication.series, r.state)
@@ -127,34 +127,34 @@ class Snapshots:
         }
         written = {series for series, state in states if state in ("training", "standing")}
         for series in {series for series, state in states if state == "finished"} - written:
-            self.shelf.free(series)
+            self.snapshot_store.free(series)
         with contextlib.suppress(OSError):
-            self.shelf.sweep(written)
+            self.snapshot_store.sweep(written)
 
     async def _listed(self, tier: str, series: str) -> list[Snapshot]:
         try:
-            return await asyncio.wait_for(asyncio.to_thread(self.shelf.listed, tier, series), _LIST_S)
+            return await asyncio.wait_for(asyncio.to_thread(self.snapshot_store.listed, tier, series), _LIST_S)
         except OSError:
             return []
 
-    async def _keep(self, session: Session, taken: Snapshot) -> None:
+    async def _accept_snapshot(self, session: Session, taken: Snapshot) -> None:
         replication = session.protection.replication
         if replication is None or (taken.series, taken.rank) != (replication.series, session.rank):
             raise OpFailed("this rank is not configured to take these snapshots")
-        path, cadence = self.shelf.path(taken), replication.cadence
+        path, cadence = self.snapshot_store.path(taken), replication.cadence
         path.with_name(f"{taken.rank}.draft").replace(path)
         taken = msgspec.structs.replace(taken, bytes=path.stat().st_size)
-        self.shelf.thin(taken, MEMORY_KEPT)
+        self.snapshot_store.prune(taken, MEMORY_KEPT)
         tiers = {tier: n for tier, n in (("disk", cadence.disk_steps), ("remote", cadence.remote_steps)) if n}
         for tier, steps in tiers.items():
             if taken.step % steps == 0:
                 self._store(session.job, path, msgspec.structs.replace(taken, tier=tier), cadence.keep)
         if replication.buddy:
-            url, timeout_s = replication.buddy_url, _PATIENCE_S + taken.bytes / _PATIENCE_BYTES
+            url, timeout_s = replication.buddy_url, _SEND_TIMEOUT_S + taken.bytes / _SEND_BYTES_PER_S
             with path.open("rb") as file:
                 await self._send(file, taken, replication.buddy, f"{url}/v1/snapshot/kept", timeout_s)
         for tier in tiers:
-            if reason := self._unstored.get((taken.series, taken.rank, tier)):
+            if reason := self._store_errors.get((taken.series, taken.rank, tier)):
                 raise OpFailed(reason)
 
     def _store(self, job: str, path: Path, snapshot: Snapshot, keep: int) -> None:
@@ -164,34 +164,34 @@ class Snapshots:
             f"the snapshot of rank {snapshot.rank} of {job} at step {snapshot.step} is not on {snapshot.tier}"
         )
         if key in self._storing:
-            self._missed(key, f"{what}: the previous one is still being written")
+            self._record_failure(key, f"{what}: the previous one is still being written")
             return
         file = path.open("rb")
 
         def write() -> None:
             with file:
-                _copy(file, self.shelf.path(snapshot))
-            self.shelf.thin(snapshot, keep)
+                _copy(file, self.snapshot_store.path(snapshot))
+            self.snapshot_store.prune(snapshot, keep)
 
         async def store() -> None:
             try:
                 await asyncio.to_thread(write)
-                self._unstored.pop(key, None)
+                self._store_errors.pop(key, None)
             except (OSError, OpFailed) as error:
-                self._missed(key, f"{what}: {error}")
+                self._record_failure(key, f"{what}: {error}")
             finally:
                 del self._storing[key]
 
         self._storing[key] = asyncio.ensure_future(store())
 
-    def _missed(self, key: tuple[str, int, str], why: str) -> None:
-        if key not in self._unstored:
+    def _record_failure(self, key: tuple[str, int, str], why: str) -> None:
+        if key not in self._store_errors:
             self._spool.append("note", {"text": why})
-        self._unstored[key] = why
+        self._store_errors[key] = why
 
-    def _opened(self, snapshot: Snapshot) -> BinaryIO:
+    def _open_snapshot(self, snapshot: Snapshot) -> BinaryIO:
         try:
-            return self.shelf.path(snapshot).open("rb")
+            return self.snapshot_store.path(snapshot).open("rb")
         except FileNotFoundError:
             raise OpFailed(f"the snapshot of step {snapshot.step} is no longer stored: plan again") from None
 
@@ -200,7 +200,7 @@ class Snapshots:
         try:
             async with (
                 aiohttp.ClientSession(
-                    connector=OnlyTo(self._tls, self._trust, node), timeout=timeout
+                    connector=NodeConnector(self._tls, self._trust, node), timeout=timeout
                 ) as client,
                 client.put(url, params=plain(snapshot), data=_pieces(file), allow_redirects=False) as answer,
             ):
@@ -213,7 +213,7 @@ class Snapshots:
 
 
 def _copy(file: BinaryIO, path: Path) -> None:
-    with writing(path) as out:
+    with atomic_write(path) as out:
         shutil.copyfileobj(file, out, _PIECE_BYTES)
 
 

@@ -13,7 +13,7 @@ import msgspec
 from gridagent.errors import OpFailed, Refused
 from gridagent.home import Home
 from gridagent.ops import arguments
-from gridagent.ops.handover import session_of
+from gridagent.ops.handover import target_session
 from gridagent.plural import plural
 from gridagent.sessions import Sessions
 from gridagent.wire import OpRequest
@@ -59,7 +59,7 @@ class SparePark:
             self._start(args.gpus[i * share : (i + 1) * share] if share else []) for i in range(args.count)
         ]
         try:
-            sessions = [await self._reported(child, log, gpus) for child, log, gpus in started]
+            sessions = [await self._wait_until_parked(child, log, gpus) for child, log, gpus in started]
         except BaseException:
             for child, _, _ in started:  # all or none: the caller would not learn of the others
                 child.kill()
@@ -86,7 +86,7 @@ class SparePark:
         self._children.append(child)
         return child, log, gpus
 
-    async def _reported(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
+    async def _wait_until_parked(self, child: subprocess.Popen[bytes], log: Path, gpus: list[int]) -> str:
         while (session := self._sessions.parked_by(child.pid)) is None:
             if child.poll() is not None:
                 tail = log.read_bytes()[-TAIL_BYTES:].decode(errors="replace").strip()
@@ -104,13 +104,13 @@ class SpareEnd:
 
     def check(self, request: OpRequest) -> None:
         """Raise `Refused` unless the spare is idle."""
-        spare = session_of(request, self._sessions)
+        spare = target_session(request, self._sessions)
         if spare.following or not spare.connected or spare.state not in ("parked", "spent"):
             raise Refused("not-idle", f"session {spare.id} is not an idle spare: it is {spare.state}")
 
     async def run(self, request: OpRequest) -> Any:
         """Kill the spare and wait until it is gone."""
-        spare = session_of(request, self._sessions)
+        spare = target_session(request, self._sessions)
         os.kill(spare.pid, signal.SIGKILL)
         while not spare.ended:
             await asyncio.sleep(POLL_S)

@@ -63,12 +63,12 @@ _BLOCK = re.compile(
     r"(?:blk_update_request: |print_req_error: )?(?:(?:critical )?(?:medium|target) error|I/O error), dev "
     r"(?P<drive>[a-z0-9]{2,32}), sector"
 )
-_FILES = re.compile(
+_FILESYSTEM = re.compile(
     r"(?:EXT4-fs|XFS|BTRFS|btrfs)(?: \S{1,20})? \((?:device )?(?P<drive>[\w-]{1,40})\)?.{0,200}?"
     r"(?:Remounting filesystem read-only|[Ss]hutting down filesystem|forced readonly)"
 )
-#: Every match of `_FILES` contains one of these; the pattern is slow to reject an ordinary mount message.
-_FILES_WORDS = ("Remounting", "hutting down", "forced readonly")
+#: Every match of `_FILESYSTEM` contains one of these; the pattern is slow to reject an ordinary mount message.
+_FILESYSTEM_KEYWORDS = ("Remounting", "hutting down", "forced readonly")
 _RESET_REQUIRED = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_RESET_REQUIRED")
 _OUT_OF_SYNC = re.compile(r"NVRM: (?!Xid).{0,200}NV_ERR_FABRIC_STATE_OUT_OF_SYNC")
 _GAP = re.compile(r"/dev/kmsg buffer overrun, some messages lost|(?:imjournal|imuxsock).{0,60}lost")
@@ -141,8 +141,8 @@ def _server(message: str) -> HostEvent | None:
     match = _SERVER.match(message)
     if match is None:
         return None
-    away = match["silent"] or match["lost"]
-    return HostEvent(says="files_away" if away else "files_back", unit=match["nfs"] or match["lustre"])
+    unreachable = match["silent"] or match["lost"]
+    return HostEvent(says="files_away" if unreachable else "files_back", unit=match["nfs"] or match["lustre"])
 
 
 def _drive(message: str) -> HostEvent | None:
@@ -150,7 +150,7 @@ def _drive(message: str) -> HostEvent | None:
         return HostEvent(says="drive_lost" if match["lost"] else "drive_error", unit=match["drive"])
     if match := _BLOCK.match(message):
         return HostEvent(says="drive_error", unit=match["drive"])
-    if any(word in message for word in _FILES_WORDS) and (match := _FILES.match(message)):
+    if any(word in message for word in _FILESYSTEM_KEYWORDS) and (match := _FILESYSTEM.match(message)):
         return HostEvent(says="drive_lost", unit=match["drive"])
     return None
 

@@ -61,7 +61,7 @@ _SHORT = re.compile(
     rf"\[(?:{_WORD} ?[ 0-9]?[0-9] [0-9]{{2}}:[0-9]{{2}}| {{0,8}}[+-][0-9]{{1,9}}\.[0-9]{{1,9}})\] ?"
 )
 _CALLER = re.compile(r"\[ {0,8}[TC][0-9]{1,8}\] ?")
-_OF_KERNEL = re.compile(r"(?P<host>\S{1,255}) kernel: ")
+_KERNEL_TAG = re.compile(r"(?P<host>\S{1,255}) kernel: ")
 _UNIX = re.compile(
     r"(?P<unix>[0-9]{9,11}(?:\.[0-9]{1,9})?) "
     r"(?P<host>\S{1,255}) (?P<program>[^:\[\] ]{1,64})(?:\[[0-9]{1,10}\])?: "
@@ -99,14 +99,14 @@ class KernelLine(msgspec.Struct, frozen=True, kw_only=True):
     repeats: int = 1  #: how often the message occurred, if the syslog daemon folded repeats
 
 
-def plain(text: str) -> str:
+def strip_colours(text: str) -> str:
     """Remove terminal colours and NULs, which hide what a line begins with."""
     return _COLOUR.sub("", text) if "\x1b" in text or "\0" in text else text
 
 
 def unwrap(line: str) -> KernelLine:
     """Split a log line into message and wrapper fields. Without a known wrapper, all of it is message."""
-    line = plain(line[:LINE_CHARS_MAX]).rstrip("\r\n")
+    line = strip_colours(line[:LINE_CHARS_MAX]).rstrip("\r\n")
     if (prefix := _PREFIX.match(line)) is None:
         return _unwrap(line)
     record, name = _unwrap(line[prefix.end() :]), prefix["name"]
@@ -134,7 +134,7 @@ def _unwrap(line: str) -> KernelLine:
     if match := _SHORT.match(rest):
         return KernelLine(message=_without_caller(rest[match.end() :]), kernel=kernel)
     message, uptime_s = _without_uptime(rest)
-    if uptime_s is not None and (match := _OF_KERNEL.match(message)):
+    if uptime_s is not None and (match := _KERNEL_TAG.match(message)):
         return KernelLine(
             message=message[match.end() :], host=match["host"], program="kernel", uptime_s=uptime_s
         )

@@ -126,7 +126,7 @@ def burst_key(event: Event) -> tuple[str, str, int, int, str]:
     return (type(event).__name__, event.pci, 0, 0, "")
 
 
-_WORDS = (
+_RECOVERY_KEYWORDS = (
     ("p2p", 3),
     ("peer", 3),
     ("drain", 4),
@@ -149,7 +149,7 @@ def recovery_value(value: object) -> int | None:
     if text.startswith("["):  # "[N/A]", "[GPU requires reset]": no value
         return None
     words = re.findall(r"[a-z0-9]+", text)
-    return next((number for word, number in _WORDS if word in words), None)
+    return next((number for word, number in _RECOVERY_KEYWORDS if word in words), None)
 
 
 class KernelParser:
@@ -162,11 +162,11 @@ class KernelParser:
     def feed(self, line: str) -> list[Event]:
         """Return the events of a log line in any known wrapper; [] for any other line, whatever it holds."""
         if any(word in line for word in _INTERESTING) and (record := unwrap(line)).kernel:
-            return self.take(record.message)
+            return self.parse_message(record.message)
         self._lines += 1
         return []
 
-    def take(self, message: str) -> list[Event]:
+    def parse_message(self, message: str) -> list[Event]:
         """Return the events of an unwrapped message that the kernel wrote."""
         self._lines += 1
         return [event for part in message.split("\n") if (event := self._message(part)) is not None]

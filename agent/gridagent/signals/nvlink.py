@@ -97,7 +97,7 @@ def switch_error(message: str) -> SwitchError | None:
     """Parse an SXid message of the NVSwitch driver or the fabric manager; return None for any other."""
     match = _SXID.match(message)
     if match is None:
-        return _managed(message)
+        return _fabric_manager_error(message)
     fatal, link = None, None
     if headline := _HEADLINE.match(match["rest"]):
         fatal = headline["word"].lower() == "fatal"
@@ -114,7 +114,7 @@ def switch_error(message: str) -> SwitchError | None:
     )
 
 
-def _managed(message: str) -> SwitchError | None:
+def _fabric_manager_error(message: str) -> SwitchError | None:
     match = _MANAGER.match(message)
     if match is None:
         return None

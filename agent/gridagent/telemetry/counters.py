@@ -21,12 +21,12 @@ class Total:
         """
         for key, value in values.items():
             if value is not None:
-                self._sum += rise(self._last.get(key, 0), value)
+                self._sum += increase(self._last.get(key, 0), value)
                 self._last[key] = value
         return self._sum if self._last else None
 
 
-def rise(before: float, after: float) -> float:
+def increase(before: float, after: float) -> float:
     """Return a counter's increase between two readings. One that fell was reset and counts from 0."""
     return after - before if after >= before else after
 
@@ -38,13 +38,13 @@ def watts(before_uj: float, after_uj: float, range_uj: float | None, elapsed_s: 
     """
     if elapsed_s <= 0 or min(before_uj, after_uj) < 0:
         return None
-    rose_uj = after_uj - before_uj
+    increase_uj = after_uj - before_uj
     if range_uj is None or range_uj <= 0 or max(before_uj, after_uj) > range_uj:
-        if rose_uj < 0:
+        if increase_uj < 0:
             return None
     elif elapsed_s * WATTS_MAX * 1e6 >= range_uj:
         return None
-    elif rose_uj < 0:
-        rose_uj += range_uj
-    power_w = rose_uj / 1e6 / elapsed_s
+    elif increase_uj < 0:
+        increase_uj += range_uj
+    power_w = increase_uj / 1e6 / elapsed_s
     return power_w if power_w <= WATTS_MAX else None

@@ -8,7 +8,7 @@ from gridagent.telemetry import Reading
 INTERVAL_S = 1.0
 
 
-class Beat:
+class Heartbeat:
     """Counts from 1 at each agent start; the boot ID distinguishes a reboot from a restart."""
 
     def __init__(self, boot: str) -> None:

@@ -99,7 +99,7 @@ _HELP = {
 }
 
 
-class Named(msgspec.Struct, frozen=True):
+class ExportedMetric(msgspec.Struct, frozen=True):
     """An exported metric. `kind`: gauge, counter or unknown; `unit`: "" or the name's suffix."""
 
     name: str
@@ -110,7 +110,7 @@ class Named(msgspec.Struct, frozen=True):
 
 
 @lru_cache(maxsize=4096)
-def neutral(device_kind: str, metric: str) -> Named:
+def neutral(device_kind: str, metric: str) -> ExportedMetric:
     """Return the vendor-neutral name of a source's metric."""
     stem = metric.removesuffix(_TOTAL)
     counted = stem != metric
@@ -118,7 +118,7 @@ def neutral(device_kind: str, metric: str) -> Named:
     unit, factor = _UNITS.get(end, ("", 1.0)) if head else ("", 1.0)
     name = f"{PREFIX}_{device_kind}_{f'{head}_{unit}' if unit else stem}"
     text = _HELP.get(metric, "Last value reported by the node's sources.")
-    return Named(
+    return ExportedMetric(
         f"{name}{_TOTAL}" if counted else name, "counter" if counted else "gauge", unit, text, factor
     )
 
@@ -159,10 +159,10 @@ DCGM = {
 
 
 @lru_cache(maxsize=1024)
-def dcgm(metric: str) -> Named | None:
+def dcgm(metric: str) -> ExportedMetric | None:
     """Return the name that dcgm-exporter dashboards use for a GPU metric, if there is one."""
     if metric not in DCGM:
         return None
     name, unit = DCGM[metric]
     kind = "unknown" if metric.endswith(_TOTAL) else "gauge"
-    return Named(name, kind, "", f"{_HELP[metric].rstrip('.')}, under DCGM's name ({unit}).")
+    return ExportedMetric(name, kind, "", f"{_HELP[metric].rstrip('.')}, under DCGM's name ({unit}).")

@@ -20,7 +20,7 @@ LABEL_CHARS_MAX = 256
 _NAME = re.compile(r"[a-z][a-z0-9_]{0,99}")
 _GPU = re.compile(r"gpu:([0-9]{1,4})")
 #: The fields of a sample that identify the GPU.
-_ABOUT = ("pci", "uuid", "serial", "model")
+_IDENTITY_FIELDS = ("pci", "uuid", "serial", "model")
 
 
 def wants_openmetrics(accept: str) -> bool:
@@ -50,8 +50,8 @@ class Samples:
 
     def __init__(self) -> None:
         self._values: dict[str, dict[str, float]] = {}  #: device -> metric -> value
-        self._about: dict[str, dict[str, str]] = {}
-        self._heard_s: dict[str, dict[str, float]] = {}  #: device -> metric -> monotonic time received
+        self._identities: dict[str, dict[str, str]] = {}
+        self._received_s: dict[str, dict[str, float]] = {}  #: device -> metric -> monotonic time received
         self._count = 0
 
     def take(self, v: Mapping[str, Any]) -> None:
@@ -67,60 +67,60 @@ class Samples:
             number = _finite(value)
             if number is None:
                 self._count -= known.pop(metric, None) is not None
-                self._heard_s.get(device, {}).pop(metric, None)
+                self._received_s.get(device, {}).pop(metric, None)
             elif metric in known:
                 known[metric] = number
             elif self._count < SAMPLES_MAX and isinstance(metric, str) and _NAME.fullmatch(metric):
                 known[metric] = number
                 self._count += 1
-        self._heard_s.setdefault(device, {}).update(dict.fromkeys(known.keys() & values, time.monotonic()))
+        self._received_s.setdefault(device, {}).update(dict.fromkeys(known.keys() & values, time.monotonic()))
         if not known:
-            del self._values[device], self._heard_s[device]
-        if _GPU.fullmatch(device) and any(name in v for name in _ABOUT):
-            about = self._about.setdefault(device, dict.fromkeys(_ABOUT, ""))
-            about.update({name: text for name in _ABOUT if isinstance(text := v.get(name), str) and text})
+            del self._values[device], self._received_s[device]
+        if _GPU.fullmatch(device) and any(name in v for name in _IDENTITY_FIELDS):
+            about = self._identities.setdefault(device, dict.fromkeys(_IDENTITY_FIELDS, ""))
+            about.update({name: text for name in _IDENTITY_FIELDS if isinstance(text := v.get(name), str) and text})
 
     def since(self, moment_s: float) -> dict[str, dict[str, float]]:
         """Return device -> metric -> value for the values received after a monotonic time."""
         fresh = {
-            device: {name: value for name, value in values.items() if self._heard_s[device][name] > moment_s}
+            device: {name: value for name, value in values.items() if self._received_s[device][name] > moment_s}
             for device, values in self._values.items()
         }
         return {device: values for device, values in fresh.items() if values}
 
     def about(self, device: str) -> dict[str, str]:
         """Return a GPU's pci, uuid, serial and model; "" for each that was not reported."""
-        return dict.fromkeys(_ABOUT, "") | self._about.get(device, {})
+        return dict.fromkeys(_IDENTITY_FIELDS, "") | self._identities.get(device, {})
 
     def families(self, node: str) -> list["Family"]:
         """Return one family per metric, sorted by name, with the DCGM names last."""
         neutral: dict[str, Family] = {}
         dcgm: dict[str, Family] = {}
-        for device, values in sorted(self._values.items(), key=lambda item: _in_order(item[0])):
+        for device, values in sorted(self._values.items(), key=lambda item: _sort_key(item[0])):
             kind = device.partition(":")[0]
-            labels = self._as_dcgm(device, node)
+            labels = self._dcgm_labels(device, node)
             for metric, value in values.items():
                 named = metric_names.neutral(kind, metric)
                 if (family := neutral.get(named.name)) is None:
-                    family = neutral[named.name] = Family.of(named)
+                    family = neutral[named.name] = Family.from_metric(named)
                 family.add(value * named.factor, device=device)
                 if labels and (dcgm_named := metric_names.dcgm(metric)):
-                    dcgm.setdefault(dcgm_named.name, Family.of(dcgm_named)).add(value, **labels)
+                    dcgm.setdefault(dcgm_named.name, Family.from_metric(dcgm_named)).add(value, **labels)
         return [found[name] for found in (neutral, dcgm) for name in sorted(found)]
 
     def gpus(self) -> "Family":
         """Return the info family that maps device names to physical GPUs."""
         info = Family("gridagent_gpu_info", "gauge", "Always 1; the labels identify the GPU.")
-        for device, about in sorted(self._about.items(), key=lambda item: _in_order(item[0])):
+        for device, about in sorted(self._identities.items(), key=lambda item: _sort_key(item[0])):
             info.add(1.0, device=device, **about)
         return info
 
-    def _as_dcgm(self, device: str, node: str) -> dict[str, str]:
+    def _dcgm_labels(self, device: str, node: str) -> dict[str, str]:
         """Return dcgm-exporter's full set of labels for a GPU; {} for other devices."""
         match = _GPU.fullmatch(device)
         if match is None:
             return {}
-        about = self._about.get(device, {})
+        about = self._identities.get(device, {})
         domain, _, rest = about.get("pci", "").upper().partition(":")
         return {
             "gpu": match[1],
@@ -141,7 +141,7 @@ def _finite(value: object) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def _in_order(device: str) -> tuple[str, int, str]:
+def _sort_key(device: str) -> tuple[str, int, str]:
     """Return a sort key that puts gpu:9 before gpu:10."""
     match = _GPU.fullmatch(device)
     return ("gpu", int(match[1]), "") if match else (device.partition(":")[0], -1, device)
@@ -155,7 +155,7 @@ class Family:
         self.points: dict[str, float] = {}  #: label text -> value, so that no series appears twice
 
     @classmethod
-    def of(cls, named: metric_names.Named) -> "Family":
+    def from_metric(cls, named: metric_names.ExportedMetric) -> "Family":
         """Return an empty family for this metric."""
         return cls(named.name, named.kind, named.text, named.unit)
 
@@ -180,7 +180,7 @@ class Family:
 
 def render(status: NodeStatus, samples: Samples, *, openmetrics: bool) -> str:
     """Render the node's whole /metrics page."""
-    families = [*_of_node(status), *_of_ranks(status), samples.gpus(), *samples.families(status.node)]
+    families = [*_node_families(status), *_rank_families(status), samples.gpus(), *samples.families(status.node)]
     lines = [line for family in _distinct(families) for line in family.lines(openmetrics=openmetrics)]
     return "\n".join([*lines, "# EOF"] if openmetrics else lines) + "\n"
 
@@ -195,7 +195,7 @@ def _distinct(families: Iterable[Family]) -> Iterator[Family]:
             yield family
 
 
-def _of_node(status: NodeStatus) -> list[Family]:
+def _node_families(status: NodeStatus) -> list[Family]:
     info = Family("gridagent_info", "gauge", "Always 1; the labels identify the agent.")
     info.add(1.0, node=status.node, version=status.version, boot=status.boot_id)
     cordoned = Family("gridagent_cordoned", "gauge", "1 while the node is cordoned.")
@@ -211,7 +211,7 @@ def _of_node(status: NodeStatus) -> list[Family]:
     return [info, cordoned, frozen, seq, spares]
 
 
-def _of_ranks(status: NodeStatus) -> list[Family]:
+def _rank_families(status: NodeStatus) -> list[Family]:
     step = Family("gridagent_rank_step", "gauge", "The latest training step that the rank has finished.")
     epoch = Family("gridagent_rank_epoch", "gauge", "The job generation in which the rank trains.")
     loss = Family("gridagent_rank_loss", "gauge", "Loss of the latest step that reported one.")

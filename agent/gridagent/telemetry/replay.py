@@ -39,8 +39,8 @@ class Replay:
             yield reading
 
     def _lines(self) -> Iterator[tuple[float, Reading]]:
-        packed = self._file.suffix == ".gz"
-        with gzip.open(self._file, "rt") if packed else self._file.open() as lines:
+        compressed = self._file.suffix == ".gz"
+        with gzip.open(self._file, "rt") if compressed else self._file.open() as lines:
             next(lines)  # the header
             for line in lines:
                 fields: dict[str, Any] = json.loads(line)

@@ -57,13 +57,13 @@ class Spool:
         self._wake = asyncio.Event()
         self._changed = asyncio.Condition()
         self._version = 0
-        self._hurried = False
+        self._flush_requested = False
         self._dropped: tuple[int, int] | None = None  #: first and last seq that could not be written
         self._fd, self._newest, self._size = -1, 0, 0  #: the newest segment and its written size
         self._segments: dict[int, int] = {}  #: first seq -> flushed bytes, oldest first
         self.seq = self._resume()  #: of the newest record
-        self._handed_seq = self.seq  #: the newest record written to the kernel
-        self._handed = asyncio.Event()  #: set and replaced whenever that advances
+        self._written_seq = self.seq  #: the newest record written to the kernel
+        self._written = asyncio.Event()  #: set and replaced whenever that advances
 
     def append(self, kind: str, v: dict[str, Any], t_unix_s: float | None = None) -> int:
         """Queue a record and return its seq. Never blocks and never fails."""
@@ -78,15 +78,15 @@ class Spool:
         self._wake.set()
         return self.seq
 
-    def hurry(self) -> None:
+    def flush_now(self) -> None:
         """Flush and publish the queued records at once, because a stalled job is waiting for a reaction."""
-        self._hurried = True
+        self._flush_requested = True
 
     async def stored(self) -> None:
         """Wait until all records appended so far would survive the death of this process."""
         wanted = self.seq
-        while self._handed_seq < wanted:
-            await self._handed.wait()
+        while self._written_seq < wanted:
+            await self._written.wait()
 
     async def run(self) -> None:
         """Write appended records until cancelled; `close` writes the rest."""
@@ -155,8 +155,8 @@ class Spool:
             if self._dropped:
                 self._append_gap(*self._dropped)
                 self._dropped = None
-            if self._hurried:
-                self._hurried = False
+            if self._flush_requested:
+                self._flush_requested = False
                 break
             try:
                 async with asyncio.timeout_at(end_s):
@@ -193,9 +193,9 @@ class Spool:
                 raise
             self._size = size
             for _ in range(count):
-                self._handed_seq, _ = self._pending.popleft()
-            self._handed.set()
-            self._handed = asyncio.Event()
+                self._written_seq, _ = self._pending.popleft()
+            self._written.set()
+            self._written = asyncio.Event()
 
     def _open(self, first: int) -> None:
         """Fsync the current segment and switch to the segment `first`."""

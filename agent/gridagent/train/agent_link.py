@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent import framing, wire
-from gridagent.train.collectives.sockets import TELLTALES
+from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 
 _log = logging.getLogger("gridagent.train")
 _FLUSH_S = 0.25
@@ -38,7 +38,7 @@ class Link:
         self._sock: socket.socket | None = None
         self._send_lock = threading.Lock()
         self._flush_lock = threading.Lock()
-        self._asks: dict[int, tuple[threading.Event, list[wire.Answer]]] = {}
+        self._pending_requests: dict[int, tuple[threading.Event, list[wire.Answer]]] = {}
         self._next_id = 0
         self._closed = False
         #: Unsent steps, each with its generation. If the agent stays away for long, the oldest are dropped.
@@ -68,21 +68,21 @@ class Link:
                 return False
             return True
 
-    def ask(self, kind: str, args: dict[str, Any], timeout_s: float) -> Any:
+    def request(self, kind: str, args: dict[str, Any], timeout_s: float) -> Any:
         """Send a request to the agent and return its answer. Raises `LinkError`."""
         event: threading.Event = threading.Event()
         answers: list[wire.Answer] = []
         with self._send_lock:
             self._next_id += 1
             number = self._next_id
-            self._asks[number] = (event, answers)
+            self._pending_requests[number] = (event, answers)
         try:
             if not self.send(wire.Ask(id=number, kind=kind, args=args)):
                 raise LinkError(f"this node's agent is not running; {kind} is not possible")
             if not event.wait(timeout_s):
                 raise LinkError(f"this node's agent did not answer {kind} within {timeout_s:.0f} s")
         finally:
-            self._asks.pop(number, None)
+            self._pending_requests.pop(number, None)
         if not answers[0].ok:
             raise LinkError(answers[0].error)
         return answers[0].value
@@ -101,7 +101,7 @@ class Link:
                     return
                 steps = steps[len(entries) :]
 
-    def settle(self, timeout_s: float) -> None:
+    def wait_for_commands(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for running commands to reply."""
         end_s = time.monotonic() + timeout_s
         for thread in self._commands:
@@ -123,7 +123,7 @@ class Link:
         wait_s = 0.05
         while not self._closed:
             sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            TELLTALES.add(sock)
+            LIVENESS_SOCKETS.add(sock)
             try:
                 sock.settimeout(_SEND_S)
                 sock.connect(self._path)
@@ -149,11 +149,11 @@ class Link:
             self.connected.clear()
             with self._send_lock:
                 self._sock = None
-            self._fail_asks()
+            self._fail_pending_requests()
 
-    def _fail_asks(self) -> None:
+    def _fail_pending_requests(self) -> None:
         """Fail the requests that are pending on the lost connection."""
-        for number, (event, answers) in list(self._asks.items()):
+        for number, (event, answers) in list(self._pending_requests.items()):
             answers.append(wire.Answer(id=number, ok=False, error="this node's agent exited before replying"))
             event.set()
 
@@ -180,7 +180,7 @@ class Link:
 
     def _dispatch(self, message: Any) -> None:
         if isinstance(message, wire.Answer):
-            waiting = self._asks.get(message.id)
+            waiting = self._pending_requests.get(message.id)
             if waiting is not None:
                 waiting[1].append(message)
                 waiting[0].set()

@@ -13,7 +13,7 @@ from types import ModuleType
 
 #: Left out of the script's digest; at most their version counts. gridagent has its own digest, torch
 #: generates modules, and `__mp_main__` is whatever started this process.
-_NOT_THE_SCRIPTS = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__"}
+_NON_SCRIPT_MODULES = sys.stdlib_module_names | {"gridagent", "torch", "__mp_main__"}
 _STDLIB = Path(os.__file__).parent
 
 
@@ -53,7 +53,7 @@ def script_digest(folder: str) -> str:
 
 def _source(name: str, module: ModuleType) -> str:
     """Return the module's file if it belongs to the script, else ""."""
-    if name.partition(".")[0] in _NOT_THE_SCRIPTS:
+    if name.partition(".")[0] in _NON_SCRIPT_MODULES:
         return ""
     file = None
     with contextlib.suppress(Exception):  # a module may be any object, and raise anything

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gridagent import wire
-from gridagent.environment import seat_of, started_with, told
+from gridagent.environment import seat_from_environment, initial_environment, variable_digests
 from gridagent.train.agent_link import Link
 from gridagent.train.code_digest import AGENT_CODE, script_digest
 from gridagent.train.collectives.group import GroupRegistry
@@ -27,8 +27,8 @@ class Context:
     session: Any = None  #: the one `Session` of the process
     script: str = ""  #: digest of the script; "" before there is a session
     #: Digests of the script's environment variables, see `gridagent.environment`.
-    environment: dict[str, str] | None = field(default_factory=lambda: told(started_with()))
-    seat: wire.Seat = field(default_factory=lambda: seat_of(os.environ))
+    environment: dict[str, str] | None = field(default_factory=lambda: variable_digests(initial_environment()))
+    seat: wire.Seat = field(default_factory=lambda: seat_from_environment(os.environ))
 
     def say_hello(self) -> wire.Hello:
         """Return the first frame of every connection to the agent."""
@@ -52,8 +52,8 @@ class Context:
 
     def take_over(self, launch: Mapping[str, str]) -> None:
         """Update the environment digests with the rank's variables, which the script will also see."""
-        own = started_with()
-        self.environment = None if own is None else told({**own, **launch})
+        own = initial_environment()
+        self.environment = None if own is None else variable_digests({**own, **launch})
 
     def facts(self) -> dict[str, str]:
         """Return what a spare must share with the rank it takes over: code digests and numeric settings."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gridagent import wire
-from gridagent.environment import EXIT_REQUEUE, hold_s, status_on_leaving
+from gridagent.environment import EXIT_REQUEUE, hold_s, release_exit_status
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.supervisors import REPORTER
@@ -17,7 +17,7 @@ from gridagent.train.supervisors import REPORTER
 __all__ = ["EXIT_REQUEUE", "end_process", "end_soon", "hold_s", "requeue"]
 
 
-def say(text: str) -> None:
+def print_notice(text: str) -> None:
     """Print one line to the job's log. Avoids `logging`, which frameworks silence on most ranks."""
     with contextlib.suppress(OSError, ValueError):  # a closed or full log must not stop a handover
         print(f"gridagent: {text}", file=sys.stderr, flush=True)
@@ -32,7 +32,7 @@ def end_process(runtime: Runtime, reason: str, status: int) -> None:
         sys.stderr.flush()
         if status and CONTEXT.spare is not None:
             REPORTER.finish(status)
-    os._exit(status or status_on_leaving())
+    os._exit(status or release_exit_status())
 
 
 def close_at_exit(close: Callable[[], object]) -> None:
@@ -42,20 +42,20 @@ def close_at_exit(close: Callable[[], object]) -> None:
     real_exit, real_excepthook, pid = sys.exit, sys.excepthook, os.getpid()
     failures: list[Any] = []  # atexit is not given the status
 
-    def leaving(status: Any = None) -> Any:
+    def exit_hook(status: Any = None) -> Any:
         failures.append(status)
         real_exit(status)
 
-    def reporting(*error: Any) -> None:
+    def except_hook(*error: Any) -> None:
         failures.append(error)
         real_excepthook(*error)
 
-    def ending() -> None:
+    def close_if_clean() -> None:
         if not any(failures) and os.getpid() == pid and CONTEXT.session and CONTEXT.session.is_owner:
             close()
 
-    sys.exit, sys.excepthook = leaving, reporting
-    atexit.register(ending)
+    sys.exit, sys.excepthook = exit_hook, except_hook
+    atexit.register(close_if_clean)
 
 
 def end_soon(runtime: Runtime, reason: str) -> None:
@@ -65,5 +65,5 @@ def end_soon(runtime: Runtime, reason: str) -> None:
 
 def requeue(runtime: Runtime, why: str) -> None:
     """Print the reason and exit with `EXIT_REQUEUE`."""
-    say(f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the job")
+    print_notice(f"rank {runtime.rank}, step {runtime.step}: {why}; exiting so that the scheduler can requeue the job")
     end_process(runtime, "failed", EXIT_REQUEUE)

@@ -24,7 +24,7 @@ import torch
 from gridagent.memfd import memfd_create
 
 #: These write on behalf of their caller. Other libraries write caches, which they read back.
-_ON_BEHALF = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
+_PASSTHROUGH_MODULES = sys.stdlib_module_names | {"numpy", "pandas", "matplotlib", "PIL"}
 #: What is replaced while writes are held: (module, name) -> the real function.
 _REAL = {
     (module, name): getattr(module, name)
@@ -92,7 +92,7 @@ class Outputs:
         finally:
             self.held = held
 
-    def _is_scripts(self, file: Any) -> bool:
+    def _is_script_write(self, file: Any) -> bool:
         """Return whether the script is about to write to a regular file."""
         if not self.held or not isinstance(file, str | bytes | os.PathLike):
             return False
@@ -104,7 +104,7 @@ class Outputs:
         )
 
     def _open(self, real: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        if "r" in mode or kwargs.get("opener") or not self._is_scripts(file):
+        if "r" in mode or kwargs.get("opener") or not self._is_script_write(file):
             return real(file, mode, *args, **kwargs)
         if diverted := self._diverts(file):
             kwargs["opener"] = lambda *_: memfd_create("held")
@@ -115,7 +115,7 @@ class Outputs:
         return opened
 
     def _save(self, real: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        if self._is_scripts(f) and self._diverts(f):
+        if self._is_script_write(f) and self._diverts(f):
             self._files.append((lambda: None, os.path.abspath(os.fsdecode(f))))
         else:
             real(obj, f, *args, **kwargs)
@@ -150,7 +150,7 @@ def _called_by_script(frame: FrameType | None) -> bool:
         module = frame.f_globals.get("__name__", "")
         if module == "tempfile":
             return False
-        if module.partition(".")[0] not in _ON_BEHALF:
+        if module.partition(".")[0] not in _PASSTHROUGH_MODULES:
             installed = {"site-packages", "dist-packages"} & set(Path(frame.f_code.co_filename).parts)
             return module == "__main__" or not (installed or module.startswith("gridagent."))
         frame = frame.f_back

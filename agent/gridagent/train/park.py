@@ -17,16 +17,16 @@ import msgspec
 import torch
 
 from gridagent import wire
-from gridagent.environment import OF_THE_JOB, status_on_leaving
+from gridagent.environment import JOB_VARIABLES, release_exit_status
 from gridagent.plural import plural
-from gridagent.script import script_of
+from gridagent.script import script_args
 from gridagent.train import CONTEXT
 from gridagent.train.agent_link import LinkError
 from gridagent.train.auto import run_script
 from gridagent.train.collectives import backend, fake_dcp
 from gridagent.train.collectives.fake_group import FakeGroup, install_rendezvous
 from gridagent.train.context import numeric_facts
-from gridagent.train.handover.requests import refuse_other
+from gridagent.train.handover.requests import check_spare_handover
 from gridagent.train.handover.startup_transfer import Receiver
 from gridagent.train.outputs import OUTPUTS, Protected
 
@@ -64,8 +64,8 @@ def main() -> int:
         return wire.plain(report)
 
     def retire(args: dict[str, Any]) -> Any:
-        refuse_other(CONTEXT.spare, args)
-        threading.Timer(0.2, os._exit, args=(status_on_leaving(),)).start()
+        check_spare_handover(CONTEXT.spare, args)
+        threading.Timer(0.2, os._exit, args=(release_exit_status(),)).start()
         return {}
 
     link.handlers |= {"specialise": specialise, "retire": retire}
@@ -78,16 +78,16 @@ def main() -> int:
     if request is None:
         return 0
     try:
-        return become(request)
+        return run_as_rank(request)
     finally:
-        link.settle(_SETTLE_S)  # let the pending reply report why the script ended
+        link.wait_for_commands(_SETTLE_S)  # let the pending reply report why the script ended
 
 
-def become(order: wire.Specialise) -> int:
+def run_as_rank(spec: wire.Specialise) -> int:
     """Run the rank's script against fake process groups and return its exit status."""
-    launch = order.launch
+    launch = spec.launch
     CONTEXT.take_over(launch.env)
-    for name in OF_THE_JOB:
+    for name in JOB_VARIABLES:
         os.environ.pop(name, None)
     # The spare has devices of its own, and its CUDA context exists already.
     os.environ.update({name: value for name, value in launch.env.items() if name != "CUDA_VISIBLE_DEVICES"})
@@ -100,9 +100,9 @@ def become(order: wire.Specialise) -> int:
     if threads := launch.env.get("OMP_NUM_THREADS", ""):  # torch is imported: the variable comes too late
         torch.set_num_threads(int(threads))
     backend.take_over()
-    buckets = _buckets(order.buckets)
-    CONTEXT.registry.standin = lambda rank, size: FakeGroup(rank, size, buckets)
-    fake_dcp.install(lambda: CONTEXT.registry.standin is not None)
+    buckets = _buckets(spec.buckets)
+    CONTEXT.registry.fake_group_factory = lambda rank, size: FakeGroup(rank, size, buckets)
+    fake_dcp.install(lambda: CONTEXT.registry.fake_group_factory is not None)
     install_rendezvous(launch.world_size, launch.rank)
     try:
         os.chdir(launch.cwd)
@@ -120,14 +120,14 @@ def become(order: wire.Specialise) -> int:
         sys.excepthook(*sys.exc_info())  # the script's failure, not one of gridagent
         return 1
     if not CONTEXT.warm.is_set():
-        CONTEXT.failed = f"it finished within {plural(order.warmup_steps, 'step')} of step {order.step}"
+        CONTEXT.failed = f"it finished within {plural(spec.warmup_steps, 'step')} of step {spec.step}"
         CONTEXT.warm.set()
     return 0
 
 
 def _run(launch: wire.LaunchSpec) -> None:
     """Run `python [-m] script args` in this process, as `__main__`."""
-    if not (words := script_of(launch.argv)):
+    if not (words := script_args(launch.argv)):
         raise LinkError(f"a spare can run `python SCRIPT ...` or `python -m MODULE ...`, not {launch.argv!r}")
     run_script(words)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from gridagent import wire
 from gridagent.train.context import CONTEXT
 from gridagent.train.handover.parts import Parts
-from gridagent.train.replication.reconstruct import objection
+from gridagent.train.replication.reconstruct import donor_blocker
 from gridagent.train.script.watch import Report
 from gridagent.train.state.hashes import known_hashes
 from gridagent.train.state.inventory import CATEGORIES, StateError, inventory_digest
@@ -17,7 +17,7 @@ from gridagent.train.step.rebalance import Rebalancer
 
 def describe(
     parts: Parts,
-    portioning: Rebalancer,
+    rebalancer: Rebalancer,
     *,
     buckets: str,
     unverified: list[str],
@@ -31,14 +31,14 @@ def describe(
     if library := unsupported_library(runtime.state):
         blockers.append(wire.Blocker(code="state-cannot-move", text=library, fatal=True))
     try:
-        found = [*runtime.state.blockers(void=parts.attempts.void), *parts.feeds.blockers()]
+        found = [*runtime.state.blockers(aborted=parts.attempts.is_aborted), *parts.feeds.blockers()]
         blockers += [wire.Blocker(code=code, text=text, fatal=fatal) for code, text, fatal in found]
-        if foreign := CONTEXT.registry.strangers():
+        if foreign := CONTEXT.registry.foreign_group():
             text = f"{foreign}: a spare cannot join it. Create it with gloo, nccl or the default backend"
             blockers.append(wire.Blocker(code="foreign-group", text=text, fatal=True))
-        if parts.attempts.void and (why := objection(runtime, parts.attempts)):
+        if parts.attempts.is_aborted and (why := donor_blocker(runtime, parts.attempts)):
             blockers.append(wire.Blocker(code="state-lost", text=why, fatal=True))
-        if parts.attempts.void and (why := parts.attempts.unrepeatable_collectives()):
+        if parts.attempts.is_aborted and (why := parts.attempts.unrepeatable_collectives()):
             blockers.append(wire.Blocker(code="called-before", text=why, fatal=True))
         entries = runtime.state.inventory(loaders=runtime.is_owner)
         inventory = inventory_digest([e for e in entries if e.category in ("parameters", "buffers")])
@@ -49,7 +49,7 @@ def describe(
     except Exception as error:  # from a registered object's own state_dict
         text = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
         blockers.append(wire.Blocker(code="state-cannot-move", text=text, fatal=True))
-    script = parts.script.report(runtime.step, stalled=parts.attempts.void) if runtime.is_owner else Report()
+    script = parts.script.report(runtime.step, stalled=parts.attempts.is_aborted) if runtime.is_owner else Report()
     return wire.SessionReport(
         role="rank" if runtime.is_owner else "spare",
         job=runtime.job,
@@ -66,7 +66,7 @@ def describe(
         environment=CONTEXT.environment,
         blockers=[*blockers, *script.blockers],
         notes=script.notes,
-        portions=portioning.counts,
+        portions=rebalancer.counts,
         startup_bytes=CONTEXT.registry.recording.size_bytes + len(CONTEXT.registry.recording.peer[1]),
         unverified=[
             *CONTEXT.registry.recording.unverified(runtime.state.modules.values()),
@@ -74,6 +74,6 @@ def describe(
             *unverified,
         ],
         quick_hash=known_hashes()[0],
-        micro_batch_s=portioning.micro_batch_s,
+        micro_batch_s=rebalancer.micro_batch_s,
         step_s_median=statistics.median(step_times_s) if step_times_s else 0.0,
     )

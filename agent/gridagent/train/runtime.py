@@ -24,8 +24,8 @@ class Runtime:
         own: called with a new generation's number once it has started with this process in it.
     """
 
-    def __init__(self, state: RankState, hello: Callable[[], wire.Hello], own: Callable[[int], None]) -> None:
-        self.state, self.hello, self.own = state, hello, own
+    def __init__(self, state: RankState, hello: Callable[[], wire.Hello], enter_generation: Callable[[int], None]) -> None:
+        self.state, self.hello, self.enter_generation = state, hello, enter_generation
         self.rank, self.world_size = (
             (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
         )
@@ -49,35 +49,35 @@ class Runtime:
         # The training thread's mailbox. `end_step` checks only `attention`.
         self.attention = False
         self.stop_at = -1
-        self.standing = False  #: the training thread waits at the boundary, or in an aborted step
-        self.lock, self._greeting = threading.Lock(), threading.Lock()
+        self.blocked = False  #: the training thread waits at the boundary, or in an aborted step
+        self.lock, self._hello_lock = threading.Lock(), threading.Lock()
         self.jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self.boundary_jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
 
-    def go_on(self) -> None:
+    def cancel_stop(self) -> None:
         """Cancel the stop: the training thread leaves the boundary, or does not block there."""
         with self.lock:
             self.stop_at = -1
-            if self.standing or not self.is_owner or self.frozen:
-                self.standing = False
+            if self.blocked or not self.is_owner or self.frozen:
+                self.blocked = False
                 self.jobs.put(None)
 
-    def stand(self, standing: bool) -> None:
+    def set_blocked(self, blocked: bool) -> None:
         """Mark the training thread as blocked in an aborted step, or as running."""
         with self.lock:
-            self.standing = standing
-            while standing and not self.boundary_jobs.empty():
+            self.blocked = blocked
+            while blocked and not self.boundary_jobs.empty():
                 self.jobs.put(self.boundary_jobs.get())
-        self.greet()
+        self.send_hello()
 
-    def leave(self) -> None:
+    def unblock(self) -> None:
         """Unblock the training thread, unless that has been done already."""
         with self.lock:
-            if self.standing:
-                self.standing = False
+            if self.blocked:
+                self.blocked = False
                 self.jobs.put(None)
 
-    def obey(self) -> None:
+    def run_jobs(self) -> None:
         """Run the jobs that the handover posts, in the training thread, until it is unblocked."""
         while (job := self.jobs.get()) is not None:
             job()
@@ -93,7 +93,7 @@ class Runtime:
                 done.put((False, error))
 
         with self.lock:
-            aborted = self.standing and self.aborted
+            aborted = self.blocked and self.aborted
             if aborted or not self.is_owner or self.frozen:
                 self.jobs.put(job)
             else:
@@ -113,9 +113,9 @@ class Runtime:
         self.takeovers += 1
         self.boundary_s = time.perf_counter()
 
-    def greet(self) -> None:
+    def send_hello(self) -> None:
         """Send the agent the current `hello`. May be called from any thread."""
         if (link := self.link) is not None:
-            with self._greeting:  # otherwise an older hello might arrive last
+            with self._hello_lock:  # otherwise an older hello might arrive last
                 link.flush()  # first, because the agent takes the step from the last message
                 link.send(self.hello())

@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 
 from gridagent import wire
-from gridagent.names import job_flaw
+from gridagent.names import job_name_error
 from gridagent.plural import plural
 from gridagent.train.checkpoint.resuming import Resuming
 from gridagent.train.checkpoint.saving import Saver
@@ -34,12 +34,12 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import close_at_exit, say
+from gridagent.train.exit import close_at_exit, print_notice
 from gridagent.train.handover import startup_transfer
 from gridagent.train.handover.parts import Parts
 from gridagent.train.handover.requests import Handovers
 from gridagent.train.handover.standby import Standbys
-from gridagent.train.hello import hello_of
+from gridagent.train.hello import build_hello
 from gridagent.train.outputs import OUTPUTS, Protected
 from gridagent.train.replication.snapshots import Snapshots
 from gridagent.train.report import describe
@@ -48,7 +48,7 @@ from gridagent.train.script.watch import ScriptWatch
 from gridagent.train.state.inventory import RankState, StateError, digests
 from gridagent.train.state.optimizers import with_local_optimizers
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.ddp import show_buckets
+from gridagent.train.step.ddp import bind_bucket_views
 from gridagent.train.step.rebalance import Rebalancer
 from gridagent.train.step.shrink import Shares
 from gridagent.train.supervisors import REPORTER
@@ -58,7 +58,7 @@ _DRAIN_S = 5.0
 #: How long closing a session waits for running commands, e.g. for a cutover that the close aborts.
 _SETTLE_S = 2.0
 #: Steps by which a warm-up may be prolonged.
-_WARMUP_MORE = 3
+_WARMUP_EXTRA_STEPS = 3
 
 
 class Session:
@@ -73,13 +73,13 @@ class Session:
     """
 
     def __init__(self, **objects: Any) -> None:
-        if not (unserved := self._unserved()):
+        if not (unsupported_reason := self._unsupported_reason()):
             _check_group()
         if CONTEXT.session is not None:
             raise SessionError("this process already has a Session")
         self.state = RankState(with_local_optimizers(objects))
         self._ddp = self.state.replicas
-        self.runtime = runtime = Runtime(self.state, self.hello, self._own)
+        self.runtime = runtime = Runtime(self.state, self.hello, self._enter_generation)
         self.rank, self.world_size, self.job, self.tenant = (
             runtime.rank,
             runtime.world_size,
@@ -91,16 +91,16 @@ class Session:
         self._callbacks: list[Callable[[], None]] = []
         self.starting: Callable[[], None] = lambda: None  #: a framework adapter's hook, called on takeover
         self.unverified: Callable[[], list[str]] = list  #: what a framework adapter cannot verify
-        self._proof: dict[str, str] | None = None
-        self._taken = 0  #: batches since the last step ended
+        self._final_digests: dict[str, str] | None = None
+        self._batches_taken = 0  #: batches since the last step ended
         self.step_times_s: deque[float] = deque(maxlen=64)
         self.feeds = Feeds(self.state)  #: what the script reads through `batches`
         self.loops = Loops()
         self.script = ScriptWatch(self, self.state)
         self.snapshots, self.saver, self.portioning = Snapshots(runtime), Saver(runtime), Rebalancer(runtime)
-        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.settle)
+        self.attempts = Attempts(runtime, self.feeds, self.loops, self.snapshots.wait_for_copy)
         self.shadows = Standbys(runtime, self.feeds, self.attempts)
-        self.sharing = Shares(runtime, self.attempts.memory)
+        self.sharing = Shares(runtime, self.attempts.buddy_exchange)
         self._resuming = Resuming(runtime, self.feeds, self.saver)
         self._parts = Parts(
             runtime,
@@ -117,21 +117,21 @@ class Session:
         CONTEXT.registry.recording.phase = Phase.FIRST_STEP
         CONTEXT.read_script()
         CONTEXT.session = self  # from here on the link's thread calls into the session
-        self._connect(unserved)
+        self._connect(unsupported_reason)
         close_at_exit(self.close)
         if not self.runtime.is_owner:
             OUTPUTS.hold(Protected.ALL)
 
-    def _unserved(self) -> str:
+    def _unsupported_reason(self) -> str:
         """Return why the script must train without handover even if there is an agent, else ""."""
         return ""
 
-    def _connect(self, unserved: str) -> None:
-        if flaw := job_flaw(self.job):
-            unserved = f"GRIDAGENT_JOB: {flaw}"
-        self.runtime.link = None if unserved else CONTEXT.connect()
-        if unserved:
-            _log.warning("%s. Training runs without handover", unserved)
+    def _connect(self, unsupported_reason: str) -> None:
+        if flaw := job_name_error(self.job):
+            unsupported_reason = f"GRIDAGENT_JOB: {flaw}"
+        self.runtime.link = None if unsupported_reason else CONTEXT.connect()
+        if unsupported_reason:
+            _log.warning("%s. Training runs without handover", unsupported_reason)
         elif self.runtime.link is None:
             _log.warning("no gridagent found (GRIDAGENT_SOCKET is not set): training runs without handover")
         else:
@@ -142,8 +142,8 @@ class Session:
                 "shadow": self.shadows.begin,
                 "startup": lambda args: startup_transfer.send(self.rank, args),
                 "replicate": self.snapshots.replicate,
-                "portions": self.portioning.order,
-                "checkpoint": self.saver.order,
+                "portions": self.portioning.request_counts,
+                "checkpoint": self.saver.configure,
                 **self.handovers.handlers,
             }
             if resuming := self.resuming:
@@ -155,7 +155,7 @@ class Session:
             if CONTEXT.spare is None:
                 self.runtime.link.send(self.hello())
             REPORTER.start(
-                self.runtime, lambda: self.ranks, lambda: self.attempts.on and CONTEXT.session is self
+                self.runtime, lambda: self.ranks, lambda: self.attempts.enabled and CONTEXT.session is self
             )
 
     # ----------------------------------------------------------------------- what a script calls
@@ -202,7 +202,7 @@ class Session:
     @property
     def standing(self) -> bool:
         """Whether the training thread is blocked, at a boundary or in an aborted step."""
-        return self.runtime.standing
+        return self.runtime.blocked
 
     @property
     def stores(self) -> list[Any]:
@@ -252,7 +252,7 @@ class Session:
                 except StopIteration:
                     return
                 if not self.attempts.used:
-                    self.runtime.micro, self._taken = self._taken, self._taken + 1
+                    self.runtime.micro, self._batches_taken = self._batches_taken, self._batches_taken + 1
                 yield batch
         finally:
             self.feeds.close(feed)
@@ -267,7 +267,7 @@ class Session:
             loader_of: given a rank, builds a loader the way that rank built its own.
         """
         self.sharing.loader_of = loader_of
-        return self.sharing.of(batch)
+        return self.sharing.batches(batch)
 
     def portion(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
         """Yield this rank's share of a step's micro-batches, each with its weight. All ranks pass the same.
@@ -275,7 +275,7 @@ class Session:
         Run forward and `(loss * weight).backward()` for each: the gradient is that of the mean over all,
         however `gridctl degrade shares` has distributed them. Raises `SessionError` without DDP.
         """
-        return self.portioning.of(micro_batches)
+        return self.portioning.portion(micro_batches)
 
     @property
     def ranks(self) -> list[int]:
@@ -294,7 +294,7 @@ class Session:
         step_s, self.runtime.boundary_s = now_s - self.runtime.boundary_s, now_s
         self.runtime.step += 1
         CONTEXT.registry.recording.phase = Phase.TRAINING
-        self._taken = 0
+        self._batches_taken = 0
         if self.attempts.used:
             self.attempts.ended()
         self.feeds.step_ended(self.runtime.step)
@@ -313,7 +313,7 @@ class Session:
         self._protect(loss, step_s)
         takeovers = self.runtime.takeovers
         if self.resuming is not None:
-            self.resuming.ended(_number(loss))
+            self.resuming.step_ended(_number(loss))
         elif self._warming_up:
             self._warm_up()
         elif self.runtime.attention:
@@ -325,11 +325,11 @@ class Session:
     def _protect(self, loss: Any, step_s: float) -> None:
         """Pass the state at this boundary on to a standby, a snapshot and a checkpoint, where one is due."""
         if self.shadows.leader is not None:
-            self.shadows.ended()
+            self.shadows.step_ended()
         if self.snapshots.replication is not None:
-            self.snapshots.ended()
+            self.snapshots.step_ended()
         if self.saver.status is not None:
-            self.saver.ended(_number(loss), step_s)
+            self.saver.step_ended(_number(loss), step_s)
 
     def saved(self, path: str | os.PathLike[str], size_bytes: int | None = None) -> None:
         """Report a checkpoint of the steps done so far to the console and the history. Call it on one rank.
@@ -350,45 +350,45 @@ class Session:
         The digests also go to the agent, as proof of the run's result. They are empty if part of the state
         cannot be digested. A script that ends without an error need not call this.
         """
-        if self._proof is not None:
-            return self._proof
+        if self._final_digests is not None:
+            return self._final_digests
         if self.resuming is not None:
             self.resuming.closing()
         self.handovers.refuse("training has finished")
         self.shadows.close()
-        self.snapshots.settle()
+        self.snapshots.wait_for_copy()
         self.saver.close()
         if self.runtime.link is not None:
-            self.runtime.link.settle(_SETTLE_S)
+            self.runtime.link.wait_for_commands(_SETTLE_S)
         try:
-            proof = digests(self.state.inventory())
+            final_digests = digests(self.state.inventory())
         except StateError as error:
             _log.warning("cannot compute digests of the final state: %s", error)
-            proof = {}
+            final_digests = {}
         if self.runtime.link is not None and self.runtime.is_owner:
             self.runtime.link.close(
                 wire.Farewell(
-                    reason="finished", step=self.runtime.step, epoch=self.runtime.epoch, digests=proof
+                    reason="finished", step=self.runtime.step, epoch=self.runtime.epoch, digests=final_digests
                 )
             )
-        self.attempts.memory.close()
+        self.attempts.buddy_exchange.close()
         self.attempts.stop()
-        CONTEXT.session, self._proof = None, proof
-        return proof
+        CONTEXT.session, self._final_digests = None, final_digests
+        return final_digests
 
     # ----------------------------------------------------------------------- the step boundary
 
     def _at_boundary(self) -> None:
         """Serve the agent's requests and stop at a handover's boundary: the slow path of `end_step`."""
         with self.runtime.lock:
-            self.runtime.standing = 0 <= self.runtime.stop_at <= self.runtime.step
+            self.runtime.blocked = 0 <= self.runtime.stop_at <= self.runtime.step
             self.runtime.attention = self.runtime.stop_at >= 0
         while not self.runtime.boundary_jobs.empty():
             self.runtime.boundary_jobs.get()()
-        if self.runtime.standing:
+        if self.runtime.blocked:
             self.drain()
             self.handovers.reached(self.runtime.step)
-            self.runtime.obey()
+            self.runtime.run_jobs()
             CONTEXT.registry.open_gate()
 
     def drain(self) -> None:
@@ -411,38 +411,38 @@ class Session:
         if self._warmup_left > 0:
             return
         rehearsed = self.feeds.rehearse()  # always, even if the buckets are never rebuilt
-        if self._warmup_left > -_WARMUP_MORE and not (rehearsed and self._rebuilt()):
+        if self._warmup_left > -_WARMUP_EXTRA_STEPS and not (rehearsed and self._buckets_rebuilt()):
             return
         self._warming_up = False
-        show_buckets(self.state)
+        bind_bucket_views(self.state)
         self.state.poison()
         CONTEXT.warm.set()
-        self.runtime.obey()  # returns once this process has taken its rank over; otherwise the process exits
+        self.runtime.run_jobs()  # returns once this process has taken its rank over; otherwise the process exits
 
-    def _rebuilt(self) -> bool:
+    def _buckets_rebuilt(self) -> bool:
         """Return whether DDP reports the job's rebuilt buckets yet. A static graph needs one more step."""
         for module in self._ddp:
             if module._has_rebuilt_buckets and module.logger:  # else DDP reports them a forward pass later
                 module.logger.set_runtime_stats_and_log()
         return CONTEXT.spare is None or self.buckets() == CONTEXT.spare.buckets
 
-    def _own(self, epoch: int) -> None:
+    def _enter_generation(self, epoch: int) -> None:
         """Enter the generation that has just started. A spare becomes the owner of its rank."""
         self.runtime.epoch = epoch
         if not self.runtime.is_owner:
             self.runtime.is_owner, self.shadows.follower = True, None
-            self.runtime.greet()
-            say(f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}")
+            self.runtime.send_hello()
+            print_notice(f"this process has taken over rank {self.rank} of {self.job} at step {self.runtime.step}")
             self.starting()
             if not self.runtime.repeats_effects:  # otherwise released when the next step begins
                 OUTPUTS.release()
             with OUTPUTS.suspended():
                 for callback in self._callbacks:
-                    self._call_back(callback)
-        elif not self.attempts.void:  # otherwise the hello is sent on leaving the aborted step
+                    self._run_callback(callback)
+        elif not self.attempts.is_aborted:  # otherwise the hello is sent on leaving the aborted step
             self.runtime.greet()
 
-    def _call_back(self, callback: Callable[[], None]) -> None:
+    def _run_callback(self, callback: Callable[[], None]) -> None:
         """Run a script's callback. This process owns the rank by now, so an error must not end the job."""
         try:
             callback()
@@ -453,7 +453,7 @@ class Session:
 
     def hello(self) -> wire.Hello:
         """Return the first frame to the agent, also after a reconnect."""
-        return hello_of(self._parts, self.portioning.uneven)
+        return build_hello(self._parts, self.portioning.uneven)
 
     def report(self) -> wire.SessionReport:
         """Return what the pre-flight compares. Runs in the training thread, at a boundary."""
@@ -466,8 +466,8 @@ class Session:
         )
 
     def _describe(self) -> wire.SessionReport:
-        if self.runtime.is_owner and not self.attempts.void:
-            self.feeds.want_probes(self.runtime.step)
+        if self.runtime.is_owner and not self.attempts.is_aborted:
+            self.feeds.request_probes(self.runtime.step)
         return self.report()
 
     def buckets(self) -> str:

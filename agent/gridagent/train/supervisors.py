@@ -22,7 +22,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 
 _KEY = "gridagent/supervisors"
-_LOOK_S, _BEAT_S = 0.1, 2.0
+_POLL_S, _HEARTBEAT_S = 0.1, 2.0
 _EXIT_BARRIER = "torchelastic/agent/terminal_state"
 _ROUNDS_MAX = 64
 
@@ -59,7 +59,7 @@ class Reporter:
         runtime = self._runtime
         if runtime is not None and runtime.is_owner and not runtime.frozen:
             self._stop()
-            self._look(runtime, status)
+            self._report(runtime, status)
 
     def _at_exit(self) -> None:
         self._stop()  # a thread that is inside torch as Python ends aborts the process
@@ -74,11 +74,11 @@ class Reporter:
         self._thread.join(2 * TIMEOUT_S)
 
     def _run(self) -> None:
-        while not self._stopped.wait(_LOOK_S):
+        while not self._stopped.wait(_POLL_S):
             if self._runtime is not None and (self._runtime.is_owner or CONTEXT.spare is None):
-                self._look(self._runtime)
+                self._report(self._runtime)
 
-    def _look(self, runtime: Runtime, status: int | None = None) -> None:
+    def _report(self, runtime: Runtime, status: int | None = None) -> None:
         # The store may be gone with a dead rank or the process group; the next generation has a new one.
         with contextlib.suppress(RuntimeError, ValueError):
             if self._shared_epoch != (epoch := runtime.epoch) and self._exchange(runtime):
@@ -89,14 +89,14 @@ class Reporter:
                 runtime.epoch, _is_moved(runtime, rank), recoverable, status, rank != runtime.rank
             )
             last, sent_s = self._sent.get(rank, (None, 0.0))
-            if notice == last and not (notice.moved and time.monotonic() - sent_s > _BEAT_S):
+            if notice == last and not (notice.moved and time.monotonic() - sent_s > _HEARTBEAT_S):
                 continue
             peers = [] if last or notice.moved else self._contacts
             if send(self._contacts[rank], msgspec.structs.replace(notice, peers=peers)) is not None:
                 self._sent[rank] = (notice, time.monotonic())
             else:
                 self._sent.pop(rank, None)
-                self._stopped.wait(_BEAT_S)
+                self._stopped.wait(_HEARTBEAT_S)
 
     def _exchange(self, runtime: Runtime) -> bool:
         """Read the supervisors from the generation's store, or publish them there. Never waits for a key."""

@@ -20,7 +20,7 @@ def version(output: Output = Format.table) -> None:
     """Print the gridctl, wire protocol and Python versions."""
     found = {"gridctl": gridctl.__version__, "wire": WIRE_VERSION, "python": platform.python_version()}
     columns = [Column(name, itemgetter(name)) for name in found]
-    present(Page(data=found, columns=columns, items=[found], upright=True), output)
+    present(Page(data=found, columns=columns, items=[found], vertical=True), output)
 
 
 @app.command("exit-codes")

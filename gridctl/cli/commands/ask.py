@@ -9,21 +9,21 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gridagent.plural import plural
-from gridctl.cli.commands.postmortem import history_of
+from gridctl.cli.commands.postmortem import open_history
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, clean, emit, flat, say
-from gridctl.cli.page import Output, Page, duration, full, listing, local, present
+from gridctl.cli.output import Column, Format, escape, emit, flatten, print_notice
+from gridctl.cli.page import Output, Page, duration, to_full_builtins, listing, local_time, present
 from gridctl.errors import UsageError
 
 #: Longest single wait: a Ctrl-C that arrives just before a wait is only handled after it.
-LOOK_S = 0.2
+POLL_S = 0.2
 
 if TYPE_CHECKING:
     from gridctl.history import History
-    from gridctl.history.query.ask import Asked, Question
+    from gridctl.history.query.ask import QueryOptions, Question
 
 #: Default row limit, so that a large result is not printed by accident.
-ROWS = 1000
+DEFAULT_LIMIT = 1000
 
 QUESTIONS = (
     Column("question", lambda q: q.name),
@@ -68,7 +68,7 @@ def ask(
     `questions` directory of the home, with a header like that of the built-in ones.
     """
     from gridctl.config import load_policy
-    from gridctl.history.query.ask import asked_about, compose, questions
+    from gridctl.history.query.ask import parse_options, compose, questions
 
     console = Console.of(context)
     known = questions(console.home.questions)
@@ -77,13 +77,13 @@ def ask(
         return
     if question not in known:
         raise UsageError(f"unknown query {question!a}; `gridctl ask` lists them")
-    found, scope = known[question], asked_about(since, until, where, by.value if by else "")
-    history = history_of(Console.of(context).home)
+    found, scope = known[question], parse_options(since, until, where, by.value if by else "")
+    history = open_history(Console.of(context).home)
     sql = compose(history, found, scope, load_policy(console.home))
     if explain:
         _explain(found, sql, output)
     else:
-        present(_answer(found, scope, *_query(history, sql, None)), output)
+        present(_result_page(found, scope, *_query(history, sql, None)), output)
 
 
 def sql(
@@ -91,7 +91,7 @@ def sql(
     query: Annotated[
         str, typer.Argument(metavar="SELECT", help="Run this SELECT; with - or none, read it from stdin.")
     ] = "-",
-    limit: Annotated[int, typer.Option(min=0, help="Print at most this many rows; 0 prints all.")] = ROWS,
+    limit: Annotated[int, typer.Option(min=0, help="Print at most this many rows; 0 prints all.")] = DEFAULT_LIMIT,
     schema: Annotated[
         bool, typer.Option("--schema", help="List the columns and units of all views, or the named one.")
     ] = False,
@@ -101,7 +101,7 @@ def sql(
 
     The query can read only the history's views.
     """
-    history = history_of(Console.of(context).home)
+    history = open_history(Console.of(context).home)
     if schema:
         present(_schema(history, query), output)
         return
@@ -113,7 +113,7 @@ def sql(
     more = bool(limit) and len(rows) > limit
     present(_table(columns, rows[:limit] if more else rows), output)
     if more:
-        say(f"output truncated to the first {plural(limit, 'row')}; --limit 0 prints all")
+        print_notice(f"output truncated to the first {plural(limit, 'row')}; --limit 0 prints all")
 
 
 def _query(history: "History", sql: str, rows_max: int | None) -> tuple[list[str], list[tuple[Any, ...]]]:
@@ -123,12 +123,12 @@ def _query(history: "History", sql: str, rows_max: int | None) -> tuple[list[str
     from gridctl.history import HistoryError
 
     try:
-        with ThreadPoolExecutor(1) as aside:  # DuckDB itself would not notice Ctrl-C
+        with ThreadPoolExecutor(1) as executor:  # DuckDB itself would not notice Ctrl-C
             before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-            future = aside.submit(history.query, sql, rows_max)
+            future = executor.submit(history.query, sql, rows_max)
             try:
                 signal.pthread_sigmask(signal.SIG_SETMASK, before)  # only here can Ctrl-C cancel the query
-                while not wait([future], timeout=LOOK_S).done:
+                while not wait([future], timeout=POLL_S).done:
                     pass
                 names, rows = future.result()
             except KeyboardInterrupt:
@@ -154,17 +154,17 @@ def _query(history: "History", sql: str, rows_max: int | None) -> tuple[list[str
 
 
 def _table(names: Sequence[str], rows: Sequence[tuple[Any, ...]]) -> Page:
-    items = [dict(zip(names, map(_plain, row), strict=True)) for row in rows]
+    items = [dict(zip(names, map(_to_builtin, row), strict=True)) for row in rows]
     return Page(data=items, columns=[_column(name) for name in names], items=items, empty="no rows")
 
 
-def _answer(question: "Question", asked: "Asked", names: list[str], rows: list[tuple[Any, ...]]) -> Page:
+def _result_page(question: "Question", scope: "QueryOptions", names: list[str], rows: list[tuple[Any, ...]]) -> Page:
     page = _table(names, rows)
-    data = {"question": question.name, **full(question), **full(asked), "rows": page.data}
+    data = {"question": question.name, **to_full_builtins(question), **to_full_builtins(scope), "rows": page.data}
     del data["name"], data["sql"], data["view"], data["at"]
-    began = local(asked.since_unix_s) if asked.since_unix_s else "the beginning"
-    facts = [("question", question.title), ("period", f"{began} to {local(asked.until_unix_s)}")]
-    facts += [("where", asked.where), ("limitations", question.unknown)]
+    began = local_time(scope.since_unix_s) if scope.since_unix_s else "the beginning"
+    facts = [("question", question.title), ("period", f"{began} to {local_time(scope.until_unix_s)}")]
+    facts += [("where", scope.where), ("limitations", question.unknown)]
     shown = [_column(name, _show(name)) for name in names]
     return Page(
         data=data, columns=page.columns, items=page.items, facts=facts, shown=shown, empty="no matching data"
@@ -178,35 +178,35 @@ def _column(name: str, show: Callable[[Any], str] | None = None) -> Column:
 def _show(name: str) -> Callable[[Any], str] | None:
     """Return the table formatter for a result column, chosen by its unit suffix."""
     if name.endswith("_unix_s"):
-        return lambda value: "" if value is None else local(value)
+        return lambda value: "" if value is None else local_time(value)
     if name.endswith("_s"):
         return lambda value: "" if value is None else duration(value)
-    return lambda value: f"{value:.4g}" if isinstance(value, float) else str(flat(value))
+    return lambda value: f"{value:.4g}" if isinstance(value, float) else str(flatten(value))
 
 
-def _plain(value: Any) -> Any:
+def _to_builtin(value: Any) -> Any:
     """Convert a DuckDB value to JSON and YAML types; nan and inf become strings."""
     if value is None or isinstance(value, bool | int | str):
         return value
     if isinstance(value, float):
         return value if value - value == 0 else str(value)
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [_to_builtin(item) for item in value]
     if isinstance(value, dict):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _to_builtin(item) for key, item in value.items()}
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
 def _explain(question: "Question", sql: str, output: Format) -> None:
-    data = {**full(question), "sql": sql}
+    data = {**to_full_builtins(question), "sql": sql}
     if output is not Format.table:
         present(Page(data=data, columns=[_column("sql")], items=[{"sql": sql}]), output)
         return
     texts = [question.title, *(f"{word}: {data[word]}" for word in ("meaning", "computed", "unknown"))]
     texts += [f"  {name}: {meaning}" for name, meaning in question.columns.items()]
     emit(
-        "".join(f"-- {clean(text)}\n" for text in texts)
-        + "".join(f"{clean(line)}\n" for line in sql.splitlines())
+        "".join(f"-- {escape(text)}\n" for text in texts)
+        + "".join(f"{escape(line)}\n" for line in sql.splitlines())
     )
 
 

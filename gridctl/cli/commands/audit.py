@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridctl.cli.commands.postmortem import history_of
+from gridctl.cli.commands.postmortem import open_history
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, as_json, emit, leave, say
-from gridctl.cli.page import Output, Page, full, listing, local, present
+from gridctl.cli.output import Column, Format, as_json, emit, discard_blocked_output, print_notice
+from gridctl.cli.page import Output, Page, to_full_builtins, listing, local_time, present
 from gridctl.errors import ConfigError, GridctlError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.history.audit.verify import Audited
+    from gridctl.history.audit.verify import AuditResult
     from gridctl.trust.checkpoints import AuditKey
 
 app = typer.Typer(no_args_is_help=True, help="Verify the audit trail, and show who did what.")
 
-AUDITED = (
+AUDIT_COLUMNS = (
     Column("ok", lambda a: a.ok),
     Column("path", lambda a: a.path),
     Column("records", lambda a: a.records),
@@ -35,12 +35,12 @@ AUDITED = (
     Column("head", lambda a: a.head),
     Column("checkpoints", lambda a: a.checkpoints, label="signatures"),
     Column("covered_seq", lambda a: a.covered_seq),
-    Column("signed_unix_s", lambda a: a.signed_unix_s, local),
+    Column("signed_unix_s", lambda a: a.signed_unix_s, local_time),
     Column("keys", lambda a: a.keys, " ".join),
     Column("notes", lambda a: a.notes, "; ".join),
 )
-ACTS = (
-    Column("t_unix_s", lambda a: a["t_unix_s"], local),
+ACTIONS = (
+    Column("t_unix_s", lambda a: a["t_unix_s"], local_time),
     Column("what", lambda a: a["what"]),
     Column("who", lambda a: a["who"]),
     Column("node", lambda a: a["node"]),
@@ -81,22 +81,22 @@ def verify(
     if not folder.is_dir():
         raise ConfigError(f"there is no journal in {folder}")
     files = list(checkpoints or [])
-    beside = folder.parent / home.checkpoints.name
-    if not files and beside.exists():
-        files = [beside]
+    default_file = folder.parent / home.checkpoints.name
+    if not files and default_file.exists():
+        files = [default_file]
     for file in files:
         if not file.is_file():
             raise ConfigError(f"signature file not found: {file}")
-    found = audit(folder, files, key, History(folder) if path else history_of(home))
+    found = audit(folder, files, key, History(folder) if path else open_history(home))
     if found.ok and not segments(folder):
         raise ConfigError(f"there is no journal in {folder}: no segments, and no evidence that any existed")
-    present(_audited(found), output)
+    present(_audit_page(found), output)
     if not found.ok:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
 
-def _audited(found: "Audited") -> Page:
-    return Page(data=full(found), columns=AUDITED, items=[found], upright=True)
+def _audit_page(found: "AuditResult") -> Page:
+    return Page(data=to_full_builtins(found), columns=AUDIT_COLUMNS, items=[found], vertical=True)
 
 
 @app.command()
@@ -110,18 +110,18 @@ def checkpoint(context: typer.Context) -> None:
     from gridctl.trust.checkpoints import append
 
     console = Console.of(context)
-    console.may_act("sign the journal")
+    console.require_writable("sign the journal")
     home = console.home
     if not home.journal.is_dir():
         raise ConfigError(f"there is no journal in {home.journal}: has a controller run in this home?")
     found = chain(home.journal)
     if not found.ok:
-        say(f"record {found.first_bad}: {found.what}; cannot sign a broken hash chain")
+        print_notice(f"record {found.first_bad}: {found.what}; cannot sign a broken hash chain")
         raise typer.Exit(Exit.NOT_VERIFIED)
     signer = _key(home, make=True)
     assert signer is not None, "make=True creates a missing key"
     append(home.checkpoints, signer.sign(found.records, found.head, time.time()))
-    say(f"signed record {found.records} with key {signer.id}: {home.checkpoints}")
+    print_notice(f"signed record {found.records} with key {signer.id}: {home.checkpoints}")
 
 
 @app.command()
@@ -141,7 +141,7 @@ def _key(home: Home, *, make: bool) -> "AuditKey | None":
     from gridctl.trust.checkpoints import AuditKey, account
 
     try:
-        return AuditKey.of(account(home.trust, home.journal), make=make)
+        return AuditKey.from_keyring(account(home.trust, home.journal), make=make)
     except TrustError as error:
         raise GridctlError(f"no audit key: {error}") from None
 
@@ -162,20 +162,20 @@ def show(
     Lists confirmations, handovers, resets, freezes, trust changes and evidence collection. For a handover,
     JSON and YAML include the digests of the transferred state, which are equal at both ends.
     """
-    from gridctl.history.audit.actions import Wish, acts
-    from gridctl.history.query.ask import moment
+    from gridctl.history.audit.actions import ActionFilter, list_actions
+    from gridctl.history.query.ask import parse_time
 
     now_unix_s = time.time()
-    criteria = Wish(
+    criteria = ActionFilter(
         actor=actor,
         node=node,
         incident=incident,
         what=what,
-        since_unix_s=moment(since, now_unix_s) if since else None,
-        until_unix_s=moment(until, now_unix_s) if until else None,
+        since_unix_s=parse_time(since, now_unix_s) if since else None,
+        until_unix_s=parse_time(until, now_unix_s) if until else None,
     )
     present(
-        listing(acts(history_of(Console.of(context).home), criteria), ACTS, "no matching actions"), output
+        listing(list_actions(open_history(Console.of(context).home), criteria), ACTIONS, "no matching actions"), output
     )
 
 
@@ -193,28 +193,28 @@ def export(
     To resume, pass the `event.sequence` of the last ingested line to --after. Exits with 7 if the hash
     chain of the printed records is broken.
     """
-    from gridctl.history.query.ask import moment
+    from gridctl.history.query.ask import parse_time
 
     home = Console.of(context).home
     if not home.journal.is_dir():
         raise ConfigError(f"there is no journal in {home.journal}: has a controller run in this home?")
-    from_unix_s = moment(since, time.time()) if since else float("-inf")
+    from_unix_s = parse_time(since, time.time()) if since else float("-inf")
     try:
         if follow:  # treat a service manager's SIGTERM like Ctrl-C
             signal.signal(signal.SIGTERM, signal.default_int_handler)
-        _lines(home.journal, after, from_unix_s, follow=follow)
+        _print_records(home.journal, after, from_unix_s, follow=follow)
     except KeyboardInterrupt:
         if not follow:
             raise
-        leave()
+        discard_blocked_output()
 
 
-def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> None:
+def _print_records(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> None:
     from gridagent.journal import Tail
     from gridctl.history.audit.siem import Export
 
     if damage := _damage(journal, after):
-        say(f"the journal is damaged, so the output may be wrong or incomplete: {damage}")
+        print_notice(f"the journal is damaged, so the output may be wrong or incomplete: {damage}")
     tail, export = Tail(journal, after, damaged=True), Export()
     while True:
         for found in tail.new():
@@ -228,11 +228,11 @@ def _lines(journal: Path, after: int, from_unix_s: float, *, follow: bool) -> No
 
 def _damage(journal: Path, after: int) -> str:
     """Describe the first break in the hash chain after record `after`, or return ""."""
-    from gridagent.journal import GENESIS, JournalDamaged, read, sound
+    from gridagent.journal import GENESIS, JournalDamaged, read, read_verified
 
     first = next(read(journal, after, damaged=True), None)
     try:
-        deque(sound(journal, after, first.prev if first and after else GENESIS), maxlen=0)
+        deque(read_verified(journal, after, first.prev if first and after else GENESIS), maxlen=0)
     except JournalDamaged as error:
         return str(error)
     return ""

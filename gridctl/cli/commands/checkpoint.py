@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from gridctl.cli.commands import checkpoint_schedule
 from gridctl.cli.commands.recover import Job
-from gridctl.cli.confirm import consent, refuse_unaskable, who
-from gridctl.cli.context import Console, Reason, Yes, gate
+from gridctl.cli.confirm import consent, check_can_confirm, who
+from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, age, full, listing, local, present, size, tell, where_over
-from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Trial, Wish
-from gridctl.model.fleet import several
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, age, to_full_builtins, listing, local_time, present, size, print_preview, where_option
+from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Trial, CheckpointRequest
+from gridctl.model.fleet import join_names
 from gridctl.model.plans import Gate
 
 app = typer.Typer(
@@ -27,12 +27,12 @@ Name = Annotated[
     str, typer.Argument(metavar="CHECKPOINT", help="Specify JOB (its newest), JOB@STEP, or an ID.")
 ]
 Tenant = Annotated[str, typer.Argument(help="Specify the tenant: `gridagent exec --tenant`, or `default`.")]
-LookOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
+PreviewOnly = Annotated[bool, typer.Option("--dry-run", help="Show what would be done; change nothing.")]
 
 
-def _remarks(its: Checkpoint) -> str:
-    needs = f"unrecoverable if any of {several(its.needs)} is lost" if its.needs else ""
-    return "; ".join(filter(None, (its.why, "abandoned" * its.abandoned, its.kept, needs)))
+def _remarks(checkpoint: Checkpoint) -> str:
+    needs = f"unrecoverable if any of {join_names(checkpoint.needs)} is lost" if checkpoint.needs else ""
+    return "; ".join(filter(None, (checkpoint.why, "abandoned" * checkpoint.abandoned, checkpoint.kept, needs)))
 
 
 CHECKPOINTS = (
@@ -61,7 +61,7 @@ TRIALS = (
 REMOVALS = (
     Column("checkpoint", lambda r: r.checkpoint),
     Column("tier", lambda r: r.tier),
-    Column("holders", lambda r: r.holders, several),
+    Column("holders", lambda r: r.holders, join_names),
 )
 DIFFERENCES = (
     Column("name", lambda d: d.name),
@@ -75,31 +75,31 @@ DIFFERENCES = (
 def ls(
     context: typer.Context,
     job: Annotated[str, typer.Argument(help="List only this job's checkpoints.")] = "",
-    where: Annotated[str, where_over(CHECKPOINTS)] = "",
+    where: Annotated[str, where_option(CHECKPOINTS)] = "",
     output: Output = Format.table,
 ) -> None:
     """List checkpoints on the nodes and in object stores.
 
     Reads the manifests; chunks are only listed, not read.
     """
-    found = Console.of(context).controller.checkpoint("ls", Wish(name=job), Catalog)
+    found = Console.of(context).controller.checkpoint("ls", CheckpointRequest(name=job), Catalog)
     empty = "no checkpoints: `gridctl checkpoint start JOB` schedules them"
     present(listing(found.checkpoints, CHECKPOINTS, empty, where), output)
     for text in (*found.flaws, *(f"the list may be incomplete: {why}" for why in found.blind)):
-        say(text)
+        print_notice(text)
 
 
 @app.command()
 def show(context: typer.Context, name: Name, output: Output = Format.table) -> None:
     """Show a checkpoint's origin, parts and copies."""
-    checkpoint = Console.of(context).controller.checkpoint("show", Wish(name=name), Checkpoint)
+    checkpoint = Console.of(context).controller.checkpoint("show", CheckpointRequest(name=name), Checkpoint)
     first = checkpoint.shards[0]
     facts: list[tuple[str, object]] = [
         *(
             ("checkpoint", checkpoint.id),
             ("state", checkpoint.state),
             ("remarks", _remarks(checkpoint)),
-            ("taken", local(checkpoint.t_unix_s)),
+            ("taken", local_time(checkpoint.t_unix_s)),
         ),
         *(("parent", checkpoint.parent), ("last loss", first.loss), ("sha256", checkpoint.sha256)),
         ("tenant", f"{checkpoint.tenant}, escrow key {first.order.escrow[:16]}"),
@@ -109,7 +109,7 @@ def show(context: typer.Context, name: Name, output: Output = Format.table) -> N
         ),
         *((fact, first.facts.get(fact)) for fact in ("script", "torch", "gpu")),
     ]
-    present(Page(data=full(checkpoint), columns=COPIES, items=checkpoint.copies, facts=facts), output)
+    present(Page(data=to_full_builtins(checkpoint), columns=COPIES, items=checkpoint.copies, facts=facts), output)
 
 
 @app.command()
@@ -117,14 +117,14 @@ def diff(
     context: typer.Context,
     old: Name,
     new: Name,
-    where: Annotated[str, where_over(DIFFERENCES)] = "",
+    where: Annotated[str, where_option(DIFFERENCES)] = "",
     output: Output = Format.table,
 ) -> None:
     """Compare the tensors, values and metadata of two checkpoints.
 
     Only digests are compared, so no key is released.
     """
-    found = Console.of(context).controller.checkpoint("diff", Wish(name=old, other=new), list[Difference])
+    found = Console.of(context).controller.checkpoint("diff", CheckpointRequest(name=old, other=new), list[Difference])
     present(listing(found, DIFFERENCES, "", where), output)
 
 
@@ -142,9 +142,9 @@ def verify(
     Reads every copy, then runs the job's script for one step in a scratch process.
     """
     console = Console.of(context)
-    console.may_act("release keys")
-    request = Wish(name=name, other=on, gate=Gate(who=who()))
-    _end(console.controller.checkpoint("verify", request, list[Trial]), "verified", output)
+    console.require_writable("release keys")
+    request = CheckpointRequest(name=name, other=on, gate=Gate(who=who()))
+    _report_trials(console.controller.checkpoint("verify", request, list[Trial]), "verified", output)
 
 
 @app.command()
@@ -159,7 +159,7 @@ def restore(
     ] = False,
     yes: Yes = False,
     reason: Reason = "",
-    dry_run: LookOnly = False,
+    dry_run: PreviewOnly = False,
     output: Output = Format.table,
 ) -> None:
     """Resume a job from a checkpoint.
@@ -168,13 +168,13 @@ def restore(
     digests and run a trial step before they train. With JOB alone, an older checkpoint is used if the
     newest is unusable.
     """
-    console, request = Console.of(context), Wish(name=name, other=into, force=force)
+    console, request = Console.of(context), CheckpointRequest(name=name, other=into, force=force)
     planned = listing(console.controller.checkpoint("restore", request, list[Trial]), TRIALS, "")
     if dry_run:
         return present(planned, output)
-    agreed = _agreed(console, planned, into or name.partition("@")[0], reason, yes=yes)
-    return _end(
-        console.controller.checkpoint("restore", replace(request, gate=agreed), list[Trial]),
+    confirmation = _confirm(console, planned, into or name.partition("@")[0], reason, yes=yes)
+    return _report_trials(
+        console.controller.checkpoint("restore", replace(request, gate=confirmation), list[Trial]),
         "restored",
         output,
     )
@@ -191,10 +191,10 @@ def pin(
 ) -> None:
     """Protect a checkpoint from removal, except in memory."""
     console = Console.of(context)
-    checkpoint = console.controller.checkpoint("show", Wish(name=name), Checkpoint)
-    request = Wish(
+    checkpoint = console.controller.checkpoint("show", CheckpointRequest(name=name), Checkpoint)
+    request = CheckpointRequest(
         name=checkpoint.id,
-        gate=_agreed(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes),
+        gate=_confirm(console, listing([checkpoint], CHECKPOINTS, ""), checkpoint.job, reason, yes=yes),
     )
     found = console.controller.checkpoint("unpin" if remove else "pin", request, Checkpoint)
     present(listing([found], CHECKPOINTS, ""), output)
@@ -209,18 +209,18 @@ def gc(
     ] = None,
     yes: Yes = False,
     reason: Reason = "",
-    dry_run: LookOnly = False,
+    dry_run: PreviewOnly = False,
     output: Output = Format.table,
 ) -> None:
     """Remove old checkpoints.
 
     Always keeps pinned checkpoints, the newest verified one, and the last one before a suspect step.
     """
-    console, request = Console.of(context), Wish(name=job, keep=keep or 0)
+    console, request = Console.of(context), CheckpointRequest(name=job, keep=keep or 0)
     found = console.controller.checkpoint("gc", request, list[Removal])
     if found and not dry_run:
-        agreed = _agreed(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
-        found = console.controller.checkpoint("gc", replace(request, gate=agreed), list[Removal])
+        confirmation = _confirm(console, listing(found, REMOVALS, ""), job, reason, yes=yes)
+        found = console.controller.checkpoint("gc", replace(request, gate=confirmation), list[Removal])
     present(listing(found, REMOVALS, "nothing to remove"), output)
 
 
@@ -231,39 +231,39 @@ def rotate(context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Rea
     Older keys still decrypt their checkpoints until you run `retire`.
     """
     console = Console.of(context)
-    console.may_act("rotate a key")
-    request = Wish(name=tenant, gate=gate(consent(tenant, yes=yes, reason=reason)))
+    console.require_writable("rotate a key")
+    request = CheckpointRequest(name=tenant, gate=to_gate(consent(tenant, yes=yes, reason=reason)))
     for job in console.controller.checkpoint("rotate", request, list[str]):
-        say(f"to switch {job} to the new key, run `gridctl checkpoint start {job}`")
-    say(f"back up {console.home.trust / 'escrow' / tenant}.json again")
+        print_notice(f"to switch {job} to the new key, run `gridctl checkpoint start {job}`")
+    print_notice(f"back up {console.home.trust / 'escrow' / tenant}.json again")
 
 
 @app.command()
 def retire(
-    context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "", dry_run: LookOnly = False
+    context: typer.Context, tenant: Tenant, yes: Yes = False, reason: Reason = "", dry_run: PreviewOnly = False
 ) -> None:
     """Destroy all but the newest escrow key of a tenant.
 
     Checkpoints encrypted under the destroyed keys can never be read again.
     """
-    console, request = Console.of(context), Wish(name=tenant)
-    closed = console.controller.checkpoint("retire", request, list[str])
-    page = listing(closed, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
+    console, request = Console.of(context), CheckpointRequest(name=tenant)
+    unreadable = console.controller.checkpoint("retire", request, list[str])
+    page = listing(unreadable, [Column("permanently unreadable", str)], "no checkpoint uses an older key")
     if not dry_run:
-        agreed = _agreed(console, page, tenant, reason, yes=yes)
-        console.controller.checkpoint("retire", replace(request, gate=agreed), list[str])
+        confirmation = _confirm(console, page, tenant, reason, yes=yes)
+        console.controller.checkpoint("retire", replace(request, gate=confirmation), list[str])
     present(page, Format.table)
 
 
-def _agreed(console: Console, page: Page, name: str, reason: str, *, yes: bool) -> Gate:
-    console.may_act(f"make changes to {name}")
-    refuse_unaskable(yes=yes, reason=reason)
+def _confirm(console: Console, page: Page, name: str, reason: str, *, yes: bool) -> Gate:
+    console.require_writable(f"make changes to {name}")
+    check_can_confirm(yes=yes, reason=reason)
     if not yes:
-        tell(page)
-    return gate(consent(name, yes=yes, reason=reason))
+        print_preview(page)
+    return to_gate(consent(name, yes=yes, reason=reason))
 
 
-def _end(trials: list[Trial], wanted: str, form: Format) -> None:
+def _report_trials(trials: list[Trial], expected: str, form: Format) -> None:
     present(listing(trials, TRIALS, ""), form)
-    if trials[-1].outcome != wanted:
+    if trials[-1].outcome != expected:
         raise typer.Exit(Exit.NOT_VERIFIED)

@@ -16,7 +16,7 @@ from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.standby import PlanOnly, plan_and_apply
 from gridctl.cli.context import Console, Reason, Yes, seconds, time_option
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, duration, full, present, tell
+from gridctl.cli.page import Output, Page, duration, to_full_builtins, present, print_preview
 from gridctl.errors import Refused
 from gridctl.model import fleet
 from gridctl.model.plans import Request
@@ -30,7 +30,7 @@ ADVICE = (
 )
 
 
-def _each(where: str) -> Any:
+def _every_nth_option(where: str) -> Any:
     return typer.Option(min=0, max=10**9, metavar="N", help=f"Also write every Nth {where}; 0 disables.")
 
 
@@ -40,9 +40,9 @@ def start(
     every: Annotated[
         str, typer.Option(metavar="STEPS|TIME", help="Set the interval: 500 (steps), 90s, 5m, 1h.")
     ] = "",
-    memory_each: Annotated[int | None, _each("to a buddy's memory (initially 1)")] = None,
-    erasure_each: Annotated[int | None, _each("as fragments to the disks of the job's nodes")] = None,
-    object_each: Annotated[int | None, _each("to the object store")] = None,
+    memory_each: Annotated[int | None, _every_nth_option("to a buddy's memory (initially 1)")] = None,
+    erasure_each: Annotated[int | None, _every_nth_option("as fragments to the disks of the job's nodes")] = None,
+    object_each: Annotated[int | None, _every_nth_option("to the object store")] = None,
     code: Annotated[
         str, typer.Option(metavar="K+M", help="Write K+M fragments, of which M may be lost (initially 2+1).")
     ] = "",
@@ -119,7 +119,7 @@ def advise(
         raise typer.BadParameter("specify a job" if apply else "specify a job, or --mtti and --stall")
     console = Console.of(context)
     live = _job(console, job) if job else None
-    known = _measured(console, live) if live else {}
+    known = _measured_conditions(console, live) if live else {}
     given = {
         name: value
         for name, value in (("mtti_s", mtti), ("stall_s", stall), ("restart_s", restart))
@@ -146,24 +146,24 @@ def advise(
             f"{conditions.stall_s:.3g} s stall, on disk {conditions.write_s:.3g} s later",
         ),
     ]
-    page = Page({"conditions": full(conditions), "advice": full(found)}, ADVICE, found, facts)
+    page = Page({"conditions": to_full_builtins(conditions), "advice": to_full_builtins(found)}, ADVICE, found, facts)
     if not apply:
         return present(page, output)
-    tell(page)
+    print_preview(page)
     best_s = next(math.ceil(advice.interval_s) for advice in found if advice.by == "monte-carlo")
     request = Request(runbook="checkpoint", job=job, schedule=replace(schedule, every_s=best_s))
     return plan_and_apply(context, request, reason, output, yes=yes, dry_run=False)
 
 
 def _job(console: Console, name: str) -> fleet.Job:
-    return console.controller.one("job", name, fleet.Job)
+    return console.controller.get("job", name, fleet.Job)
 
 
 def _schedule(job: fleet.Job) -> Schedule:
     return job.checkpointing.schedule if job.checkpointing else Schedule()
 
 
-def _measured(console: Console, job: fleet.Job) -> dict[str, Any]:
+def _measured_conditions(console: Console, job: fleet.Job) -> dict[str, Any]:
     """Return `Conditions` fields from the fleet's history, the job's last checkpoint and the site policy."""
     from gridctl.config import load_policy
 

@@ -10,10 +10,10 @@ from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.dry_run import calls_page
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, full, local, present, size
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, to_full_builtins, local_time, present, size
 from gridctl.errors import Refused
-from gridctl.model.evidence import Collected, Wanted
+from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall
 from gridctl.model.runs import Incident
@@ -51,24 +51,24 @@ def collect(
     if dry_run:
         present(calls_page(_calls(console, target)), output)
         return
-    console.may_act("collect evidence")
-    wanted = Wanted(target=target, folder=str(out.absolute()), who=who())
-    found = console.controller.collect(wanted)
+    console.require_writable("collect evidence")
+    request = EvidenceRequest(target=target, folder=str(out.absolute()), who=who())
+    found = console.controller.collect(request)
     present(_page(found), output)
-    lacking = f"; {len(found.lacking)} of {plural(len(found.items), 'item')} missing" if found.lacking else ""
-    say(f"{found.node}: evidence saved to {found.file} ({size(found.bytes)}){lacking}")
+    missing = f"; {len(found.missing_items)} of {plural(len(found.items), 'item')} missing" if found.missing_items else ""
+    print_notice(f"{found.node}: evidence saved to {found.file} ({size(found.bytes)}){missing}")
 
 
-def _page(found: Collected) -> Page:
+def _page(found: CollectedEvidence) -> Page:
     facts = [
         ("evidence", found.id),
         ("node", found.node),
         ("incident", found.incident),
-        ("taken", local(found.taken_unix_s)),
+        ("taken", local_time(found.taken_unix_s)),
         ("file", found.file),
         ("sha256", found.sha256),
     ]
-    return Page(data=full(found), columns=ITEMS, items=found.items, facts=facts)
+    return Page(data=to_full_builtins(found), columns=ITEMS, items=found.items, facts=facts)
 
 
 def _calls(console: Console, target: str) -> list[DryCall]:

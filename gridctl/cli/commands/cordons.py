@@ -6,11 +6,11 @@ from typing import Annotated
 import typer
 
 from gridctl.cli import complete
-from gridctl.cli.commands.fleet import hosted, nodes_page
+from gridctl.cli.commands.fleet import with_ranks, nodes_page
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, DryRun, Reason, Yes, gate
+from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.dry_run import calls_page
-from gridctl.cli.output import Format, say
+from gridctl.cli.output import Format, print_notice
 from gridctl.cli.page import Output, present
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
@@ -35,11 +35,11 @@ def uncordon(
     if dry_run:
         present(calls_page(_calls(console.controller.view("nodes", Node), node)), output)
         return
-    console.may_act("lift a cordon")
-    agreed = consent(node, yes=yes, reason=reason)
-    opened = console.controller.uncordon(node, gate(agreed))
-    present(nodes_page(hosted([opened], console.controller.view("jobs", Job))), output)
-    say(f"{node}: uncordoned")
+    console.require_writable("lift a cordon")
+    confirmation = consent(node, yes=yes, reason=reason)
+    uncordoned = console.controller.uncordon(node, to_gate(confirmation))
+    present(nodes_page(with_ranks([uncordoned], console.controller.view("jobs", Job))), output)
+    print_notice(f"{node}: uncordoned")
 
 
 def _calls(nodes: Sequence[Node], name: str) -> list[DryCall]:

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gridctl.cli.commands.swap import plan_page
-from gridctl.cli.commands.tui import refuse_no_terminal
-from gridctl.cli.confirm import consent, refuse_unaskable
-from gridctl.cli.context import Reason, Yes, gate
+from gridctl.cli.commands.tui import require_terminal
+from gridctl.cli.confirm import consent, check_can_confirm
+from gridctl.cli.context import Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, present, size, tell
+from gridctl.cli.page import Output, Page, present, size, print_preview
 from gridctl.errors import GridctlError
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run
@@ -94,17 +94,17 @@ def demo(
     from gridctl.demo import Options, run
 
     if console:
-        refuse_no_terminal()
+        require_terminal()
     else:
-        refuse_unaskable(yes=yes, reason=reason)
+        check_can_confirm(yes=yes, reason=reason)
     _check_options(fsdp=fsdp, framework=framework, ranks_per_node=ranks_per_node, evacuate=evacuate)
 
-    def carry_out(client: "Client", plan: Plan) -> str:
+    def apply_plan(client: "Client", plan: Plan) -> str:
         if console:
-            return _at_the_console(client)
+            return _run_console(client)
         if not yes:
-            tell(plan_page(plan))
-        return client.apply(plan.id, gate(consent(plan.node, yes=yes, reason=reason), plan.digest)).id
+            print_preview(plan_page(plan))
+        return client.apply(plan.id, to_gate(consent(plan.node, yes=yes, reason=reason), plan.digest)).id
 
     options = Options(
         fsdp=fsdp,
@@ -113,7 +113,7 @@ def demo(
         sabotage=sabotage.value if sabotage else "",
         framework=framework.value if framework else "",
     )
-    report = run(options, carry_out)
+    report = run(options, apply_plan)
     present(_page(report), output)
     if not _identical(report):
         raise typer.Exit(Exit.NOT_VERIFIED)
@@ -144,7 +144,7 @@ def _require_packages(extra: str, *modules: str) -> None:
         )
 
 
-def _at_the_console(client: "Client") -> str:
+def _run_console(client: "Client") -> str:
     """Open the console on the demo's fleet; return the ID of the newest run started there."""
     subprocess.run([sys.executable, "-m", "gridctl", "tui"], check=False)  # its home is in the environment
     runs = client.view("runs", Run)

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from gridctl.cli.output import Column, Format, say
+from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present
 
 app = typer.Typer(no_args_is_help=True, help="Score the watchdog on labelled recordings.")
@@ -44,7 +44,7 @@ def score(
     from gridctl.assess.skill import skills
     from gridctl.replay.score import total
 
-    results = [_scored(file) for file in files]
+    results = [_score_recording(file) for file in files]
     scores = [scored for scored, _ in results]
     shown = [as_row(scored, skills(outcomes)) for scored, outcomes in results]
     if len(scores) > 1:
@@ -54,18 +54,18 @@ def score(
     if output is Format.table:
         for scored in scores:
             for fault in scored.missed():
-                say(f"{scored.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s")
+                print_notice(f"{scored.name}: missed {fault.kind} of {fault.node}/{fault.device} at {fault.t:.0f} s")
             for text in scored.unnecessary:
-                say(f"{scored.name}: unnecessary: {text}")
+                print_notice(f"{scored.name}: unnecessary: {text}")
 
 
-def _scored(file: Path) -> tuple[Any, list[Any]]:
+def _score_recording(file: Path) -> tuple[Any, list[Any]]:
     """Return a recording's score and the outcomes of its daily forecasts."""
     from gridctl.assess.rates import tables
     from gridctl.ports.recording.reader import Recording, job_members, truth_of
-    from gridctl.replay.forecast_score import Hindsight
+    from gridctl.replay.forecast_score import ForecastScorer
     from gridctl.replay.playback import Playback
-    from gridctl.replay.score import Judge
+    from gridctl.replay.score import Scorer
     from gridctl.rules.tables import builtin
 
     truth = truth_of(file)
@@ -73,7 +73,7 @@ def _scored(file: Path) -> tuple[Any, list[Any]]:
     try:
         header = recording.header
         playback = Playback(builtin(), header.nodes, job_members(header.jobs))
-        judge, hindsight = Judge(truth), Hindsight(tables(), header.nodes)
+        judge, hindsight = Scorer(truth), ForecastScorer(tables(), header.nodes)
         end_s = 0.0
         for record in recording.records():
             end_s = max(end_s, record.t_unix_s)
@@ -81,48 +81,48 @@ def _scored(file: Path) -> tuple[Any, list[Any]]:
             for line in playback.feed(record):
                 judge.feed(line)
                 hindsight.line(line)
-        for flaw in recording.flaws:
-            say(f"{file}: {flaw}")
+        for flaw in recording.warnings:
+            print_notice(f"{file}: {flaw}")
         score = judge.score(file.name.split(".jsonl")[0], len(header.nodes), end_s)
         return score, hindsight.outcomes(truth)
     finally:
         recording.close()
 
 
-def as_row(one: Any, skills: Iterable[Any] = ()) -> dict[str, Any]:
+def as_row(result: Any, skills: Iterable[Any] = ()) -> dict[str, Any]:
     """Flatten a score into fields whose names give their unit or, for a share, its base.
 
     `calibration` is per fault class, and empty for recordings shorter than two days.
     """
     from gridctl.replay.score import quantile, upper_bound
 
-    delays_s = one.delays_s()
-    unnecessary = len(one.unnecessary)
+    delays_s = result.delays_s()
+    unnecessary = len(result.unnecessary)
     return {
-        "recording": one.name,
-        "faults": len(one.faults),
+        "recording": result.name,
+        "faults": len(result.faults),
         "found": len(delays_s),
-        "missed": [f"{f.kind}@{f.node}/{f.device}" for f in one.missed()],
-        "device_named": sum(found.device_named for found in one.faults),
+        "missed": [f"{f.kind}@{f.node}/{f.device}" for f in result.missed()],
+        "device_named": sum(found.device_named for found in result.faults),
         "delay_median_s": quantile(delays_s, 0.5),
         "delay_p99_s": quantile(delays_s, 0.99),
         "delay_max_s": quantile(delays_s, 1.0),
-        "streamed_decisive_max_s": quantile(one.delays_s(preempt_job=True, signal="streamed"), 1.0),
-        "polled_decisive_max_s": quantile(one.delays_s(preempt_job=True, signal="polled"), 1.0),
-        "preemptions": one.preemptions,
+        "streamed_decisive_max_s": quantile(result.delays_s(preempt_job=True, signal="streamed"), 1.0),
+        "polled_decisive_max_s": quantile(result.delays_s(preempt_job=True, signal="polled"), 1.0),
+        "preemptions": result.preemptions,
         "unnecessary": unnecessary,
-        "unnecessary_of_preemptions": unnecessary / one.preemptions if one.preemptions else None,
-        "unnecessary_share_bound_95": upper_bound(unnecessary, one.preemptions),
-        "unnecessary_at": one.unnecessary,
-        "false_nodes": one.false_nodes,
-        "premature_nodes": one.premature_nodes,
-        "node_months": one.node_months,
-        "false_per_node_month": unnecessary / one.node_months if one.node_months else None,
-        "evicted_nodes": one.evicted,
-        "evicted_nodes_max": one.evicted_max,
-        "incidents": one.incidents,
-        "blind_node_s": one.blind_node_s,
-        "blind_share": one.blind_node_s / one.node_s if one.node_s else None,
+        "unnecessary_of_preemptions": unnecessary / result.preemptions if result.preemptions else None,
+        "unnecessary_share_bound_95": upper_bound(unnecessary, result.preemptions),
+        "unnecessary_at": result.unnecessary,
+        "false_nodes": result.false_nodes,
+        "premature_nodes": result.premature_nodes,
+        "node_months": result.node_months,
+        "false_per_node_month": unnecessary / result.node_months if result.node_months else None,
+        "evicted_nodes": result.evicted,
+        "evicted_nodes_max": result.evicted_max,
+        "incidents": result.incidents,
+        "blind_node_s": result.blind_node_s,
+        "blind_share": result.blind_node_s / result.node_s if result.node_s else None,
         "calibration": [msgspec.to_builtins(skill) for skill in skills],
     }
 

@@ -40,10 +40,10 @@ def diagnose(
     """
     from gridctl.config import detect_policy, load_policy
     from gridctl.diagnose import diagnose as judge
-    from gridctl.ports.inputs import materials
+    from gridctl.ports.inputs import open_inputs
 
     policy = detect_policy(load_policy(Console.of(context).home))
-    with materials(files or [Path("-")]) as given:
+    with open_inputs(files or [Path("-")]) as given:
         found: list[Diagnosis] = judge(given, policy)
     items: list[dict[str, Any]] = msgspec.to_builtins(found)
     present(Page(data=items, columns=COLUMNS, items=items), output)

@@ -14,11 +14,11 @@ from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
 from gridctl.cli.page import Output, listing, present
-from gridctl.errors import GridctlError, Unanswered
+from gridctl.errors import GridctlError, ControllerUnavailable
 from gridctl.model.fleet import Node
 
 if TYPE_CHECKING:
-    from gridctl.history.audit.verify import Audited
+    from gridctl.history.audit.verify import AuditResult
 
 EXPIRY_WARN_S = 14 * 86400.0
 
@@ -112,10 +112,10 @@ def _journal(console: Console) -> Iterator[Check]:
     notes = "".join(f"; {note}" for note in found.notes)
     text = f"{plural(found.records, 'record')}, head {found.head[:16]}{notes}"
     yield Check(what="journal", state="ok", text=text)
-    yield _signed(found)
+    yield _check_signature(found)
 
 
-def _signed(found: "Audited") -> Check:
+def _check_signature(found: "AuditResult") -> Check:
     """Check the signature's age. Skips the keyring, which may prompt: a signature proves there was a key."""
     from gridctl.control.archive.signer import EVERY_S
 
@@ -152,7 +152,7 @@ def _live(console: Console) -> Iterator[Check]:
 
     try:
         controller = connect(console.home)
-    except Unanswered as error:
+    except ControllerUnavailable as error:
         yield Check(what="controller", state="unknown", text=str(error))
         return
     with contextlib.closing(controller):

@@ -12,15 +12,15 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, Watch, age, full, kept, listing, local, read, where_over
+from gridctl.cli.page import Output, Page, Watch, age, to_full_builtins, filter_items, listing, local_time, fetch_and_present, where_option
 from gridctl.errors import Refused
-from gridctl.model.fleet import Job, Node, Rank, Spare, outlived, ranks_of, several, state_of
+from gridctl.model.fleet import Job, Node, Rank, Spare, superseded_ranks, ranks_of, join_names, state_of
 from gridctl.model.runs import ENDS, Incident, Run
 
 _SKEWED_S = 1.0
 
 
-class Hosted(NamedTuple):
+class NodeRanks(NamedTuple):
     """A node, its dead ranks in stalled jobs, and leftover processes whose ranks now run elsewhere."""
 
     node: Node
@@ -28,17 +28,17 @@ class Hosted(NamedTuple):
     old: list[tuple[Rank, Rank]]
 
 
-def hosted(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[Hosted]:
+def with_ranks(nodes: Iterable[Node], jobs: Iterable[Job]) -> list[NodeRanks]:
     """Pair each node with its dead ranks and leftover processes."""
     jobs = list(jobs)
     dead = [rank for job in jobs if job.state == "standing" for rank in job.ranks if rank.state == "lost"]
     return [
-        Hosted(node, [rank for rank in dead if rank.node == node.name], outlived(node, jobs))
+        NodeRanks(node, [rank for rank in dead if rank.node == node.name], superseded_ranks(node, jobs))
         for node in nodes
     ]
 
 
-def nodes_page(found: Sequence[Hosted], where: str = "") -> Page:
+def nodes_page(found: Sequence[NodeRanks], where: str = "") -> Page:
     """Return a page of the nodes that match `where`. Raises `WhereError`."""
     empty = "no nodes: `gridctl enroll NODE` adds one"
     # Hide columns that are irrelevant for every node, to leave room for the reasons.
@@ -50,13 +50,13 @@ def nodes_page(found: Sequence[Hosted], where: str = "") -> Page:
     return dataclasses.replace(listing(found, NODES, empty, where, lambda entry: entry.node), shown=shown)
 
 
-def _why(its: Hosted) -> str:
-    node = its.node
-    reasons = [f"rank {rank.rank} of {rank.job} died; the job is stalled" for rank in its.dead]
+def _why(entry: NodeRanks) -> str:
+    node = entry.node
+    reasons = [f"rank {rank.rank} of {rank.job} died; the job is stalled" for rank in entry.dead]
     reasons += [
         f"rank {now.rank} of {now.job} has run on {now.node} since generation {now.epoch}; process {old.pid}"
         f" here is left over from generation {old.epoch}"
-        for old, now in its.old
+        for old, now in entry.old
     ]
     if not node.reachable:
         reasons.insert(0, node.error or "not polled yet")
@@ -69,15 +69,15 @@ def _why(its: Hosted) -> str:
     return "; ".join(reasons)
 
 
-def _ranks(its: Hosted) -> list[str]:
+def _ranks(entry: NodeRanks) -> list[str]:
     """Return the node's active ranks, plus marked dead and leftover ones; omit those that ended or moved."""
-    marks = {rank.session: "died" for rank in its.dead} | {old.session: "old" for old, _ in its.old}
-    here = [rank for rank in ranks_of(its.node) if rank.state in _HERE or rank.session in marks]
+    marks = {rank.session: "died" for rank in entry.dead} | {old.session: "old" for old, _ in entry.old}
+    here = [rank for rank in ranks_of(entry.node) if rank.state in _ON_NODE_STATES or rank.session in marks]
     return [f"{r.job}/{r.rank}" + (f":{marks[r.session]}" if r.session in marks else "") for r in here]
 
 
 #: States in which a rank counts as on its node; "unknown" if its last known node is unreachable.
-_HERE = ("training", "standing", "frozen", "unknown")
+_ON_NODE_STATES = ("training", "standing", "frozen", "unknown")
 
 
 NODES = (
@@ -151,23 +151,23 @@ def fleet(context: typer.Context, output: Output = Format.table, watch: Watch = 
             "frozen_by": sorted({f"{scope}: {by}" for s in statuses for scope, by in s.frozen_by.items()}),
         }
 
-    read(fetch, _fleet_page, output, watch)
+    fetch_and_present(fetch, _fleet_page, output, watch)
 
 
 def _fleet_page(found: dict[str, Any]) -> Page:
-    columns = [Column(key, itemgetter(key), local if key.endswith("_unix_s") else None) for key in found]
+    columns = [Column(key, itemgetter(key), local_time if key.endswith("_unix_s") else None) for key in found]
     shown = [
-        Column(column.title, column.value, several) if isinstance(found[column.title], list) else column
+        Column(column.title, column.value, join_names) if isinstance(found[column.title], list) else column
         for column in columns
         if column.title != "followed"
     ]
-    return Page(data=found, columns=columns, items=[found], upright=True, shown=shown)
+    return Page(data=found, columns=columns, items=[found], vertical=True, shown=shown)
 
 
 def nodes(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Show only this node.", autocompletion=complete.nodes)] = "",
-    where: Annotated[str, where_over(NODES)] = "",
+    where: Annotated[str, where_option(NODES)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
@@ -177,19 +177,19 @@ def nodes(
     """
     console = Console.of(context)
 
-    def fetch() -> list[Hosted]:
+    def fetch() -> list[NodeRanks]:
         found = [node for node in console.controller.view("judged-nodes", Node) if name in ("", node.name)]
         if name and not found:
             raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
-        return hosted(found, console.controller.view("jobs", Job))
+        return with_ranks(found, console.controller.view("jobs", Job))
 
-    read(fetch, lambda found: nodes_page(found, where), output, watch)
+    fetch_and_present(fetch, lambda found: nodes_page(found, where), output, watch)
 
 
 def jobs(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="List this job's ranks.", autocompletion=complete.jobs)] = "",
-    where: Annotated[str, where_over(JOBS)] = "",
+    where: Annotated[str, where_option(JOBS)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
@@ -205,10 +205,10 @@ def jobs(
             raise Refused("unknown-job", f"no running job {name!r}; `gridctl jobs` lists them")
         facts = [("job", job.name), ("state", job.state), ("generation", job.epoch), ("step", job.step)]
         facts += _protection(job)
-        job = msgspec.structs.replace(job, ranks=kept(job.ranks, RANKS, where))
-        return Page(data=full(job), columns=RANKS, items=job.ranks, facts=facts)
+        job = msgspec.structs.replace(job, ranks=filter_items(job.ranks, RANKS, where))
+        return Page(data=to_full_builtins(job), columns=RANKS, items=job.ranks, facts=facts)
 
-    read(lambda: console.controller.view("jobs", Job), page, output, watch)
+    fetch_and_present(lambda: console.controller.view("jobs", Job), page, output, watch)
 
 
 def _protection(job: Job) -> list[tuple[str, str]]:
@@ -228,7 +228,7 @@ def _protection(job: Job) -> list[tuple[str, str]]:
         intervals = (f"{tier} every {plural(n, 'step')}" for tier, n in tiers.items() if n)
         facts.append(("snapshots", ", ".join(intervals)))
     failed = [f"rank {rank.rank}: {rank.protection.trouble}" for rank in job.ranks if rank.protection.trouble]
-    return [*facts, ("snapshot FAILED", several(failed)), *_checkpoints(job)]
+    return [*facts, ("snapshot FAILED", join_names(failed)), *_checkpoints(job)]
 
 
 def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
@@ -236,9 +236,9 @@ def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
         yield "waiting for", f"gridctl checkpoint restore {job.name}"
     if job.checkpointing is None:
         return
-    from gridctl.runbook.checkpointing import in_words
+    from gridctl.runbook.checkpointing import describe_schedule
 
-    yield "checkpoints", in_words(job.checkpointing.schedule)
+    yield "checkpoints", describe_schedule(job.checkpointing.schedule)
     savings = {rank.rank: saving for rank in job.ranks if (saving := rank.protection.saving)}
     stall_s, write_s, waited_s, missed = (
         max(getattr(saving, name) for saving in savings.values())
@@ -258,13 +258,13 @@ def _checkpoints(job: Job) -> Iterator[tuple[str, str]]:
     ]
     yield (
         "checkpoint FAILED",
-        several([*not_saving, *(f"rank {r}: {s.trouble}" for r, s in savings.items() if s.trouble)]),
+        join_names([*not_saving, *(f"rank {r}: {s.trouble}" for r, s in savings.items() if s.trouble)]),
     )
 
 
 def spares(
     context: typer.Context,
-    where: Annotated[str, where_over(SPARES)] = "",
+    where: Annotated[str, where_option(SPARES)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
@@ -275,7 +275,7 @@ def spares(
     if context.invoked_subcommand:
         return
     console = Console.of(context)
-    read(
+    fetch_and_present(
         lambda: console.controller.view("spares", Spare),
         lambda found: listing(found, SPARES, "no spares: run `gridagent park` on an idle node", where),
         output,

@@ -9,11 +9,11 @@ from gridagent.plural import plural
 from gridctl.cli.context import Console, DryRun
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, full, listing, present, size
+from gridctl.cli.page import Output, Page, to_full_builtins, listing, present, size
 
 if TYPE_CHECKING:
-    from gridctl.history.storage.compact import Place
-    from gridctl.model.policy import Kept
+    from gridctl.history.storage.compact import HistoryPaths
+    from gridctl.model.policy import Retention
 
 app = typer.Typer(no_args_is_help=True, help="Manage the archived journal and telemetry.")
 
@@ -52,13 +52,13 @@ EXPORTED = (
 )
 
 
-def _place(context: typer.Context) -> "tuple[Place, Kept]":
+def _locations(context: typer.Context) -> "tuple[HistoryPaths, Retention]":
     from gridctl.config import load_policy
-    from gridctl.history.storage.compact import Place
+    from gridctl.history.storage.compact import HistoryPaths
 
     home = Console.of(context).home
-    kept = load_policy(home).history
-    return Place.of(home, kept), kept
+    retention = load_policy(home).history
+    return HistoryPaths.for_home(home, retention), retention
 
 
 @app.command()
@@ -69,8 +69,8 @@ def stats(context: typer.Context, output: Output = Format.table) -> None:
     """
     from gridctl.history.storage.stats import stats as look
 
-    place, kept = _place(context)
-    found = look(place, kept)
+    place, retention = _locations(context)
+    found = look(place, retention)
     facts = [
         ("journal", found.journal_dir),
         ("segments", f"{found.journal_segments}, {size(found.journal_bytes)}"),
@@ -80,7 +80,7 @@ def stats(context: typer.Context, output: Output = Format.table) -> None:
         ("per sample", "" if found.bytes_per_sample is None else f"{found.bytes_per_sample:.2f} bytes"),
         ("problem", found.problem),
     ]
-    present(Page(data=full(found), columns=TABLES, items=found.tables, facts=facts), output)
+    present(Page(data=to_full_builtins(found), columns=TABLES, items=found.tables, facts=facts), output)
 
 
 @app.command()
@@ -99,9 +99,9 @@ def compact(
     """
     from gridctl.history.storage.compact import compact as work
 
-    Console.of(context).may_act("compact the history")
-    found = work(*_place(context), rebuild=rebuild)
-    present(Page(data=full(found), columns=COMPACTED, items=[found], upright=True), output)
+    Console.of(context).require_writable("compact the history")
+    found = work(*_locations(context), rebuild=rebuild)
+    present(Page(data=to_full_builtins(found), columns=COMPACTED, items=[found], vertical=True), output)
     if found.problem or found.damaged:
         raise typer.Exit(Exit.NOT_VERIFIED)
 
@@ -117,12 +117,12 @@ def retain(context: typer.Context, dry_run: DryRun = False, output: Output = For
     from gridctl.history.storage.compact import retain as work
     from gridctl.history.storage.telemetry import due
 
-    place, kept = _place(context)
+    place, retention = _locations(context)
     if dry_run:
-        found = due(place.store.catalog(), kept, time.time())
+        found = due(place.store.catalog(), retention, time.time())
     else:
-        Console.of(context).may_act("downsample telemetry")
-        found = work(place, kept)
+        Console.of(context).require_writable("downsample telemetry")
+        found = work(place, retention)
     present(listing(found, DUE, "nothing to downsample"), output)
 
 
@@ -138,9 +138,9 @@ def export(
     """
     from gridctl.history.query.export import export as work
 
-    place, _ = _place(context)
+    place, _ = _locations(context)
     found = work(place, file)
-    present(Page(data=full(found), columns=EXPORTED, items=[found], upright=True), output)
+    present(Page(data=to_full_builtins(found), columns=EXPORTED, items=[found], vertical=True), output)
 
 
 @app.command("import")
@@ -153,11 +153,11 @@ def import_(
 
     Restores the journal byte for byte, and the telemetry.
     """
-    from gridctl.history.query.export import take_in
+    from gridctl.history.query.export import import_history
 
     console = Console.of(context)
-    console.may_act("import a history")
-    place, kept = _place(context)
+    console.require_writable("import a history")
+    place, retention = _locations(context)
     console.home.make_state()
-    found = take_in(place, kept, file)
-    present(Page(data=full(found), columns=EXPORTED, items=[found], upright=True), output)
+    found = import_history(place, retention, file)
+    present(Page(data=to_full_builtins(found), columns=EXPORTED, items=[found], vertical=True), output)

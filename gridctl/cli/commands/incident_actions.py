@@ -7,10 +7,10 @@ from typing import Annotated
 import typer
 
 from gridctl.cli import complete
-from gridctl.cli.confirm import asked, refuse_unaskable, who
+from gridctl.cli.confirm import prompt_line, check_can_confirm, who
 from gridctl.cli.context import Console, Reason, Yes
-from gridctl.cli.output import say
-from gridctl.model.runs import Act, Incident
+from gridctl.cli.output import print_notice
+from gridctl.model.runs import IncidentAction, Incident
 
 Id = Annotated[
     str, typer.Argument(metavar="ID", help="Specify the incident.", autocompletion=complete.incidents)
@@ -34,11 +34,11 @@ def note(
     text: Annotated[str, typer.Argument(help="Add this text; with -, read it from stdin.")],
 ) -> None:
     """Add a note to the incident's timeline."""
-    console = _acting(context)
+    console = _writable_console(context)
     if text == "-":
         text = sys.stdin.buffer.read(_READ_BYTES_MAX).decode(errors="replace")
-    console.controller.act(incident, "note", Act(who=who(), reason=text.strip()))
-    say(f"{incident}: note added")
+    console.controller.act(incident, "note", IncidentAction(who=who(), reason=text.strip()))
+    print_notice(f"{incident}: note added")
 
 
 def link(
@@ -50,7 +50,7 @@ def link(
 ) -> None:
     """Link a ticket, dashboard or document."""
     _act(context, incident, "link", yes, reason, address)
-    say(f"{incident}: linked")
+    print_notice(f"{incident}: linked")
 
 
 def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
@@ -59,7 +59,7 @@ def ack(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason =
     New findings are still added to it.
     """
     found = _act(context, incident, "ack", yes, reason)
-    say(f"{incident}: acknowledged by {found.acked_by}")
+    print_notice(f"{incident}: acknowledged by {found.acked_by}")
 
 
 def assign(
@@ -71,7 +71,7 @@ def assign(
 ) -> None:
     """Assign an incident to a person."""
     found = _act(context, incident, "assign", yes, reason, person)
-    say(f"{incident}: assigned to {found.assigned_to}")
+    print_notice(f"{incident}: assigned to {found.assigned_to}")
 
 
 def close(
@@ -86,13 +86,13 @@ def close(
     Also sets the verdict of an automatically closed incident. Later findings on the node open a new one.
     """
     _act(context, incident, "close", yes, reason, verdict.name)
-    say(f"{incident}: closed, {verdict}")
+    print_notice(f"{incident}: closed, {verdict}")
 
 
 def reopen(context: typer.Context, incident: Id, yes: Yes = False, reason: Reason = "") -> None:
     """Reopen a closed or merged incident."""
     _act(context, incident, "reopen", yes, reason)
-    say(f"{incident}: open")
+    print_notice(f"{incident}: open")
 
 
 def merge(
@@ -109,22 +109,22 @@ def merge(
     The merged incident is closed, stays readable and points to the other.
     """
     _act(context, incident, "merge", yes, reason, into)
-    say(f"{incident}: closed, merged into {into}")
+    print_notice(f"{incident}: closed, merged into {into}")
 
 
 def _act(
     context: typer.Context, incident: str, verb: str, yes: bool, reason: str, value: str = ""
 ) -> Incident:
     """Send the action, prompting for a reason if needed. No name is typed, because it can be undone."""
-    console = _acting(context)
-    refuse_unaskable(yes=yes, reason=reason)
-    why = reason.strip() or asked("reason: ")
-    return console.controller.act(incident, verb, Act(who=who(), reason=why, value=value.strip()))
+    console = _writable_console(context)
+    check_can_confirm(yes=yes, reason=reason)
+    why = reason.strip() or prompt_line("reason: ")
+    return console.controller.act(incident, verb, IncidentAction(who=who(), reason=why, value=value.strip()))
 
 
-def _acting(context: typer.Context) -> Console:
+def _writable_console(context: typer.Context) -> Console:
     console = Console.of(context)
-    console.may_act("change an incident")
+    console.require_writable("change an incident")
     return console
 
 

@@ -7,8 +7,8 @@ import typer
 from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, Watch, age, full, listing, local, read, where_over
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, Watch, age, to_full_builtins, listing, local_time, fetch_and_present, where_option
 from gridctl.model.runs import Incident
 
 #: Default for --limit: a large fleet has fifty thousand incidents a year, each with a timeline.
@@ -27,7 +27,7 @@ INCIDENTS = (
     Column("title", lambda i: i.title),
 )
 TIMELINE = (
-    Column("t_unix_s", lambda m: m.t_unix_s, local),
+    Column("t_unix_s", lambda m: m.t_unix_s, local_time),
     Column("kind", lambda m: m.kind),
     Column("what", lambda m: m.what, wraps=True),
 )
@@ -43,7 +43,7 @@ ALTERNATIVES = (
 def incidents(
     context: typer.Context,
     everything: Annotated[bool, typer.Option("--all", "-a", help="Include closed incidents.")] = False,
-    where: Annotated[str, where_over(INCIDENTS)] = "",
+    where: Annotated[str, where_option(INCIDENTS)] = "",
     limit: Annotated[
         int,
         typer.Option(min=0, help="With --all, list only this many of the newest. 0 or --where lists all."),
@@ -64,8 +64,8 @@ def incidents(
         empty = "no incidents" if everything else "no open incidents"
         return listing(found[-shown:], INCIDENTS, empty, where)
 
-    if len(read(fetch, page, output, watch)) > shown > 0:
-        say(f"output truncated to the newest {plural(shown, 'incident')}; --limit 0 prints all")
+    if len(fetch_and_present(fetch, page, output, watch)) > shown > 0:
+        print_notice(f"output truncated to the newest {plural(shown, 'incident')}; --limit 0 prints all")
 
 
 def _evidence(incident: Incident) -> str:
@@ -73,15 +73,15 @@ def _evidence(incident: Incident) -> str:
     from gridctl.runbook.engine.evidence import missing
 
     collected = [
-        f"{found['node']}, collected {local(found['taken_unix_s'])} by {found['who']}: {found['file']}"
+        f"{found['node']}, collected {local_time(found['taken_unix_s'])} by {found['who']}: {found['file']}"
         for found in incident.evidence
         if found["state"] == "collected"
     ]
     if collected:
         return "; ".join(collected)
     actions = [str(found.get("action")) for found in (incident.decision, *incident.findings)]
-    lacking = next((problem.text for action in actions if (problem := missing(incident, action))), "")
-    return lacking or f"none collected: gridctl collect {incident.id}"
+    warning = next((problem.text for action in actions if (problem := missing(incident, action))), "")
+    return warning or f"none collected: gridctl collect {incident.id}"
 
 
 def _command(incident: Incident) -> str:
@@ -102,14 +102,14 @@ def _page(incident: Incident) -> Page:
         ("kind", incident.kind),
         ("node", incident.node),
         ("job", incident.job),
-        ("opened", local(incident.opened_unix_s)),
-        ("closed", local(incident.closed_unix_s) if incident.closed_unix_s else ""),
+        ("opened", local_time(incident.opened_unix_s)),
+        ("closed", local_time(incident.closed_unix_s) if incident.closed_unix_s else ""),
         ("verdict", incident.verdict.replace("_", " ")),
         ("merged into", incident.merged_into),
         ("includes", " ".join(incident.merged)),
         ("acked by", incident.acked_by),
         ("assigned to", incident.assigned_to),
-        *(("links" if not place else "", link["value"]) for place, link in enumerate(incident.links)),
+        *(("links" if not index else "", link["value"]) for index, link in enumerate(incident.links)),
         ("plans", " ".join(incident.plans)),
         ("runs", " ".join(incident.runs)),
         ("evidence", _evidence(incident)),
@@ -119,18 +119,18 @@ def _page(incident: Incident) -> Page:
     if choice:
         facts += choice_facts(choice, choice["p_24h"], choice["basis"])
     below = [alternatives(choice.get("alternatives", []))]
-    return Page(data=full(incident), columns=TIMELINE, items=incident.timeline, facts=facts, below=below)
+    return Page(data=to_full_builtins(incident), columns=TIMELINE, items=incident.timeline, facts=facts, below=below)
 
 
 def choice_facts(choice: dict[str, Any], p_24h: float, basis: str) -> list[tuple[str, object]]:
     """Return the recommended action as facts of a page."""
     wanted = choice["wanted"]
     remark = "" if wanted == choice["action"] else f" (preferred: {wanted})"
-    armed = ", automatic" if choice["automatic"] else ""
+    automatic = ", automatic" if choice["automatic"] else ""
     close = "; a close call" if choice["uncertain"] else ""
     return [
-        ("recommended", f"{choice['action']}{armed}{remark}"),
-        *(("" if place else "because", line) for place, line in enumerate(choice["why"])),
+        ("recommended", f"{choice['action']}{automatic}{remark}"),
+        *(("" if index else "because", line) for index, line in enumerate(choice["why"])),
         ("forecast", f"P(fault in 24 h) {p_24h:.2g}: {basis}"),
         ("cheapest", f"{choice['cheapest']}{close}"),
     ]
@@ -155,4 +155,4 @@ def show(
 ) -> None:
     """Show an incident's findings, decision, runs and timeline."""
     console = Console.of(context)
-    read(lambda: console.controller.one("incident", incident, Incident), _page, output, watch)
+    fetch_and_present(lambda: console.controller.get("incident", incident, Incident), _page, output, watch)

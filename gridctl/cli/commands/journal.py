@@ -5,7 +5,7 @@ import typer
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, full, present
+from gridctl.cli.page import Output, Page, to_full_builtins, present
 from gridctl.errors import ConfigError
 
 app = typer.Typer(no_args_is_help=True, help="Verify the append-only, hash-chained journal.")
@@ -35,6 +35,6 @@ def verify(context: typer.Context, output: Output = Format.table) -> None:
     if not folder.is_dir():
         raise ConfigError(f"there is no journal in {folder}: has a controller run in this home?")
     found = check(folder)
-    present(Page(data=full(found), columns=VERIFICATION, items=[found], upright=True), output)
+    present(Page(data=to_full_builtins(found), columns=VERIFICATION, items=[found], vertical=True), output)
     if not found.ok:
         raise typer.Exit(Exit.NOT_VERIFIED)

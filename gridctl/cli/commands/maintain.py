@@ -8,12 +8,12 @@ from typing import Annotated
 import typer
 from msgspec.structs import replace
 
-from gridctl.cli.confirm import consent, refuse_unaskable, who
-from gridctl.cli.context import Console, Reason, Yes, gate, time_option
+from gridctl.cli.confirm import consent, check_can_confirm, who
+from gridctl.cli.context import Console, Reason, Yes, to_gate, time_option
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, Watch, duration, full, listing, local, present, read, tell
-from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms, UpkeepWish
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, Watch, duration, to_full_builtins, listing, local_time, present, fetch_and_present, print_preview
+from gridctl.model.maintenance import OUT, SECONDS_MAX, Maintenance, Terms, MaintenanceRequest
 from gridctl.model.plans import Gate
 
 app = typer.Typer(
@@ -23,20 +23,20 @@ app = typer.Typer(
 
 _POLL_S = 0.5
 
-VISITS = (
+NODES = (
     Column("node", lambda v: v.node),
     Column("rack", lambda v: v.rack),
     Column("jobs", lambda v: v.jobs),
     Column("work", lambda v: v.work),
     Column("state", lambda v: v.phase),
-    Column("at_unix_s", lambda v: v.at_unix_s, local),
+    Column("at_unix_s", lambda v: v.at_unix_s, local_time),
     Column("why", lambda v: v.why, wraps=True),
 )
 MAINTENANCES = (
     Column("id", lambda m: m.id),
     Column("state", lambda m: m.state),
-    Column("start_unix_s", lambda m: m.start_unix_s, local),
-    Column("nodes", lambda m: _counted(m)),
+    Column("start_unix_s", lambda m: m.start_unix_s, local_time),
+    Column("nodes", lambda m: _phase_counts(m)),
     Column("why", lambda m: m.why, wraps=True),
 )
 
@@ -71,45 +71,45 @@ Age = Annotated[float | None, time_option("Wait for a checkpoint this recent; 0s
 Detach = Annotated[bool, typer.Option(help="Return without waiting for completion.")]
 
 
-def page(its: Maintenance) -> Page:
+def page(maintenance: Maintenance) -> Page:
     """Return a page with a maintenance's terms and nodes."""
-    terms, lasts = its.terms, duration(its.end_unix_s - its.start_unix_s)
+    terms, length = maintenance.terms, duration(maintenance.end_unix_s - maintenance.start_unix_s)
     facts = [
-        ("maintenance", its.id),
-        ("state", its.state),
-        ("why", its.why),
-        ("replaces", its.replaces),
-        ("window", f"{terms.window}: {local(its.start_unix_s)} to {local(its.end_unix_s)}, {lasts}"),
+        ("maintenance", maintenance.id),
+        ("state", maintenance.state),
+        ("why", maintenance.why),
+        ("replaces", maintenance.replaces),
+        ("window", f"{terms.window}: {local_time(maintenance.start_unix_s)} to {local_time(maintenance.end_unix_s)}, {length}"),
         ("limits", f"{terms.max_parallel} at a time, {terms.per_rack} per rack"),
         ("per node", f"about {duration(terms.work_s)}, then {duration(terms.soak_s)} under load"),
-        ("nodes", _counted(its)),
-        *(("note", note) for note in its.notes if its.state in ("planned", "scheduled")),
+        ("nodes", _phase_counts(maintenance)),
+        *(("note", note) for note in maintenance.notes if maintenance.state in ("planned", "scheduled")),
     ]
-    return Page(data=full(its), columns=VISITS, items=its.visits, facts=facts)
+    return Page(data=to_full_builtins(maintenance), columns=NODES, items=maintenance.visits, facts=facts)
 
 
-def follow(console: Console, its: Maintenance, form: Format, *, detach: bool) -> None:
+def follow(console: Console, maintenance: Maintenance, form: Format, *, detach: bool) -> None:
     """Follow a maintenance until it ends or pauses, unless its window is not open. Raises `typer.Exit`."""
-    if detach or its.start_unix_s > time.time():
-        present(page(its), form)
-        say(
+    if detach or maintenance.start_unix_s > time.time():
+        present(page(maintenance), form)
+        print_notice(
             "A controller (`gridctl watch`) must be running during the window. To follow progress:"
-            f" gridctl maintain show {its.id} --watch"
+            f" gridctl maintain show {maintenance.id} --watch"
         )
         return
-    say(f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {its.id}")
-    reported = {(visit.node, visit.phase, visit.why) for visit in its.visits}
-    while its.state in ("scheduled", "running", "ending"):
+    print_notice(f"The maintenance continues after Ctrl-C. To manage it: gridctl maintain show|pause|cancel {maintenance.id}")
+    reported = {(visit.node, visit.phase, visit.why) for visit in maintenance.visits}
+    while maintenance.state in ("scheduled", "running", "ending"):
         time.sleep(_POLL_S)
-        its = _ask(console, "show", UpkeepWish(id=its.id))
-        for update in sorted({(visit.node, visit.phase, visit.why) for visit in its.visits} - reported):
+        maintenance = _call(console, "show", MaintenanceRequest(id=maintenance.id))
+        for update in sorted({(visit.node, visit.phase, visit.why) for visit in maintenance.visits} - reported):
             reported.add(update)
-            say(": ".join(update))
-    present(page(its), form)
-    if its.state != "done":
-        if any(visit.phase in ("waiting", "left", *OUT) for visit in its.visits):
-            verb = "resume" if its.state == "paused" else "replan"
-            say(f"For the remaining nodes: gridctl maintain {verb} {its.id}")
+            print_notice(": ".join(update))
+    present(page(maintenance), form)
+    if maintenance.state != "done":
+        if any(visit.phase in ("waiting", "left", *OUT) for visit in maintenance.visits):
+            verb = "resume" if maintenance.state == "paused" else "replan"
+            print_notice(f"For the remaining nodes: gridctl maintain {verb} {maintenance.id}")
         raise typer.Exit(Exit.RUN_ABORTED)
 
 
@@ -138,7 +138,7 @@ def plan(
     Shows when each node is serviced, and what blocks it.
     """
     terms = Terms(nodes=nodes, window=window, work=work.value, deferred=deferred)
-    _propose(context, "", _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+    _propose(context, "", _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
 
 
 @app.command()
@@ -157,9 +157,9 @@ def replan(
 
     Applying the new plan ends the old maintenance.
     """
-    terms = _ask(Console.of(context), "show", UpkeepWish(id=name)).terms
+    terms = _call(Console.of(context), "show", MaintenanceRequest(id=name)).terms
     terms = replace(terms, window=window or terms.window)
-    _propose(context, name, _with(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
+    _propose(context, name, _override_terms(terms, max_parallel, per_rack, takes, soak, checkpoint_age), output)
 
 
 @app.command()
@@ -177,26 +177,26 @@ def apply(
     closes.
     """
     console = Console.of(context)
-    console.may_act("apply a maintenance")
-    refuse_unaskable(yes=yes, reason=reason)
-    maintenance = _ask(console, "show", UpkeepWish(id=name))
+    console.require_writable("apply a maintenance")
+    check_can_confirm(yes=yes, reason=reason)
+    maintenance = _call(console, "show", MaintenanceRequest(id=name))
     if not yes:
-        tell(page(maintenance))
-    agreed = gate(consent(name, yes=yes, reason=reason), maintenance.digest)
-    follow(console, _ask(console, "apply", UpkeepWish(id=name, gate=agreed)), output, detach=detach)
+        print_preview(page(maintenance))
+    confirmation = to_gate(consent(name, yes=yes, reason=reason), maintenance.digest)
+    follow(console, _call(console, "apply", MaintenanceRequest(id=name, gate=confirmation)), output, detach=detach)
 
 
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List all maintenances, oldest first."""
-    found = Console.of(context).controller.upkeep("maintain/list", UpkeepWish(), list[Maintenance])
+    found = Console.of(context).controller.maintenance("maintain/list", MaintenanceRequest(), list[Maintenance])
     present(listing(found, MAINTENANCES, "no maintenances: `gridctl maintain plan` creates one"), output)
 
 
 @app.command()
 def show(context: typer.Context, name: Id, output: Output = Format.table, watch: Watch = False) -> None:
     """Show each node's progress and what it is waiting for."""
-    read(lambda: _ask(Console.of(context), "show", UpkeepWish(id=name)), page, output, watch)
+    fetch_and_present(lambda: _call(Console.of(context), "show", MaintenanceRequest(id=name)), page, output, watch)
 
 
 @app.command()
@@ -211,37 +211,37 @@ def done(
 
     After a replacement, the serial numbers must have changed.
     """
-    _steer(context, "done", UpkeepWish(id=name, node=node), reason, yes=yes)
+    _send_action(context, "done", MaintenanceRequest(id=name, node=node), reason, yes=yes)
 
 
-def _steers(verb: str, text: str) -> None:
+def _add_action_command(verb: str, text: str) -> None:
     @app.command(verb, help=text)
     def command(context: typer.Context, name: Id, yes: Yes = False, reason: Reason = "") -> None:
-        _steer(context, verb, UpkeepWish(id=name), reason, yes=yes)
+        _send_action(context, verb, MaintenanceRequest(id=name), reason, yes=yes)
 
 
-_steers("pause", "Pause a maintenance. Swaps and work in progress finish.")
-_steers("resume", "Resume a paused maintenance.")
-_steers("cancel", "Cancel a maintenance. Nodes whose work has not started return to service.")
+_add_action_command("pause", "Pause a maintenance. Swaps and work in progress finish.")
+_add_action_command("resume", "Resume a paused maintenance.")
+_add_action_command("cancel", "Cancel a maintenance. Nodes whose work has not started return to service.")
 
 
-def _steer(context: typer.Context, verb: str, wish: UpkeepWish, reason: str, *, yes: bool) -> None:
+def _send_action(context: typer.Context, verb: str, request: MaintenanceRequest, reason: str, *, yes: bool) -> None:
     console = Console.of(context)
-    console.may_act("change a maintenance")
-    maintenance = _ask(
-        console, verb, replace(wish, gate=gate(consent(wish.node or wish.id, yes=yes, reason=reason)))
+    console.require_writable("change a maintenance")
+    maintenance = _call(
+        console, verb, replace(request, gate=to_gate(consent(request.node or request.id, yes=yes, reason=reason)))
     )
-    say(f"{maintenance.id} is {maintenance.state}: {_counted(maintenance)}")
+    print_notice(f"{maintenance.id} is {maintenance.state}: {_phase_counts(maintenance)}")
 
 
 def _propose(context: typer.Context, old: str, terms: Terms, form: Format) -> None:
-    request = UpkeepWish(id=old, terms=terms, gate=Gate(who=who()))
-    made = _ask(Console.of(context), "replan" if old else "plan", request)
+    request = MaintenanceRequest(id=old, terms=terms, gate=Gate(who=who()))
+    made = _call(Console.of(context), "replan" if old else "plan", request)
     present(page(made), form)
-    say(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
+    print_notice(f"Nothing has been done yet. To do it: gridctl maintain apply {made.id}")
 
 
-def _with(terms: Terms, *given: float | None) -> Terms:
+def _override_terms(terms: Terms, *given: float | None) -> Terms:
     names = ("max_parallel", "per_rack", "work_s", "soak_s", "checkpoint_age_s")
     if max(value or 0 for value in given[2:]) > SECONDS_MAX:
         raise typer.BadParameter("--takes, --soak and --checkpoint-age must not exceed one year")
@@ -250,9 +250,9 @@ def _with(terms: Terms, *given: float | None) -> Terms:
     )
 
 
-def _ask(console: Console, verb: str, wish: UpkeepWish) -> Maintenance:
-    return console.controller.upkeep(f"maintain/{verb}", wish, Maintenance)
+def _call(console: Console, verb: str, request: MaintenanceRequest) -> Maintenance:
+    return console.controller.maintenance(f"maintain/{verb}", request, Maintenance)
 
 
-def _counted(its: Maintenance) -> str:
-    return ", ".join(f"{count} {phase}" for phase, count in Counter(v.phase for v in its.visits).items())
+def _phase_counts(maintenance: Maintenance) -> str:
+    return ", ".join(f"{count} {phase}" for phase, count in Counter(v.phase for v in maintenance.visits).items())

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, gate
+from gridctl.cli.context import Console, Reason, Yes, to_gate
 from gridctl.cli.exits import Exit
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, full, listing, local, present
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, to_full_builtins, listing, local_time, present
 from gridctl.errors import Refused
-from gridctl.model.notices import NotifyStatus, SilenceWanted, in_words
+from gridctl.model.notices import NotifyStatus, SilenceRequest, format_matchers
 
 if TYPE_CHECKING:
     from gridctl.notify.config import Receiver
@@ -30,17 +30,17 @@ LATE = (
     Column("event", lambda n: n.event),
     Column("incident", lambda n: n.thread),
     Column("attempts", lambda n: n.attempts),
-    Column("next_unix_s", lambda n: n.next_unix_s, local),
+    Column("next_unix_s", lambda n: n.next_unix_s, local_time),
     Column("why", lambda n: n.why, wraps=True),
 )
 SILENCES = (
     Column("id", lambda s: s.id),
-    Column("of", lambda s: in_words(s.match), label="matches"),
-    Column("until_unix_s", lambda s: s.until_unix_s, local),
+    Column("of", lambda s: format_matchers(s.match), label="matches"),
+    Column("until_unix_s", lambda s: s.until_unix_s, local_time),
     Column("who", lambda s: s.who),
     Column("reason", lambda s: s.reason, wraps=True),
 )
-TOLD = (
+TEST_RESULTS = (
     Column("receiver", lambda r: r["receiver"]),
     Column("kind", lambda r: r["kind"]),
     Column("answer", lambda r: r["answer"], wraps=True),
@@ -62,7 +62,7 @@ def _status_page(found: NotifyStatus) -> Page:
     facts = [("file", found.file), ("error", found.error), ("not sending", found.read_only)]
     empty = f"no notifications are sent: {found.file} defines no receiver"
     return Page(
-        data=full(found), columns=RECEIVERS, items=found.receivers, facts=facts, below=below, empty=empty
+        data=to_full_builtins(found), columns=RECEIVERS, items=found.receivers, facts=facts, below=below, empty=empty
     )
 
 
@@ -82,24 +82,24 @@ def try_out(
     from gridctl.notify.config import load
 
     console = Console.of(context)
-    console.may_act("send a notification")
+    console.require_writable("send a notification")
     config = load(console.home.notify_file)
     chosen = [entry for entry in config.receiver if receiver in ("", entry.name)]
     if not chosen:
         named = ", ".join(entry.name for entry in config.receiver) or "none"
         raise Refused("unknown-receiver", f"no such receiver in {console.home.notify_file}; defined: {named}")
-    answers = [{"receiver": entry.name, "kind": entry.kind, "answer": _tried(entry)} for entry in chosen]
-    present(listing(answers, TOLD, ""), output)
+    answers = [{"receiver": entry.name, "kind": entry.kind, "answer": _send_test(entry)} for entry in chosen]
+    present(listing(answers, TEST_RESULTS, ""), output)
     if any(answer["answer"] != "ok" for answer in answers):
         raise typer.Exit(Exit.ERROR)
 
 
-def _tried(receiver: "Receiver") -> str:
+def _send_test(receiver: "Receiver") -> str:
     import asyncio
 
-    from gridctl.notify.messages import write
+    from gridctl.notify.messages import render
     from gridctl.notify.schedule import Notice, Subject
-    from gridctl.notify.send import NotTold, send
+    from gridctl.notify.send import DeliveryError, send
 
     now_unix_s = time.time()
     labels = {
@@ -121,8 +121,8 @@ def _tried(receiver: "Receiver") -> str:
             thread=subject.id, route="test", receiver=receiver.name, event=event, incidents=[subject.id]
         )
         try:
-            asyncio.run(send(receiver, write(notice, [subject])))
-        except NotTold as error:
+            asyncio.run(send(receiver, render(notice, [subject])))
+        except DeliveryError as error:
             return str(error)
     return "ok"
 
@@ -150,14 +150,14 @@ def silence(
     node, rack, job, owner.
     """
     console = Console.of(context)
-    console.may_act("add a silence")
-    match = dict(_pair(word) for word in of)
-    until_unix_s = _moment(until, time.time())
-    agreed = consent(in_words(match), yes=yes, reason=reason)
-    wanted = SilenceWanted(match=match, until_unix_s=until_unix_s, who=agreed.who, reason=agreed.reason)
-    found = console.controller.silence(wanted)
+    console.require_writable("add a silence")
+    match = dict(_parse_matcher(word) for word in of)
+    until_unix_s = _parse_end_time(until, time.time())
+    confirmation = consent(format_matchers(match), yes=yes, reason=reason)
+    request = SilenceRequest(match=match, until_unix_s=until_unix_s, who=confirmation.who, reason=confirmation.reason)
+    found = console.controller.silence(request)
     present(listing([found], SILENCES, ""), output)
-    say(f"{found.id}: notifications for {in_words(match)} are silenced until {local(until_unix_s)}")
+    print_notice(f"{found.id}: notifications for {format_matchers(match)} are silenced until {local_time(until_unix_s)}")
 
 
 @app.command()
@@ -169,19 +169,19 @@ def unsilence(
 ) -> None:
     """End a silence early."""
     console = Console.of(context)
-    console.may_act("end a silence")
-    found = console.controller.unsilence(silence, gate(consent(silence, yes=yes, reason=reason)))
-    say(f"{found.id}: notifications for {in_words(found.match)} resumed")
+    console.require_writable("end a silence")
+    found = console.controller.unsilence(silence, to_gate(consent(silence, yes=yes, reason=reason)))
+    print_notice(f"{found.id}: notifications for {format_matchers(found.match)} resumed")
 
 
-def _pair(word: str) -> tuple[str, str]:
+def _parse_matcher(word: str) -> tuple[str, str]:
     name, equals, pattern = word.partition("=")
     if not (name and equals and pattern):
         raise typer.BadParameter(f"{word!r} is not LABEL=PATTERN")
     return name, pattern
 
 
-def _moment(text: str, now_unix_s: float) -> float:
+def _parse_end_time(text: str, now_unix_s: float) -> float:
     if match := re.fullmatch(r"([0-9]{1,6})([mhd])", text):
         return now_unix_s + int(match[1]) * _UNITS_S[match[2]]
     try:

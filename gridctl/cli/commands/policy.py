@@ -8,7 +8,7 @@ import typer
 
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, full, listing, present, where_over
+from gridctl.cli.page import Output, Page, to_full_builtins, listing, present, where_option
 from gridctl.errors import Refused
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _XID = re.compile(r"(?:xid[. ]?)?([0-9]{1,5})", re.IGNORECASE)
 
 @app.command("list")
 def list_(
-    context: typer.Context, where: Annotated[str, where_over(ROWS)] = "", output: Output = Format.table
+    context: typer.Context, where: Annotated[str, where_option(ROWS)] = "", output: Output = Format.table
 ) -> None:
     """List all rule tables, with the overrides of policy.toml."""
     from gridctl.rules.listing import all_rows
@@ -59,7 +59,7 @@ def show(
     """
     policy = _policy(context)
     match = _XID.fullmatch(what.strip())
-    present(_of_xid(policy, int(match[1])) if match else _of_kind(policy, what), output)
+    present(_xid_page(policy, int(match[1])) if match else _kind_page(policy, what), output)
 
 
 def _policy(context: typer.Context) -> "DetectPolicy":
@@ -68,11 +68,11 @@ def _policy(context: typer.Context) -> "DetectPolicy":
     return detect_policy(load_policy(Console.of(context).home))
 
 
-def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
+def _xid_page(policy: "DetectPolicy", xid: int) -> Page:
     from gridctl.rules.listing import uses, xid_entry
     from gridctl.rules.tables import builtin
 
-    row, delivered, override = xid_entry(policy, xid), xid_entry(builtin(), xid), policy.overrides.get(xid)
+    row, default, override = xid_entry(policy, xid), xid_entry(builtin(), xid), policy.overrides.get(xid)
     rules = uses(policy, xid)
     facts: list[tuple[str, Any]] = [
         (column.heading, column.text(row)) for column in ROWS if column.title != "meaning"
@@ -80,23 +80,23 @@ def _of_xid(policy: "DetectPolicy", xid: int) -> Page:
     facts += [("meaning", row.meaning), ("source", row.source)]
     if override:
         changed = [
-            f"{name} {getattr(delivered, name)} -> {getattr(row, name)}"
+            f"{name} {getattr(default, name)} -> {getattr(row, name)}"
             for name in ("severity", "action", "preempt", "when")
-            if getattr(delivered, name) != getattr(row, name)
+            if getattr(default, name) != getattr(row, name)
         ]
         facts += [("site override", ", ".join(changed) or "same as built-in")]
-        facts += [("built-in source", delivered.source)]
+        facts += [("built-in source", default.source)]
     data = {
         "xid": xid,
-        "in_force": full(row),
-        "delivered": full(delivered),
-        "site": full(override) if override else None,
-        "uses": full(rules),
+        "in_force": to_full_builtins(row),
+        "delivered": to_full_builtins(default),
+        "site": to_full_builtins(override) if override else None,
+        "uses": to_full_builtins(rules),
     }
     return Page(data=data, columns=USES, items=rules, facts=facts, title="Rules that use it")
 
 
-def _of_kind(policy: "DetectPolicy", kind: str) -> Page:
+def _kind_page(policy: "DetectPolicy", kind: str) -> Page:
     from gridctl.rules.listing import all_rows
 
     every = list(all_rows(policy))
@@ -105,4 +105,4 @@ def _of_kind(policy: "DetectPolicy", kind: str) -> Page:
         near = difflib.get_close_matches(kind, sorted({row.kind for row in every}), n=3)
         hint = f"did you mean {' or '.join(near)}?" if near else "`gridctl policy list` shows all"
         raise Refused("unknown-kind", f"unknown fault kind {kind!r}: {hint}")
-    return Page(data={"kind": kind, "rows": full(rows)}, columns=ROWS, items=rows)
+    return Page(data={"kind": kind, "rows": to_full_builtins(rows)}, columns=ROWS, items=rows)

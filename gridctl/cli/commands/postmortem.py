@@ -11,8 +11,8 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.commands.incident_actions import Id
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, as_json, emit, say
-from gridctl.cli.page import Output, Page, full, present
+from gridctl.cli.output import Column, Format, as_json, emit, print_notice
+from gridctl.cli.page import Output, Page, to_full_builtins, present
 from gridctl.errors import ConfigError
 from gridctl.home import Home
 
@@ -51,8 +51,8 @@ def report(
     """
     from gridctl.history.report.document import document
 
-    made = _report(history_of(Console.of(context).home), incident)
-    deliver(incident, made, document(made, None), form, out)
+    made = _report(open_history(Console.of(context).home), incident)
+    output_report(incident, made, document(made, None), form, out)
 
 
 def compare(context: typer.Context, incident: Id, other: Other, output: Output = Format.table) -> None:
@@ -60,12 +60,12 @@ def compare(context: typer.Context, incident: Id, other: Other, output: Output =
     from gridctl.history.report.compare import Row
     from gridctl.history.report.compare import compare as rows
 
-    history = history_of(Console.of(context).home)
+    history = open_history(Console.of(context).home)
     found = rows(_report(history, incident), _report(history, other))
     columns = (
         Column("what", lambda row: row.what),
-        Column(incident, lambda row: row.a, _shown),
-        Column(other, lambda row: row.b, _shown),
+        Column(incident, lambda row: row.a, _format_value),
+        Column(other, lambda row: row.b, _format_value),
     )
     data = [dict(zip(Row._fields, row, strict=True)) for row in found]
     present(Page(data=data, columns=columns, items=found), output)
@@ -85,20 +85,20 @@ def record(
     from gridctl.ports.recording.writer import check_name
 
     check_name(out)
-    count, lacking = cut_out(history_of(Console.of(context).home), incident, out)
-    for lack in lacking:
-        say(f"not included: {lack}")
-    say(f"wrote {plural(count, 'record')} to {out}; to replay: gridctl replay {out}")
+    count, gaps = write_recording(open_history(Console.of(context).home), incident, out)
+    for gap in gaps:
+        print_notice(f"not included: {gap}")
+    print_notice(f"wrote {plural(count, 'record')} to {out}; to replay: gridctl replay {out}")
 
 
-def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str]]:
+def write_recording(history: "History", incident: str, out: Path) -> tuple[int, list[str]]:
     """Write an incident's recording; return its record count and gaps. Raises `OSError`, `GridctlError`."""
     from gridctl.history.report.excerpt import excerpt
     from gridctl.history.report.source import read
     from gridctl.ports.recording.writer import Recorder
 
     source = read(history, incident)
-    spooled, unread = _spooled(source)
+    spooled, unread = _read_spool(source)
     made = excerpt(history, source, spooled)
     recorder = Recorder(out, made.header, made.start_unix_s)
     try:
@@ -113,9 +113,9 @@ def cut_out(history: "History", incident: str, out: Path) -> tuple[int, list[str
     return recorder.records, [*unread, *made.lacking]
 
 
-def _spooled(source: "Source") -> tuple[list["StreamRecord"], list[str]]:
+def _read_spool(source: "Source") -> tuple[list["StreamRecord"], list[str]]:
     """Return the spool of the newest readable evidence archive, and why newer ones could not be read."""
-    from gridctl.ports.archive import NotAsTold, spooled
+    from gridctl.ports.archive import ArchiveMismatch, spooled
 
     unread: list[str] = []
     nodes = {r.data.get("node") for r in source.records if r.kind == "incident"}
@@ -126,31 +126,31 @@ def _spooled(source: "Source") -> tuple[list["StreamRecord"], list[str]]:
         try:
             if found := spooled(Path(audit["file"]), audit["sha256"]):
                 return found, unread
-        except (OSError, NotAsTold, KeyError) as error:
+        except (OSError, ArchiveMismatch, KeyError) as error:
             unread.append(f"the evidence archive: {error}")
     return [], unread
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     return "-" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def deliver(name: str, facts: object, document: "Document", form: Form, out: Path | None) -> None:
+def output_report(name: str, facts: object, document: "Document", form: Form, out: Path | None) -> None:
     """Print a report, or write it to `out`. `facts` is the value for the JSON format."""
     from gridctl.history.report import markdown, page
 
     if form is Form.json:
-        text = as_json(full(facts))
+        text = as_json(to_full_builtins(facts))
     else:
         text = (markdown if form is Form.md else page).write(document)
     if out is None:
         emit(text)
         return
     _write(out, text)
-    say(f"{name}: {out}")
+    print_notice(f"{name}: {out}")
 
 
-def history_of(home: Home) -> "History":
+def open_history(home: Home) -> "History":
     """Return the home's history. Raises `ConfigError` if no controller has ever run there."""
     from gridctl.config import load_policy
     from gridctl.history import History
@@ -170,17 +170,17 @@ def _report(history: "History", incident: str) -> "Report":
 
 def _write(path: Path, text: str) -> None:
     """Write a file atomically with mode 0600: it quotes node logs, which only the owner should share."""
-    draft = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8", newline="\n") as file:
             file.write(text)
-        draft.replace(path)
+        temporary.replace(path)
     except OSError as error:
         error.filename = str(path)
         raise
     finally:
-        draft.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 VERBS = (report, compare, record)

@@ -7,10 +7,10 @@ import typer
 from gridctl.cli.commands.maintain import Detach, Soak, follow
 from gridctl.cli.commands.recover import Node
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, Reason, Yes, gate
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, age, listing, local, present
-from gridctl.model.maintenance import Case, Maintenance, Terms, UpkeepWish
+from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, age, listing, local_time, present
+from gridctl.model.maintenance import QuarantineCase, Maintenance, Terms, MaintenanceRequest
 from gridctl.model.plans import Gate
 
 app = typer.Typer(no_args_is_help=True, help="Keep nodes out of service until they pass a test.")
@@ -19,7 +19,7 @@ CASES = (
     Column("node", lambda c: c.node),
     Column("serial", lambda c: c.hardware.get("chassis")),
     Column("since_unix_s", lambda c: c.since_unix_s, age),
-    Column("due_unix_s", lambda c: c.due_unix_s, local),
+    Column("due_unix_s", lambda c: c.due_unix_s, local_time),
     Column("attempts", lambda c: c.attempts),
     Column("tickets", lambda c: c.incidents),
     Column("reason", lambda c: c.reason, wraps=True),
@@ -29,7 +29,7 @@ CASES = (
 @app.command("list")
 def list_(context: typer.Context, output: Output = Format.table) -> None:
     """List quarantined nodes, with reasons and repair deadlines."""
-    found = Console.of(context).controller.upkeep("quarantine/list", UpkeepWish(), list[Case])
+    found = Console.of(context).controller.maintenance("quarantine/list", MaintenanceRequest(), list[QuarantineCase])
     present(listing(found, CASES, "no node is in quarantine"), output)
 
 
@@ -41,8 +41,8 @@ def add(
 
     Ranks on the node keep running; move them with `gridctl swap plan`.
     """
-    request = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
-    found = Console.of(context).controller.upkeep("quarantine/add", request, list[Case])
+    request = MaintenanceRequest(node=node, gate=_confirm(context, node, reason, yes=yes))
+    found = Console.of(context).controller.maintenance("quarantine/add", request, list[QuarantineCase])
     present(listing([case for case in found if case.node == node], CASES, ""), output)
 
 
@@ -65,20 +65,20 @@ def return_(
     """
     console = Console.of(context)
     terms = Terms(work="replace" if replaced else "repair", soak_s=Terms().soak_s if soak is None else soak)
-    request = UpkeepWish(node=node, terms=terms, gate=_agreed(context, node, reason, yes=yes))
+    request = MaintenanceRequest(node=node, terms=terms, gate=_confirm(context, node, reason, yes=yes))
     follow(
-        console, console.controller.upkeep("quarantine/return", request, Maintenance), output, detach=detach
+        console, console.controller.maintenance("quarantine/return", request, Maintenance), output, detach=detach
     )
 
 
 @app.command()
 def release(context: typer.Context, node: Node, yes: Yes = False, reason: Reason = "") -> None:
     """End a quarantine without a test; the node stays cordoned."""
-    request = UpkeepWish(node=node, gate=_agreed(context, node, reason, yes=yes))
-    Console.of(context).controller.upkeep("quarantine/release", request, list[Case])
-    say(f"{node} is released without a test. To return it to service: gridctl uncordon {node}")
+    request = MaintenanceRequest(node=node, gate=_confirm(context, node, reason, yes=yes))
+    Console.of(context).controller.maintenance("quarantine/release", request, list[QuarantineCase])
+    print_notice(f"{node} is released without a test. To return it to service: gridctl uncordon {node}")
 
 
-def _agreed(context: typer.Context, node: str, reason: str, *, yes: bool) -> Gate:
-    Console.of(context).may_act("change a quarantine")
-    return gate(consent(node, yes=yes, reason=reason))
+def _confirm(context: typer.Context, node: str, reason: str, *, yes: bool) -> Gate:
+    Console.of(context).require_writable("change a quarantine")
+    return to_gate(consent(node, yes=yes, reason=reason))

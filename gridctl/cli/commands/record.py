@@ -14,7 +14,7 @@ import typer
 from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.context import Console
-from gridctl.cli.output import say
+from gridctl.cli.output import print_notice
 from gridctl.cli.page import duration, size
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def record(
     check_name(out)
     lines = Console.of(context).controller.records(node or [])
     begun_s = time.monotonic()
-    with _ends() as ended, _recorder(out, next(lines)) as recorder:
+    with _stop_signals() as ended, _recorder(out, next(lines)) as recorder:
         try:
             for line in lines:
                 if line:
@@ -64,8 +64,8 @@ def record(
                     break
         finally:
             took_s = time.monotonic() - begun_s
-            say(f"{plural(recorder.records, 'record')} in {duration(took_s)}: {out}")
-    say(f"{size(out.stat().st_size)}; to replay: gridctl replay {out}")
+            print_notice(f"{plural(recorder.records, 'record')} in {duration(took_s)}: {out}")
+    print_notice(f"{size(out.stat().st_size)}; to replay: gridctl replay {out}")
 
 
 def _decode(line: bytes) -> Any:
@@ -90,12 +90,12 @@ def _recorder(out: Path, first: bytes) -> "Recorder":
         nodes=beginning.nodes,
         jobs=[Job(id=name, ranks=ranks) for name, ranks in beginning.jobs.items()],
     )
-    say(f"recording {plural(len(beginning.nodes), 'node')} to {out}; press Ctrl-C to stop")
+    print_notice(f"recording {plural(len(beginning.nodes), 'node')} to {out}; press Ctrl-C to stop")
     return Recorder(out, header, beginning.start_unix_s)
 
 
 @contextmanager
-def _ends() -> Iterator[list[int]]:
+def _stop_signals() -> Iterator[list[int]]:
     """Collect SIGINT and SIGTERM in a list, so that the recording ends after a complete line."""
     received: list[int] = []
     numbers = (signal.SIGINT, signal.SIGTERM)

@@ -10,11 +10,11 @@ from gridctl.errors import ConfigError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.replay.player import Story
+    from gridctl.replay.player import SeekableReplay
     from gridctl.tui.data.replay import Player
 
 
-def player_of(home: Home, what: str) -> "Player":
+def open_player(home: Home, what: str) -> "Player":
     """Return a player for a file or an incident ID. Raises `GridctlError`."""
     from gridctl.tui.data.replay import Player
 
@@ -22,19 +22,19 @@ def player_of(home: Home, what: str) -> "Player":
     try:
         if path.exists() or not what.startswith("i-"):
             return Player(_story(home, path), path.name)
-        return _cut(home, what)
+        return _incident_player(home, what)
     except OSError as error:
         raise ConfigError(f"{error.filename or path}: {error.strerror or error}") from None
 
 
-def _cut(home: Home, incident: str) -> "Player":
+def _incident_player(home: Home, incident: str) -> "Player":
     """Play an incident from a temporary file, kept until playback ends because rewinding rereads it."""
-    from gridctl.cli.commands.postmortem import cut_out, history_of
+    from gridctl.cli.commands.postmortem import write_recording, open_history
     from gridctl.tui.data.replay import Player
 
     folder = Path(tempfile.mkdtemp(prefix="gridctl-"))
     try:
-        cut_out(history_of(home), incident, folder / "incident.jsonl")
+        write_recording(open_history(home), incident, folder / "incident.jsonl")
         story = _story(home, folder / "incident.jsonl")
     except BaseException:
         shutil.rmtree(folder)
@@ -42,8 +42,8 @@ def _cut(home: Home, incident: str) -> "Player":
     return Player(story, incident, done=lambda: shutil.rmtree(folder, ignore_errors=True))
 
 
-def _story(home: Home, path: Path) -> "Story":
+def _story(home: Home, path: Path) -> "SeekableReplay":
     from gridctl.config import detect_policy, load_policy
-    from gridctl.replay.player import Story
+    from gridctl.replay.player import SeekableReplay
 
-    return Story(path, detect_policy(load_policy(home)))
+    return SeekableReplay(path, detect_policy(load_policy(home)))

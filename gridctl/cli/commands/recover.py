@@ -7,7 +7,7 @@ import typer
 
 from gridctl.cli import complete
 from gridctl.cli.commands import swap
-from gridctl.cli.commands.swap import AssumeDead, OfJob, To, propose
+from gridctl.cli.commands.swap import AssumeDead, JobOption, To, propose
 from gridctl.cli.output import Format
 from gridctl.cli.page import Output
 from gridctl.model.plans import ROLLBACK, Request
@@ -59,7 +59,7 @@ def rank(
 def node(
     context: typer.Context,
     node: Node,
-    job: OfJob = "",
+    job: JobOption = "",
     to: To = "",
     source: From = None,
     shrink: Shrink = False,
@@ -84,7 +84,7 @@ def device(
     context: typer.Context,
     node: Node,
     gpu: Annotated[int, typer.Argument(min=0, help="Evacuate this GPU, e.g. 1 for gpu:1.")],
-    job: OfJob = "",
+    job: JobOption = "",
     to: To = "",
     output: Output = Format.table,
 ) -> None:
@@ -123,7 +123,7 @@ def rollback(
 def fence(
     context: typer.Context,
     node: Node,
-    job: OfJob = "",
+    job: JobOption = "",
     rank: Annotated[
         int | None, typer.Option(min=0, help="Fence only this rank (default: all of the job on the node).")
     ] = None,

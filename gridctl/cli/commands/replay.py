@@ -8,7 +8,7 @@ import msgspec
 import typer
 
 from gridctl.cli.context import Console
-from gridctl.cli.output import Column, Format, say
+from gridctl.cli.output import Column, Format, print_notice
 from gridctl.cli.page import Output, Page, present
 from gridctl.home import Home
 
@@ -46,8 +46,8 @@ def replay(
             present(Page(data=items, columns=COLUMNS, items=items, empty="No findings or decisions."), output)
     finally:
         recording.close()
-    for flaw in recording.flaws:
-        say(f"{file}: {flaw}")
+    for flaw in recording.warnings:
+        print_notice(f"{file}: {flaw}")
 
 
 def _lines(recording: Any, home: Home) -> Iterator[dict[str, Any]]:

@@ -8,9 +8,9 @@ from gridctl.cli import complete
 from gridctl.cli.commands.swap import STEPS
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
-from gridctl.cli.follow import carry_out
-from gridctl.cli.output import Format, say
-from gridctl.cli.page import Output, Page, full, local, present
+from gridctl.cli.follow import confirm_and_apply
+from gridctl.cli.output import Format, print_notice
+from gridctl.cli.page import Output, Page, to_full_builtins, local_time, present
 from gridctl.model.plans import Plan, Request
 
 app = typer.Typer(
@@ -26,11 +26,11 @@ def plan_page(plan: Plan) -> Page:
         ("runbook", plan.runbook),
         ("incident", plan.incident),
         ("effect", plan.purpose),
-        ("expires", local(plan.expires_unix_s)),
+        ("expires", local_time(plan.expires_unix_s)),
         ("digest", plan.digest),
         *(("note", note) for note in plan.notes),
     ]
-    return Page(data=full(plan), columns=STEPS, items=plan.steps, facts=facts, title="Steps")
+    return Page(data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, title="Steps")
 
 
 @app.command()
@@ -70,7 +70,7 @@ def plan(
     )
     made = Console.of(context).controller.plan(request)
     present(plan_page(made), output)
-    say(f"Nothing has been done yet. To do it: gridctl reset apply {made.id}")
+    print_notice(f"Nothing has been done yet. To do it: gridctl reset apply {made.id}")
 
 
 @app.command()
@@ -89,4 +89,4 @@ def apply(
     cordoned until `gridctl uncordon`.
     """
     console = Console.of(context)
-    carry_out(console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)
+    confirm_and_apply(console, plan, "reset", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)

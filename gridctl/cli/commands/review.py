@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-from gridctl.cli.commands.postmortem import Form, deliver, history_of
+from gridctl.cli.commands.postmortem import Form, output_report, open_history
 from gridctl.cli.context import Console
 
 
@@ -45,8 +45,8 @@ def review(
         raise typer.BadParameter(str(error)) from None
     if from_unix_s >= now_unix_s:
         raise typer.BadParameter(f"week {name} has not begun")
-    home, history = Console.of(context).home, history_of(Console.of(context).home)
+    home, history = Console.of(context).home, open_history(Console.of(context).home)
     end_unix_s = min(until_unix_s, now_unix_s)
     targets = levels(history, load_policy(home), home.questions, from_unix_s, end_unix_s)
     made = read(history, name, from_unix_s, until_unix_s, now_unix_s, targets)
-    deliver(name, made, document(made, None), form, out)
+    output_report(name, made, document(made, None), form, out)

@@ -8,28 +8,28 @@ from gridctl.cli import complete
 from gridctl.cli.commands.incidents import alternatives, choice_facts
 from gridctl.cli.context import Console
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Page, Watch, duration, full, listing, read, where_over
+from gridctl.cli.page import Output, Page, Watch, duration, to_full_builtins, listing, fetch_and_present, where_option
 from gridctl.errors import ConfigError
 
-CHANCE = "{:.2g}".format
+PROBABILITY = "{:.2g}".format
 
 NODES = (
     Column("node", lambda r: r.node),
     Column("index", lambda r: r.indices[0].index),
     Column("verdict", lambda r: r.verdict),
-    Column("p_1h", lambda r: r.forecast.p_1h, CHANCE),
-    Column("p_6h", lambda r: r.forecast.p_6h, CHANCE),
-    Column("p_24h", lambda r: r.forecast.p_24h, CHANCE),
+    Column("p_1h", lambda r: r.forecast.p_1h, PROBABILITY),
+    Column("p_6h", lambda r: r.forecast.p_6h, PROBABILITY),
+    Column("p_24h", lambda r: r.forecast.p_24h, PROBABILITY),
     Column("remaining_h", lambda r: r.forecast.remaining_h, lambda hours: duration(hours * 3600)),
     Column("action", lambda r: r.choice.action),
     Column("basis", lambda r: r.forecast.basis, wraps=True),
 )
 CLASSES = (
     Column("class", lambda c: c.name),
-    Column("p_1h", lambda c: c.p_1h, CHANCE),
-    Column("p_6h", lambda c: c.p_6h, CHANCE),
-    Column("p_24h", lambda c: c.p_24h, CHANCE),
-    Column("base_24h", lambda c: c.base_24h, CHANCE),
+    Column("p_1h", lambda c: c.p_1h, PROBABILITY),
+    Column("p_6h", lambda c: c.p_6h, PROBABILITY),
+    Column("p_24h", lambda c: c.p_24h, PROBABILITY),
+    Column("base_24h", lambda c: c.base_24h, PROBABILITY),
     Column("basis", lambda c: c.basis, wraps=True),
 )
 PARTS = (
@@ -58,7 +58,7 @@ def risk(
     skill: Annotated[
         bool, typer.Option("--skill", help="Score past forecasts against each class's base rate.")
     ] = False,
-    where: Annotated[str, where_over(NODES)] = "",
+    where: Annotated[str, where_option(NODES)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
@@ -74,13 +74,13 @@ def risk(
         if node:
             raise typer.BadParameter("--skill applies to the whole fleet; omit the node", param_hint="node")
         empty = "no full day of forecasts to score yet"
-        read(lambda: _skills(console), lambda found: listing(found, SKILL, empty, where), output, watch)
+        fetch_and_present(lambda: _skills(console), lambda found: listing(found, SKILL, empty, where), output, watch)
         return
 
     if node and where:
         raise typer.BadParameter("--where filters the list; omit the node", param_hint="node")
     if node:
-        read(lambda: console.controller.one("risk", node, NodeRisk), _page, output, watch)
+        fetch_and_present(lambda: console.controller.get("risk", node, NodeRisk), _page, output, watch)
         return
 
     def fetch() -> list[NodeRisk]:
@@ -90,16 +90,16 @@ def risk(
             key=lambda node_risk: (-node_risk.indices[0].index, -node_risk.forecast.p_24h, node_risk.node),
         )
 
-    read(fetch, lambda found: listing(found, NODES, "no nodes", where), output, watch)
+    fetch_and_present(fetch, lambda found: listing(found, NODES, "no nodes", where), output, watch)
 
 
 def _page(found: Any) -> Page:
-    choice = full(found.choice)
+    choice = to_full_builtins(found.choice)
     facts = [
         ("node", found.node),
         ("verdict", found.verdict),
         ("risk index", f"{found.indices[0].index} of 100"),
-        ("P(fault)", _chances(found.forecast)),
+        ("P(fault)", _format_probabilities(found.forecast)),
         ("useful hours", f"{found.forecast.remaining_h:.0f} expected, if conditions do not change"),
         *choice_facts(choice, found.forecast.p_24h, found.forecast.basis),
     ]
@@ -111,10 +111,10 @@ def _page(found: Any) -> Page:
         alternatives(choice["alternatives"]),
     ]
     classes = found.forecast.classes
-    return Page(data=full(found), columns=CLASSES, items=classes, facts=facts, below=below, title="By class")
+    return Page(data=to_full_builtins(found), columns=CLASSES, items=classes, facts=facts, below=below, title="By class")
 
 
-def _chances(found: Any) -> str:
+def _format_probabilities(found: Any) -> str:
     low, high = found.p_24h_range
     chances = f"1 h {found.p_1h:.2g}, 6 h {found.p_6h:.2g}, 24 h {found.p_24h:.2g}"
     return f"{chances} (90 % range {low:.2g} to {high:.2g}; base rate {found.base_24h:.2g})"

@@ -7,11 +7,11 @@ import typer
 
 from gridctl.cli import complete
 from gridctl.cli.confirm import consent
-from gridctl.cli.context import Console, DryRun, Reason, Yes, gate
+from gridctl.cli.context import Console, DryRun, Reason, Yes, to_gate
 from gridctl.cli.dry_run import calls_page
 from gridctl.cli.follow import follow, run_page
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, age, duration, listing, present, read, where_over
+from gridctl.cli.page import Output, Watch, age, duration, listing, present, fetch_and_present, where_option
 from gridctl.model.plans import Gate
 from gridctl.model.runs import Run
 
@@ -39,13 +39,13 @@ def _took(run: Run) -> float | None:
 @app.command("list")
 def list_(
     context: typer.Context,
-    where: Annotated[str, where_over(RUNS)] = "",
+    where: Annotated[str, where_option(RUNS)] = "",
     output: Output = Format.table,
     watch: Watch = False,
 ) -> None:
     """List all runs, oldest first."""
     console = Console.of(context)
-    read(
+    fetch_and_present(
         lambda: console.controller.view("runs", Run),
         lambda runs: listing(runs, RUNS, "no runs yet", where),
         output,
@@ -57,14 +57,14 @@ def list_(
 def show(context: typer.Context, run: RunId, output: Output = Format.table, watch: Watch = False) -> None:
     """Show a run and its steps."""
     console = Console.of(context)
-    read(lambda: console.controller.one("run", run, Run), run_page, output, watch)
+    fetch_and_present(lambda: console.controller.get("run", run, Run), run_page, output, watch)
 
 
 @app.command()
 def attach(context: typer.Context, run: RunId, output: Output = Format.table) -> None:
     """Follow a run to its end; it continues after Ctrl-C."""
     console = Console.of(context)
-    follow(console, console.controller.one("run", run, Run), output)
+    follow(console, console.controller.get("run", run, Run), output)
 
 
 @app.command()
@@ -111,11 +111,11 @@ def _act(
 ) -> None:
     console = Console.of(context)
     if not dry_run:
-        console.may_act(f"{verb} a run")
-    found = console.controller.one("run", run, Run)
+        console.require_writable(f"{verb} a run")
+    found = console.controller.get("run", run, Run)
     if dry_run:
-        present(calls_page(console.controller.dry_steer(found.id, verb)), output)
+        present(calls_page(console.controller.dry_run_action(found.id, verb)), output)
         return
     agreed = consent(found.node, yes=yes, reason=reason)
     act: Callable[[str, Gate], Run] = getattr(console.controller, verb)
-    follow(console, act(found.id, gate(agreed)), output)
+    follow(console, act(found.id, to_gate(agreed)), output)

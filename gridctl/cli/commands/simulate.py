@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from gridagent.plural import plural
-from gridctl.cli.output import say
+from gridctl.cli.output import print_notice
 from gridctl.errors import ConfigError, UsageError
 
 
@@ -52,4 +52,4 @@ def simulate(
     truth = story.truth(**counts)
     records = write(out, story.fleet.header(name), play(story, hours), truth)
     faults = plural(len(truth.faults), "fault")
-    say(f"{out}: {plural(records, 'record')}, {faults}; ground truth in {truth_path(out)}")
+    print_notice(f"{out}: {plural(records, 'record')}, {faults}; ground truth in {truth_path(out)}")

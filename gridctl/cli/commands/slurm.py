@@ -7,12 +7,12 @@ from typing import Annotated, Any
 import typer
 from msgspec.structs import replace
 
-from gridctl.cli.confirm import consent, refuse_unaskable
-from gridctl.cli.context import Console, Reason, Yes, gate
-from gridctl.cli.output import Column, Format, clean, emit, say
-from gridctl.cli.page import Output, listing, local, present, where_over
+from gridctl.cli.confirm import consent, check_can_confirm
+from gridctl.cli.context import Console, Reason, Yes, to_gate
+from gridctl.cli.output import Column, Format, escape, emit, print_notice
+from gridctl.cli.page import Output, listing, local_time, present, where_option
 from gridctl.model.hostlist import compress
-from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmWish
+from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode, SlurmRequest
 from gridctl.runbook.slurm.drains import is_ours
 
 app = typer.Typer(no_args_is_help=True, help="Query Slurm; drain, reboot or reserve nodes; signal jobs.")
@@ -41,24 +41,24 @@ JOBS = (
 RESERVATIONS = (
     Column("name", lambda r: r.name),
     Column("nodes", lambda r: compress(r.nodes)),
-    Column("start_unix_s", lambda r: r.start_unix_s, local),
-    Column("end_unix_s", lambda r: r.end_unix_s, local),
+    Column("start_unix_s", lambda r: r.start_unix_s, local_time),
+    Column("end_unix_s", lambda r: r.end_unix_s, local_time),
     Column("flags", lambda r: r.flags),
 )
 
 
-def _lists(what: str, kind: Any, columns: Sequence[Column], text: str) -> None:
+def _add_list_command(what: str, kind: Any, columns: Sequence[Column], text: str) -> None:
     @app.command(what, help=text)
     def command(
-        context: typer.Context, where: Annotated[str, where_over(columns)] = "", output: Output = Format.table
+        context: typer.Context, where: Annotated[str, where_option(columns)] = "", output: Output = Format.table
     ) -> None:
-        found, detour = Console.of(context).controller.slurm(what, SlurmWish(), kind)
+        found, fallback_note = Console.of(context).controller.slurm(what, SlurmRequest(), kind)
         present(listing(found, columns, f"Slurm has no {what}", where), output)
-        if detour:
-            say(detour)
+        if fallback_note:
+            print_notice(fallback_note)
 
 
-def _changes(verb: str, text: str) -> None:
+def _add_change_command(verb: str, text: str) -> None:
     @app.command(verb, help=text)
     def command(
         context: typer.Context,
@@ -68,16 +68,16 @@ def _changes(verb: str, text: str) -> None:
         reason: Reason = "",
         dry_run: CheckOnly = False,
     ) -> None:
-        change(context, verb, SlurmWish(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
+        change(context, verb, SlurmRequest(target=nodes, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
-_lists("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who drained them.")
-_lists("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
-_lists("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
-_changes("drain", "Drain nodes. Another person's reason is never overwritten.")
-_changes("resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained.")
-_changes("reboot", "Reboot nodes once their jobs end. They stay down until `resume`.")
-_changes("shrink", "Remove a vacated node from a running job. This cannot be undone.")
+_add_list_command("nodes", list[SlurmNode], NODES, "List Slurm's nodes and who drained them.")
+_add_list_command("jobs", list[SlurmJob], JOBS, "List Slurm's jobs and their steps.")
+_add_list_command("reservations", list[Reservation], RESERVATIONS, "List Slurm's reservations.")
+_add_change_command("drain", "Drain nodes. Another person's reason is never overwritten.")
+_add_change_command("resume", "Resume nodes that gridctl drained. A node with someone else's note stays drained.")
+_add_change_command("reboot", "Reboot nodes once their jobs end. They stay down until `resume`.")
+_add_change_command("shrink", "Remove a vacated node from a running job. This cannot be undone.")
 
 
 @app.command()
@@ -96,7 +96,7 @@ def down(
 
     If that would kill a job that --end-job does not name, lists those jobs and drains the node instead.
     """
-    request = SlurmWish(target=node, ends=end_job or [], incident=incident)
+    request = SlurmRequest(target=node, ends=end_job or [], incident=incident)
     change(context, "down", request, reason, yes=yes, dry_run=dry_run)
 
 
@@ -122,7 +122,7 @@ def reserve(
 
     No job starts on them unless it would end before the reservation begins.
     """
-    request = SlurmWish(
+    request = SlurmRequest(
         target=nodes, incident=incident, minutes=minutes, start_unix_s=int(start.timestamp()) if start else 0
     )
     change(context, "reserve", request, reason, yes=yes, dry_run=dry_run)
@@ -138,7 +138,7 @@ def unreserve(
     dry_run: CheckOnly = False,
 ) -> None:
     """End a reservation that gridctl created."""
-    change(context, "unreserve", SlurmWish(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
+    change(context, "unreserve", SlurmRequest(target=name, incident=incident), reason, yes=yes, dry_run=dry_run)
 
 
 @app.command()
@@ -155,7 +155,7 @@ def signal(
     change(
         context,
         "signal",
-        SlurmWish(target=job, signal=name, incident=incident),
+        SlurmRequest(target=job, signal=name, incident=incident),
         reason,
         yes=yes,
         dry_run=dry_run,
@@ -163,17 +163,17 @@ def signal(
 
 
 def change(
-    context: typer.Context, verb: str, wish: SlurmWish, reason: str, *, yes: bool, dry_run: bool
+    context: typer.Context, verb: str, change_request: SlurmRequest, reason: str, *, yes: bool, dry_run: bool
 ) -> None:
     """Preview a change to Slurm, ask for confirmation and apply it."""
     console = Console.of(context)
     if not dry_run:
-        console.may_act("make changes in Slurm")
-        refuse_unaskable(yes=yes, reason=reason)
+        console.require_writable("make changes in Slurm")
+        check_can_confirm(yes=yes, reason=reason)
         if not yes:
-            say(console.controller.slurm(verb, wish, str)[0])
-        wish = replace(wish, gate=gate(consent(wish.name, yes=yes, reason=reason)))
-    text, detour = console.controller.slurm(verb, wish, str)
-    emit(f"{clean(text)}{' (dry run: nothing was changed)' * dry_run}\n")
-    if detour:
-        say(detour)
+            print_notice(console.controller.slurm(verb, change_request, str)[0])
+        change_request = replace(change_request, gate=to_gate(consent(change_request.name, yes=yes, reason=reason)))
+    text, fallback_note = console.controller.slurm(verb, change_request, str)
+    emit(f"{escape(text)}{' (dry run: nothing was changed)' * dry_run}\n")
+    if fallback_note:
+        print_notice(fallback_note)

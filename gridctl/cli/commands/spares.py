@@ -7,7 +7,7 @@ import typer
 from gridctl.cli.commands import fleet
 from gridctl.cli.commands.slurm import CheckOnly, change
 from gridctl.cli.context import Reason, Yes
-from gridctl.model.slurm import SlurmWish
+from gridctl.model.slurm import SlurmRequest
 
 app = typer.Typer()
 app.callback(invoke_without_command=True)(fleet.spares)
@@ -30,7 +30,7 @@ def hold(
     change(
         context,
         "hold",
-        SlurmWish(target=nodes, count=count, per_rack=per_rack),
+        SlurmRequest(target=nodes, count=count, per_rack=per_rack),
         reason,
         yes=yes,
         dry_run=dry_run,
@@ -49,4 +49,4 @@ def release(
 
     A node whose spare has taken over a rank is kept.
     """
-    change(context, "release", SlurmWish(target=nodes), reason, yes=yes, dry_run=dry_run)
+    change(context, "release", SlurmRequest(target=nodes), reason, yes=yes, dry_run=dry_run)

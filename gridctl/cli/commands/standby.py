@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from gridagent.wire import Cadence
 from gridctl.cli.commands.recover import Job
 from gridctl.cli.commands.swap import To, plan_page, propose
-from gridctl.cli.confirm import refuse_unaskable, who
+from gridctl.cli.confirm import check_can_confirm, who
 from gridctl.cli.context import Console, Reason, Yes
-from gridctl.cli.follow import carry_out
+from gridctl.cli.follow import confirm_and_apply
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, Watch, listing, read
+from gridctl.cli.page import Output, Watch, listing, fetch_and_present
 from gridctl.model.fleet import Spare
 from gridctl.model.plans import Request
 
@@ -73,7 +73,7 @@ def list_(context: typer.Context, output: Output = Format.table, watch: Watch = 
             spare for spare in controller.view("spares", Spare) if spare.following and spare.following.standby
         ]
 
-    read(
+    fetch_and_present(
         standbys,
         lambda found: listing(found, STANDBYS, "no hot standbys: `gridctl standby add JOB RANK` adds one"),
         output,
@@ -133,7 +133,7 @@ def plan_and_apply(
         propose(context, request, form)
         return
     console = Console.of(context)
-    console.may_act("apply a plan")
-    refuse_unaskable(yes=yes, reason=reason)
+    console.require_writable("apply a plan")
+    check_can_confirm(yes=yes, reason=reason)
     plan = console.controller.plan(replace(request, who=who()))
-    carry_out(console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False)
+    confirm_and_apply(console, plan.id, plan.runbook, plan_page, reason, form, yes=yes, dry_run=False, detach=False)

@@ -9,9 +9,9 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import who
 from gridctl.cli.context import Console, DryRun, Reason, Yes
-from gridctl.cli.follow import carry_out
-from gridctl.cli.output import Column, Format, say
-from gridctl.cli.page import Output, Page, duration, full, local, present, size
+from gridctl.cli.follow import confirm_and_apply
+from gridctl.cli.output import Column, Format, print_notice
+from gridctl.cli.page import Output, Page, duration, to_full_builtins, local_time, present, size
 from gridctl.model.plans import Cost, Plan, Request
 
 app = typer.Typer(
@@ -51,7 +51,7 @@ To = Annotated[
         help="Use the spare on this node (default: chosen automatically).", autocompletion=complete.nodes
     ),
 ]
-OfJob = Annotated[
+JobOption = Annotated[
     str, typer.Option(help="Select the job, if several run on the node.", autocompletion=complete.jobs)
 ]
 AssumeDead = Annotated[
@@ -70,8 +70,8 @@ def plan_page(plan: Plan) -> Page:
         ("runbook", plan.runbook),
         ("incident", plan.incident),
         ("effect", plan.purpose),
-        *(_of_a_cut(plan) if plan.cuts else ()),
-        ("expires", local(plan.expires_unix_s)),
+        *(_cutover_facts(plan) if plan.has_cutover else ()),
+        ("expires", local_time(plan.expires_unix_s)),
         ("digest", plan.digest),
         *(("note", note) for note in plan.notes),
     ]
@@ -80,23 +80,23 @@ def plan_page(plan: Plan) -> Page:
             data=None,
             columns=MOVES,
             items=plan.moves,
-            title="Ranks that move" if plan.cuts else "Hot standbys",
+            title="Ranks that move" if plan.has_cutover else "Hot standbys",
         ),
         Page(data=None, columns=RANKING, items=plan.ranking, title="Spares, best first; --to overrides"),
         Page(data=None, columns=SOURCES, items=plan.sources, title="Sources of state, in order"),
         Page(data=None, columns=BLOCKERS, items=plan.blockers, title="Why it would not be bit-identical"),
     ]
-    return Page(data=full(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps")
+    return Page(data=to_full_builtins(plan), columns=STEPS, items=plan.steps, facts=facts, below=below, title="Steps")
 
 
 def propose(context: typer.Context, request: Request, form: Format) -> None:
     """Request a plan from the controller and print it."""
     made = Console.of(context).controller.plan(replace(request, who=who()))
     present(plan_page(made), form)
-    say(f"Nothing has been done yet. To do it: {made.apply_command}")
+    print_notice(f"Nothing has been done yet. To do it: {made.apply_command}")
 
 
-def _of_a_cut(plan: Plan) -> list[tuple[str, str]]:
+def _cutover_facts(plan: Plan) -> list[tuple[str, str]]:
     cost = plan.cost
     pause = f"{plural(cost.steps_lost, 'step')} lost, pause about {duration(cost.pause_s)}"
     meanwhile = "while the job stays stalled" if plan.standing else "while training continues"
@@ -107,13 +107,13 @@ def _of_a_cut(plan: Plan) -> list[tuple[str, str]]:
         ("cost", f"{pause}, {preparation}, {size(cost.state_bytes)} of state"),
         ("price", "" if cost.usd is None else f"{cost.usd:.2f} USD"),
         ("basis", cost.basis),
-        *(_now_or_later(plan.cost) if plan.moves and not plan.standing else ()),
+        *(_deferral_facts(plan.cost) if plan.moves and not plan.standing else ()),
         ("bit-identical", "NO, see below" if plan.identity == "no" else plan.identity),
         *(("unverified", text) for text in plan.unverified),
     ]
 
 
-def _now_or_later(cost: Cost) -> list[tuple[str, str]]:
+def _deferral_facts(cost: Cost) -> list[tuple[str, str]]:
     later = f"{cost.deferred_gpu_h:.2g} GPU-h if deferred by {cost.defer_h:g} h"
     return [
         ("now or later", f"{cost.now_gpu_h:.2g} GPU-h now, {later}"),
@@ -127,7 +127,7 @@ def plan(
     context: typer.Context,
     node: Annotated[str, typer.Argument(help="Move the ranks off this node.", autocompletion=complete.nodes)],
     to: To = "",
-    job: OfJob = "",
+    job: JobOption = "",
     device: Annotated[
         list[str] | None,
         typer.Option(help="Move only the ranks on this device, e.g. gpu:1; repeatable."),
@@ -181,4 +181,4 @@ def apply(
     On a terminal, prompts for the name of the node or job, and a reason. The run continues after Ctrl-C.
     """
     console = Console.of(context)
-    carry_out(console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)
+    confirm_and_apply(console, plan, "hot-swap", plan_page, reason, output, yes=yes, dry_run=dry_run, detach=detach)

@@ -8,11 +8,11 @@ import typer
 from gridctl.cli.context import Console
 from gridctl.cli.exits import Exit
 from gridctl.cli.output import Column, Format
-from gridctl.cli.page import Output, listing, present, where_over
+from gridctl.cli.page import Output, listing, present, where_option
 from gridctl.model.topology import Place
 
 
-def _known(form: str) -> Callable[[float | None], str]:
+def _formatter(form: str) -> Callable[[float | None], str]:
     return lambda value: "?" if value is None else format(value, form)
 
 
@@ -22,24 +22,24 @@ PLACES = (
     Column("nvlink", lambda p: p.nvlink_domain),
     Column("switch", lambda p: p.switch),
     Column("zone", lambda p: p.cooling_zone),
-    Column("power_w", lambda p: p.power_w, _known(".0f")),
-    Column("headroom_w", lambda p: p.headroom_w, _known(".0f")),
-    Column("links", lambda p: p.link_share, _known(".0%")),
-    Column("uplink", lambda p: p.uplink_share, _known(".0%")),
+    Column("power_w", lambda p: p.power_w, _formatter(".0f")),
+    Column("headroom_w", lambda p: p.headroom_w, _formatter(".0f")),
+    Column("links", lambda p: p.link_share, _formatter(".0%")),
+    Column("uplink", lambda p: p.uplink_share, _formatter(".0%")),
     Column("mig", lambda p: p.mig_gpus),
     Column("barred", lambda p: p.barred, wraps=True),
 )
 LATENCIES = (
     Column("node", lambda link: link.node),
     Column("peer", lambda link: link.peer),
-    Column("rtt_us", lambda link: link.rtt_us, _known(".0f")),
-    Column("slo_us", lambda link: link.slo_us, _known("g")),
+    Column("rtt_us", lambda link: link.rtt_us, _formatter(".0f")),
+    Column("slo_us", lambda link: link.slo_us, _formatter("g")),
     Column("met", lambda link: link.met, {True: "met", False: "NOT MET", None: "unknown"}.__getitem__),
 )
 
 
 def topology(
-    context: typer.Context, where: Annotated[str, where_over(PLACES)] = "", output: Output = Format.table
+    context: typer.Context, where: Annotated[str, where_option(PLACES)] = "", output: Output = Format.table
 ) -> None:
     """Show racks, NVLink domains, switches and cooling zones.
 
@@ -50,7 +50,7 @@ def topology(
 
 
 def latency(
-    context: typer.Context, where: Annotated[str, where_over(LATENCIES)] = "", output: Output = Format.table
+    context: typer.Context, where: Annotated[str, where_option(LATENCIES)] = "", output: Output = Format.table
 ) -> None:
     """Measure the round-trip time between neighbouring nodes.
 

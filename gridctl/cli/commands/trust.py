@@ -20,13 +20,13 @@ from gridagent.plural import plural
 from gridctl.cli import complete
 from gridctl.cli.confirm import consent, who
 from gridctl.cli.context import Console, Reason, Yes
-from gridctl.cli.output import Column, Format, emit, say
-from gridctl.cli.page import Output, Page, local, present
+from gridctl.cli.output import Column, Format, emit, print_notice
+from gridctl.cli.page import Output, Page, local_time, present
 from gridctl.errors import GridctlError, Refused, UsageError
 from gridctl.home import Home
 
 if TYPE_CHECKING:
-    from gridctl.trust.acts import What
+    from gridctl.trust.acts import ActionKind
 
 ENROLLED = tuple(Column(name, itemgetter(name)) for name in ("node", "url", "token"))
 
@@ -76,23 +76,23 @@ def init(
     file.
     """
     console = Console.of(context)
-    console.may_act("create a fleet")
+    console.require_writable("create a fleet")
     home = console.home
-    ask = _from_file(passphrase_file) if passphrase_file else _ask if sys.stdin.isatty() else None
+    get_passphrase = _from_file(passphrase_file) if passphrase_file else _prompt_passphrase if sys.stdin.isatty() else None
     with _trust_errors():
         from gridctl.trust import Authority
 
         if renew_issuer:
             authority = Authority(home.trust)
-            authority.renew_issuer(ask)
-            _note(home, "renew-issuer", authority.fleet, serials=authority.serials())
-            say(f"{home.trust}: issuer renewed")
+            authority.renew_issuer(get_passphrase)
+            _record_action(home, "renew-issuer", authority.fleet, serials=authority.serials())
+            print_notice(f"{home.trust}: issuer renewed")
             return
-        made = Authority.init(home.trust, fleet, ask=ask, say=say)
-        _note(home, "init", made.fleet, serials=made.serials())
+        made = Authority.init(home.trust, fleet, ask=get_passphrase, say=print_notice)
+        _record_action(home, "init", made.fleet, serials=made.serials())
     if not home.fleet_file.exists():
         _write(home.fleet_file, f"[fleet]\nname = {_toml(made.fleet)}\n")
-    say(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}. Next: gridctl enroll NODE")
+    print_notice(f"fleet {made.fleet}: {home.trust}, {home.fleet_file}. Next: gridctl enroll NODE")
 
 
 def enroll(
@@ -114,16 +114,16 @@ def enroll(
     from gridctl.config import load_fleet
 
     console = Console.of(context)
-    console.may_act("enrol a node")
+    console.require_writable("enrol a node")
     known = {entry.name: entry.url for entry in load_fleet(console.home).node}
     with _trust_errors():
         from gridctl.trust import Authority
 
         token = Authority(console.home.trust).enroll(node, address, controller)
-        _note(console.home, "enroll", node)
+        _record_action(console.home, "enroll", node)
     url = f"https://{token.listen}"
     if known.get(node, url) != url:
-        say(f"{console.home.fleet_file} lists {node} at {known[node]}; edit it if the address has changed")
+        print_notice(f"{console.home.fleet_file} lists {node} at {known[node]}; edit it if the address has changed")
     if node not in known:
         entry = f"\n[[node]]\nname = {_toml(node)}\nurl = {_toml(url)}\nrack = {_toml(rack)}\n"
         _write(console.home.fleet_file, console.home.fleet_file.read_text(encoding="utf-8") + entry)
@@ -132,7 +132,7 @@ def enroll(
         emit(found["token"] + "\n")
     else:
         present(Page(data=found, columns=ENROLLED, items=[found]), output)
-    say(f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour.")
+    print_notice(f"On {node}: gridagent join TOKEN, then gridagent serve. The token is valid once, for one hour.")
 
 
 def grant(
@@ -153,10 +153,10 @@ def grant(
     Transfer the directory securely, then delete it here.
     """
     console = Console.of(context)
-    console.may_act("issue a certificate")
+    console.require_writable("issue a certificate")
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise GridctlError(f"{folder} already exists; specify a new directory")
-    agreed = consent(name, yes=yes, reason=reason)
+    confirmation = consent(name, yes=yes, reason=reason)
     with _trust_errors():
         from gridctl.trust import Authority, own_identity
 
@@ -167,9 +167,9 @@ def grant(
                 f"{role}/{name} is your own identity, so revoking it would revoke yours too; use another name"
             )
         serial = authority.write_identity(folder, role.value, name, days=days)
-        _note(console.home, "grant", f"{role}/{name}", agreed.who, agreed.reason, [serial])
-        end = local(own_identity(folder).not_after_unix_s)
-    say(
+        _record_action(console.home, "grant", f"{role}/{name}", confirmation.who, confirmation.reason, [serial])
+        end = local_time(own_identity(folder).not_after_unix_s)
+    print_notice(
         f"{folder}: {role} {name}, valid until {end}. Install it as the colleague's ~/.config/gridctl/trust,"
         f" next to a copy of {console.home.fleet_file}, then delete it here."
         f" To revoke it: `gridctl revoke {role}/{name}`."
@@ -193,18 +193,18 @@ def revoke(
 ) -> None:
     """Revoke a node's or person's certificates and unused tokens."""
     console = Console.of(context)
-    console.may_act("revoke a certificate")
-    agreed = consent(target, yes=yes, reason=reason)
+    console.require_writable("revoke a certificate")
+    confirmation = consent(target, yes=yes, reason=reason)
     with _trust_errors():
         from gridctl.trust import Authority
 
         serials = Authority(console.home.trust).revoke(target, cause)
-        _note(console.home, "revoke", target, agreed.who, f"{agreed.reason} ({cause})", serials)
-    say(f"{plural(len(serials), 'certificate')} newly revoked by {agreed.who}: {agreed.reason}")
+        _record_action(console.home, "revoke", target, confirmation.who, f"{confirmation.reason} ({cause})", serials)
+    print_notice(f"{plural(len(serials), 'certificate')} newly revoked by {confirmation.who}: {confirmation.reason}")
     emit("".join(f"{serial}\n" for serial in serials))
 
 
-def _ask(prompt: str) -> str:
+def _prompt_passphrase(prompt: str) -> str:
     try:
         return getpass.getpass(prompt)
     except EOFError:
@@ -214,7 +214,7 @@ def _ask(prompt: str) -> str:
 def _from_file(path: str) -> Callable[[str], str]:
     """Return a prompt function that answers with the first line of a file that only its owner can read."""
     if path == "-" and sys.stdin.isatty():
-        return _ask  # does not echo
+        return _prompt_passphrase  # does not echo
     if path == "-":
         line = sys.stdin.buffer.readline()
     else:
@@ -231,13 +231,13 @@ def _from_file(path: str) -> Callable[[str], str]:
     return lambda prompt: passphrase
 
 
-def _note(
-    home: Home, what: "What", target: str, by: str = "", reason: str = "", serials: Sequence[str] = ()
+def _record_action(
+    home: Home, what: "ActionKind", target: str, by: str = "", reason: str = "", serials: Sequence[str] = ()
 ) -> None:
     """Record an action in the trust directory, from which the controller copies it to the journal."""
-    from gridctl.trust.acts import Act, note
+    from gridctl.trust.acts import TrustAction, note
 
-    act = Act(
+    act = TrustAction(
         what=what,
         target=target,
         who=by or who(),
@@ -257,6 +257,6 @@ def _write(path: Path, text: str) -> None:
     """Replace a file atomically, after checking that `text` is valid TOML."""
     tomllib.loads(text)
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    draft = path.with_suffix(f".{os.getpid()}")
-    draft.write_text(text, encoding="utf-8")
-    draft.replace(path)
+    temporary = path.with_suffix(f".{os.getpid()}")
+    temporary.write_text(text, encoding="utf-8")
+    temporary.replace(path)

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gridctl.cli.commands.recordings import player_of
+from gridctl.cli.commands.recordings import open_player
 from gridctl.cli.confirm import who
 from gridctl.cli.context import READ_ONLY, Console
-from gridctl.cli.output import on_terminal, say
+from gridctl.cli.output import on_terminal, print_notice
 from gridctl.control import ensure
 from gridctl.errors import UsageError
 from gridctl.home import Home
@@ -44,7 +44,7 @@ def _serve(context: typer.Context, port: int, theme: str, replay: str, *, ascii:
     arguments += ["--ascii"] * ascii
     if Console.of(context).read_only:
         os.environ[READ_ONLY] = "1"
-    serve(port, arguments, lambda url: say(f"anyone with this address can use the console: {url}"))
+    serve(port, arguments, lambda url: print_notice(f"anyone with this address can use the console: {url}"))
 
 
 def _die_with_parent() -> None:
@@ -62,7 +62,7 @@ def _die_with_terminal() -> None:
         os._exit(128 + signal.SIGHUP)
 
 
-def refuse_no_terminal() -> None:
+def require_terminal() -> None:
     """Raise `UsageError` if there is no terminal for the console."""
     if not on_terminal():
         raise UsageError(
@@ -113,7 +113,7 @@ def tui(
     if os.environ.get("TEXTUAL_DRIVER", "").endswith(":WebDriver"):
         _die_with_parent()
     else:
-        refuse_no_terminal()
+        require_terminal()
         threading.Thread(target=_die_with_terminal, name="hang-up", daemon=True).start()
         for name in ("COLUMNS", "LINES"):  # if a shell exports them, Textual would never see a resize
             os.environ.pop(name, None)
@@ -121,13 +121,13 @@ def tui(
 
 
 class _Listener:
-    """The controller's live feed. With `ahead`, the first update is fetched while Textual is imported."""
+    """The controller's live feed. With `prefetch`, the first update is fetched while Textual is imported."""
 
-    def __init__(self, home: Home, *, ahead: bool) -> None:
+    def __init__(self, home: Home, *, prefetch: bool) -> None:
         self._home = home
-        self._first: Future[Iterator[Live]] | None = Future() if ahead else None
+        self._first: Future[Iterator[Live]] | None = Future() if prefetch else None
         if self._first:
-            threading.Thread(target=self._begin, args=(self._first,), name="ahead", daemon=True).start()
+            threading.Thread(target=self._fetch_first, args=(self._first,), name="ahead", daemon=True).start()
 
     def __call__(self) -> "Iterator[Live]":
         first, self._first = self._first, None
@@ -137,12 +137,12 @@ class _Listener:
         with ensure(self._home) as controller:
             yield from controller.live()
 
-    def _begin(self, begun: "Future[Iterator[Live]]") -> None:
+    def _fetch_first(self, future: "Future[Iterator[Live]]") -> None:
         lines = self._lines()
         try:
-            begun.set_result(chain(iter(list(islice(lines, 1))), lines))  # iter(): chain would retain a list
+            future.set_result(chain(iter(list(islice(lines, 1))), lines))  # iter(): chain would retain a list
         except Exception as error:
-            begun.set_exception(error)
+            future.set_exception(error)
 
 
 def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool) -> int:  # noqa: A002
@@ -150,11 +150,11 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
     os.environ.setdefault("TEXTUAL_FPS", "240")  # a key waits for the next frame; idle frames are not drawn
     gc.disable()  # imports create no garbage
     sys.setswitchinterval(_SWITCH_S)
-    listen = _Listener(console.home, ahead=not replay)
+    listen = _Listener(console.home, prefetch=not replay)
     from gridctl.tui.app import ConsoleApp, known_keys
     from gridctl.tui.settings.keys import keymap
-    from gridctl.tui.settings.list_layouts import Kept
-    from gridctl.tui.settings.preferences import Seat
+    from gridctl.tui.settings.list_layouts import SavedLayouts
+    from gridctl.tui.settings.preferences import Preferences
     from gridctl.tui.settings.themes import themes
 
     gc.freeze()  # imported objects are permanent: skip them, so that collections do not delay keys
@@ -169,18 +169,18 @@ def _show(console: Console, theme: str, replay: str, *, mouse: bool, ascii: bool
 
         return load_policy(console.home)
 
-    seat = Seat(
+    preferences = Preferences(
         who=who(),
-        why_not=console.why_read_only,
+        why_not=console.read_only_reason,
         theme=theme,
-        kept=Kept(console.home.state / "console.json"),
+        saved_layouts=SavedLayouts(console.home.state / "console.json"),
         keys=keymap(console.home.config / "keys.toml", known_keys()),
         policy=policy,
-        play=lambda what: player_of(console.home, what),
+        play=lambda what: open_player(console.home, what),
         ascii=ascii or "utf" not in (sys.stderr.encoding or "").casefold(),
     )
     app = ConsoleApp(
-        listen, partial(ensure, console.home), known, seat, seat.play(replay) if replay else None
+        listen, partial(ensure, console.home), known, preferences, preferences.play(replay) if replay else None
     )
     app.run(mouse=mouse)
     return app.return_code or 0

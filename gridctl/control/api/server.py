@@ -13,7 +13,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from gridctl import __version__
-from gridctl.control.api.live import LIVE_S, Pictures
+from gridctl.control.api.live import LIVE_S, PictureBuilder
 from gridctl.control.archive import taps
 from gridctl.control.checkpoints.manager import VERBS
 from gridctl.control.controller import Controller
@@ -24,16 +24,16 @@ from gridctl.control.maintenance import manager, quarantine
 from gridctl.control.runs import placement
 from gridctl.control.slurm.manager import CHANGES, LISTS
 from gridctl.errors import ConfigError, GridctlError, Refused
-from gridctl.model.checkpoints import Wish
-from gridctl.model.evidence import Wanted
+from gridctl.model.checkpoints import CheckpointRequest
+from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import jobs, spares
-from gridctl.model.live_state import line_between
-from gridctl.model.maintenance import UpkeepWish
-from gridctl.model.notices import SilenceWanted
+from gridctl.model.live_state import update_between
+from gridctl.model.maintenance import MaintenanceRequest
+from gridctl.model.notices import SilenceRequest
 from gridctl.model.plans import Gate, Request
-from gridctl.model.runs import Act
-from gridctl.model.slurm import SlurmWish
+from gridctl.model.runs import IncidentAction
+from gridctl.model.slurm import SlurmRequest
 
 T = TypeVar("T")
 
@@ -66,35 +66,35 @@ class Service:
         self._controller = controller
         self._stop = stop
         self._since_unix_s = time.time()
-        self._pictures = Pictures(controller)
+        self._pictures = PictureBuilder(controller)
 
     def application(self) -> web.Application:
-        app = web.Application(middlewares=[_refusals])
+        app = web.Application(middlewares=[_error_middleware])
         app.add_routes(
             [
                 web.get("/v1/health", self._health),
                 web.get("/v1/view/{what}", self._view),
                 web.get("/v1/events", self._events),
-                web.get("/v1/{what:run|plan|incident|risk|findings|steps}/" + _any("id"), self._one),
+                web.get("/v1/{what:run|plan|incident|risk|findings|steps}/" + _any_segment("id"), self._get_item),
                 web.get("/v1/records", self._records),
                 web.get("/v1/live", self._live),
                 web.post("/v1/evidence", self._evidence),
-                web.get("/v1/job/" + _any("id"), self._job),
+                web.get("/v1/job/" + _any_segment("id"), self._job),
                 web.post("/v1/checkpoint/{verb:" + "|".join(VERBS) + "}", self._checkpoint),
                 web.post("/v1/slurm/{verb:" + "|".join(LISTS + CHANGES) + "}", self._slurm),
-                web.post("/v1/{what:maintain}/{verb:" + "|".join(manager.VERBS) + "}", self._upkeep),
-                web.post("/v1/{what:quarantine}/{verb:" + "|".join(quarantine.VERBS) + "}", self._upkeep),
+                web.post("/v1/{what:maintain}/{verb:" + "|".join(manager.VERBS) + "}", self._maintenance),
+                web.post("/v1/{what:quarantine}/{verb:" + "|".join(quarantine.VERBS) + "}", self._maintenance),
                 web.post("/v1/latency", self._latency),
                 web.post("/v1/plan", self._plan),
                 web.post("/v1/apply", self._apply),
-                web.post("/v1/run/" + _any("id") + "/{verb:abort|rollback|resume}", self._steer),
-                web.post("/v1/incident/" + _any("id") + "/{verb:" + "|".join(actions.VERBS) + "}", self._act),
-                web.post("/v1/node/" + _any("name") + "/uncordon", self._uncordon),
+                web.post("/v1/run/" + _any_segment("id") + "/{verb:abort|rollback|resume}", self._control_run),
+                web.post("/v1/incident/" + _any_segment("id") + "/{verb:" + "|".join(actions.VERBS) + "}", self._incident_action),
+                web.post("/v1/node/" + _any_segment("name") + "/uncordon", self._uncordon),
                 web.post("/v1/{verb:freeze|thaw}", self._freeze),
                 web.get("/v1/notify", self._notify),
                 web.post("/v1/silence", self._silence),
-                web.post("/v1/silence/" + _any("id") + "/end", self._unsilence),
-                web.post("/v1/stop", self._end),
+                web.post("/v1/silence/" + _any_segment("id") + "/end", self._unsilence),
+                web.post("/v1/stop", self._shutdown),
             ]
         )
         return app
@@ -112,45 +112,45 @@ class Service:
                 "lease": controller.fleet.lease.held,
                 "fence": controller.fleet.lease.fence,
                 "since_unix_s": self._since_unix_s,
-                "journal_seq": controller.fleet.ledger.seq,
-                "journal_owed": sorted({audit["scope"] for audit in controller.fleet.ledger.owed}),
+                "journal_seq": controller.fleet.state.seq,
+                "journal_owed": sorted({audit["scope"] for audit in controller.fleet.state.unwritten}),
                 "nodes_reachable": reachable,
-                "followed": controller.followers.seqs,
-                "runs_in_hand": sorted(controller.fleet.ledger.driven),
+                "followed": controller.streams.seqs,
+                "runs_in_hand": sorted(controller.fleet.state.driven),
             }
         )
 
     async def _view(self, request: web.Request) -> web.StreamResponse:
-        controller, ledger = self._controller, self._controller.fleet.ledger
+        controller, state = self._controller, self._controller.fleet.state
         controller.fleet.refresh()
         nodes = [controller.fleet.nodes[name] for name in sorted(controller.fleet.nodes)]
         views: dict[str, Callable[[], Any]] = {
             "nodes": lambda: nodes,
-            "judged-nodes": lambda: controller.assessor.judged(nodes),
+            "judged-nodes": lambda: controller.assessor.with_verdicts(nodes),
             "jobs": lambda: jobs(nodes),
             "spares": lambda: spares(nodes),
-            "incidents": lambda: ledger.incidents.all(_limit(request)),
-            "open-incidents": ledger.incidents.open,
-            "plans": lambda: list(ledger.plans.values()),
-            "runs": ledger.all_runs,
-            "risk": controller.assessor.all,
-            "places": lambda: placement.placed(controller.fleet),
+            "incidents": lambda: state.incidents.all(_limit(request)),
+            "open-incidents": state.incidents.open,
+            "plans": lambda: list(state.plans.values()),
+            "runs": state.all_runs,
+            "risk": controller.assessor.all_risks,
+            "places": lambda: placement.node_places(controller.fleet),
         }
         view = views.get(request.match_info["what"])
         if view is None:
             raise Refused("bad-request", f"unknown view {request.match_info['what']!a}")
         if request.match_info["what"] == "places" and not controller.fleet.slurm.nodes:
             with suppress(GridctlError, TimeoutError):  # just started: Slurm was not queried yet
-                await asyncio.wait_for(controller.scheduler.look(), SLURM_S)
+                await asyncio.wait_for(controller.scheduler.poll_now(), SLURM_S)
         return _json(view())
 
-    async def _one(self, request: web.Request) -> web.StreamResponse:
-        ledger = self._controller.fleet.ledger
+    async def _get_item(self, request: web.Request) -> web.StreamResponse:
+        state = self._controller.fleet.state
         find: dict[str, Callable[[str], Any]] = {
-            "run": ledger.run,
-            "plan": ledger.plan,
-            "incident": ledger.incident,
-            "risk": self._controller.assessor.one,
+            "run": state.run,
+            "plan": state.plan,
+            "incident": state.incident,
+            "risk": self._controller.assessor.risk_for,
             "findings": self._findings,
             "steps": self._controller.fleet.steps.newest,
         }
@@ -169,7 +169,7 @@ class Service:
         response = web.StreamResponse(headers={"Content-Type": "application/jsonl"})
         await response.prepare(request)
         with suppress(ConnectionError):  # the client disconnected
-            async for record in self._controller.fleet.ledger.events(after):
+            async for record in self._controller.fleet.state.events(after):
                 await response.write(msgspec.json.encode(record) + b"\n")
         return response
 
@@ -195,14 +195,14 @@ class Service:
         with suppress(ConnectionError):
             while True:
                 next_s = time.monotonic() + LIVE_S
-                now = self._pictures.now()
-                await response.write(msgspec.json.encode(line_between(sent, now)) + b"\n")
+                now = self._pictures.current()
+                await response.write(msgspec.json.encode(update_between(sent, now)) + b"\n")
                 sent = now
                 await asyncio.sleep(max(next_s - time.monotonic(), LIVE_S / 2))
         return response
 
     async def _evidence(self, request: web.Request) -> web.StreamResponse:
-        return _json(await _to_the_end(collect(self._controller.fleet, await _body(request, Wanted))))
+        return _json(await _shielded(collect(self._controller.fleet, await _body(request, EvidenceRequest))))
 
     async def _job(self, request: web.Request) -> web.StreamResponse:
         """Return a job from a fresh poll, for clients that are about to change it."""
@@ -214,25 +214,25 @@ class Service:
 
     async def _checkpoint(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
-        body = await _body(request, Wish)
+        body = await _body(request, CheckpointRequest)
         return _json(
-            await _to_the_end(self._controller.checkpoint_manager.answer(request.match_info["verb"], body))
+            await _shielded(self._controller.checkpoint_manager.handle(request.match_info["verb"], body))
         )
 
     async def _slurm(self, request: web.Request) -> web.StreamResponse:
         self._controller.fleet.refresh()
-        body = await _body(request, SlurmWish)
-        return _json(await _to_the_end(self._controller.scheduler.answer(request.match_info["verb"], body)))
+        body = await _body(request, SlurmRequest)
+        return _json(await _shielded(self._controller.scheduler.handle(request.match_info["verb"], body)))
 
-    async def _upkeep(self, request: web.Request) -> web.StreamResponse:
-        controller, body = self._controller, await _body(request, UpkeepWish)
+    async def _maintenance(self, request: web.Request) -> web.StreamResponse:
+        controller, body = self._controller, await _body(request, MaintenanceRequest)
         controller.fleet.refresh()
         service = (
             controller.maintenance_manager
             if request.match_info["what"] == "maintain"
             else controller.quarantine_manager
         )
-        return _json(await _to_the_end(service.answer(request.match_info["verb"], body)))
+        return _json(await _shielded(service.handle(request.match_info["verb"], body)))
 
     async def _latency(self, request: web.Request) -> web.StreamResponse:
         return _json(await placement.latencies(self._controller.fleet))
@@ -248,50 +248,50 @@ class Service:
             raise Refused(
                 "not-confirmed", f"plan {body.plan} needs confirmation: a name or --yes, and a reason"
             )
-        return _json(await _to_the_end(self._controller.runs.apply(body.plan, body.gate)))
+        return _json(await _shielded(self._controller.runs.apply(body.plan, body.gate)))
 
-    async def _steer(self, request: web.Request) -> web.StreamResponse:
+    async def _control_run(self, request: web.Request) -> web.StreamResponse:
         controller = self._controller
         if "dry_run" in request.query:
-            return _json(controller.runs.dry_steer(request.match_info["id"], request.match_info["verb"]))
+            return _json(controller.runs.dry_run_control(request.match_info["id"], request.match_info["verb"]))
         gate = await _body(request, Gate)
         verbs = {
             "abort": controller.runs.abort,
             "rollback": controller.runs.rollback,
             "resume": controller.runs.resume,
         }
-        return _json(await _to_the_end(verbs[request.match_info["verb"]](request.match_info["id"], gate)))
+        return _json(await _shielded(verbs[request.match_info["verb"]](request.match_info["id"], gate)))
 
-    async def _act(self, request: web.Request) -> web.StreamResponse:
+    async def _incident_action(self, request: web.Request) -> web.StreamResponse:
         controller, route = self._controller, request.match_info
         if why := controller.fleet.read_only:
             raise Refused("read-only", f"this controller cannot make changes: {why}")
         return _json(
-            actions.act(controller.fleet.ledger, route["id"], route["verb"], await _body(request, Act))
+            actions.apply_action(controller.fleet.state, route["id"], route["verb"], await _body(request, IncidentAction))
         )
 
     async def _freeze(self, request: web.Request) -> web.StreamResponse:
         body = await _body(request, Freeze)
         frozen = request.match_info["verb"] == "freeze"
-        return _json(await _to_the_end(freeze(self._controller.fleet, body.scope, body.gate, frozen=frozen)))
+        return _json(await _shielded(freeze(self._controller.fleet, body.scope, body.gate, frozen=frozen)))
 
     async def _uncordon(self, request: web.Request) -> web.StreamResponse:
         gate = await _body(request, Gate)
-        return _json(await _to_the_end(self._controller.runs.uncordon(request.match_info["name"], gate)))
+        return _json(await _shielded(self._controller.runs.uncordon(request.match_info["name"], gate)))
 
     async def _notify(self, request: web.Request) -> web.StreamResponse:
         return _json(self._controller.notifier.status())
 
     async def _silence(self, request: web.Request) -> web.StreamResponse:
-        self._controller.fleet.may_act()
-        return _json(self._controller.notifier.silence(await _body(request, SilenceWanted)))
+        self._controller.fleet.check_may_act()
+        return _json(self._controller.notifier.silence(await _body(request, SilenceRequest)))
 
     async def _unsilence(self, request: web.Request) -> web.StreamResponse:
-        self._controller.fleet.may_act()
+        self._controller.fleet.check_may_act()
         gate = await _body(request, Gate)
         return _json(self._controller.notifier.unsilence(request.match_info["id"], gate.who, gate.reason))
 
-    async def _end(self, request: web.Request) -> web.StreamResponse:
+    async def _shutdown(self, request: web.Request) -> web.StreamResponse:
         self._stop.set()
         return _json({})
 
@@ -304,13 +304,13 @@ def _limit(request: web.Request) -> int:
         raise Refused("bad-request", "limit must be a whole number") from None
 
 
-async def _to_the_end(work: Awaitable[T]) -> T:
+async def _shielded(work: Awaitable[T]) -> T:
     """Await `work`, shielded from cancellation when the client disconnects."""
     return await asyncio.shield(asyncio.ensure_future(work))
 
 
 @web.middleware
-async def _refusals(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _error_middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
         return await handler(request)
     except Refused as refused:
@@ -334,7 +334,7 @@ def _json(value: Any, status: int = 200) -> web.Response:
     return web.Response(body=msgspec.json.encode(value), content_type="application/json", status=status)
 
 
-def _any(name: str) -> str:
+def _any_segment(name: str) -> str:
     """Return a route segment that matches any quoted text, so that the lookup refuses unknown names."""
     return f"{{{name}:(?s:.+)}}"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gridctl.config import load_policy
 from gridctl.errors import GridctlError
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
 
 if __name__ == "__main__":
@@ -15,8 +15,8 @@ if __name__ == "__main__":
     os.nice(19)  # lowest priority
     home = Home(Path(sys.argv[1]), Path(sys.argv[2]))
     try:
-        kept = load_policy(home).history
-        found = compact(Place.of(home, kept), kept)
+        retention = load_policy(home).history
+        found = compact(HistoryPaths.for_home(home, retention), retention)
     except GridctlError as error:
         sys.exit(f"gridctl: the history was not compacted: {error}")
     for text in (found.problem, *(f"{path} was damaged and is being rebuilt" for path in found.damaged)):

@@ -17,7 +17,7 @@ EVERY_S = 3600.0
 #: Soon after the start, since a controller on a laptop may never be an hour old.
 FIRST_S = 120.0
 #: A keyring that prompts for a password may block indefinitely. Log a warning after this long.
-PATIENCE_S = 10.0
+KEYRING_WARN_S = 10.0
 
 log = logging.getLogger("gridctl.control")
 
@@ -25,68 +25,68 @@ log = logging.getLogger("gridctl.control")
 class JournalSigner:
     """One per controller. Signs nothing without the key, which `gridctl audit checkpoint` creates."""
 
-    def __init__(self, home: Home, ledger: JournalState, clock: Callable[[], float] = time.monotonic) -> None:
-        self._home, self._ledger = home, ledger
+    def __init__(self, home: Home, state: JournalState, clock: Callable[[], float] = time.monotonic) -> None:
+        self._home, self._state = home, state
         self._clock = clock
         self._due_s = clock() + FIRST_S
         self._seq = 0  #: seq of the last signature's record
-        self._asked_s = 0.0
-        self._asked: Future[AuditKey | None] | None = None
+        self._lookup_started_s = 0.0
+        self._key_lookup: Future[AuditKey | None] | None = None
         self.problem = ""
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Sign if a signature is due and the journal has grown. Raises `Refused` on a journal error."""
-        if self._asked is None:
-            if self._clock() < self._due_s or self._ledger.seq <= self._seq:
+        if self._key_lookup is None:
+            if self._clock() < self._due_s or self._state.seq <= self._seq:
                 return
-            self._asked_s = self._clock()
-            self._due_s = self._asked_s + EVERY_S
-            if self._ledger.damage:
-                self._complain("its hash chain is broken; see `gridctl audit verify`")
+            self._lookup_started_s = self._clock()
+            self._due_s = self._lookup_started_s + EVERY_S
+            if self._state.damage:
+                self._report_problem("its hash chain is broken; see `gridctl audit verify`")
                 return
             home = self._home
-            self._asked = _look_up(account(home.trust, home.journal))
-        if not self._asked.done():
-            if self._clock() > self._asked_s + PATIENCE_S:
-                self._complain("the keyring does not answer")
+            self._key_lookup = _fetch_key_in_thread(account(home.trust, home.journal))
+        if not self._key_lookup.done():
+            if self._clock() > self._lookup_started_s + KEYRING_WARN_S:
+                self._report_problem("the keyring does not answer")
             return
-        answer, self._asked = self._asked, None
+        answer, self._key_lookup = self._key_lookup, None
         try:
             key = answer.result()
             if key is None:
-                self._complain("there is no audit key yet; create one with `gridctl audit checkpoint`")
+                self._report_problem("there is no audit key yet; create one with `gridctl audit checkpoint`")
                 return
             self._sign(key)
         except TrustError as error:
-            self._complain(str(error))
+            self._report_problem(str(error))
         except OSError as error:
-            self._complain(f"{self._home.checkpoints} cannot be written: {error.strerror}")
+            self._report_problem(f"{self._home.checkpoints} cannot be written: {error.strerror}")
 
     def _sign(self, key: AuditKey) -> None:
-        ledger = self._ledger
-        checkpoint = key.sign(ledger.seq, ledger.head, time.time())
+        state = self._state
+        checkpoint = key.sign(state.seq, state.head, time.time())
         append(self._home.checkpoints, checkpoint)
         text = f"journal signed at record {checkpoint.seq} with key {key.id}"
-        record = ledger.append(
+        record = state.append(
             "audit", {"what": "checkpoint", "text": text, **msgspec.to_builtins(checkpoint)}
         )
         self._seq, self.problem = record.seq, ""
 
-    def _complain(self, problem: str) -> None:
+    def _report_problem(self, problem: str) -> None:
         if problem != self.problem:
             log.warning("the journal is not signed: %s", problem)
         self.problem = problem
 
 
-def _look_up(name: str) -> "Future[AuditKey | None]":
+def _fetch_key_in_thread(name: str) -> "Future[AuditKey | None]":
     """Fetch the key in a daemon thread, so that a hung keyring blocks neither the executor nor exit."""
     answer: Future[AuditKey | None] = Future()
 
-    def ask() -> None:
+    def fetch_key() -> None:
         try:
-            answer.set_result(AuditKey.of(name, make=False))
+            answer.set_result(AuditKey.from_keyring(name, make=False))
         except BaseException as error:
             answer.set_exception(error)
 
-    threading.Thread(target=ask, name="keyring", daemon=True).start()
+    threading.Thread(target=fetch_key, name="keyring", daemon=True).start()
     return answer

@@ -21,7 +21,7 @@ COMPACT_S = 3600.0
 FIRST_S = 120.0
 BATCH_S = 1.0
 #: A batch this large is a backlog, as after a restart: do not pause before the next.
-BUSY = 5000
+BACKLOG_RECORDS = 5000
 
 log = logging.getLogger("gridctl.control")
 
@@ -37,13 +37,13 @@ class TelemetryArchiver:
         self._tasks: list[asyncio.Task[None]] = []
         self.child: asyncio.subprocess.Process | None = None  #: the running compaction
         self._due_s = clock() + FIRST_S
-        self._said = ""
+        self._last_problem = ""
 
     def start(self) -> None:
         """Start spooling."""
-        self._tasks.append(asyncio.create_task(self._keep()))
+        self._tasks.append(asyncio.create_task(self._spool_forever()))
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Start a compaction if one is due, and log a failure of the last one. Call periodically."""
         if self.child is not None:
             if self.child.returncode is None:
@@ -70,7 +70,7 @@ class TelemetryArchiver:
                 self.child.terminate()
             await self.child.wait()
 
-    async def _keep(self) -> None:
+    async def _spool_forever(self) -> None:
         with self._taps.open(frozenset(), {}) as tap:
             while True:
                 records = await tap.batch(BATCH_S)
@@ -79,16 +79,16 @@ class TelemetryArchiver:
                 for record in records:
                     if record.kind == "gap" and record.v.get("text") == TOO_SLOW:
                         self._spool.lose(record.v["records"], TOO_SLOW)
-                self._tell()
-                if len(records) < BUSY:  # batch many records into one write
+                self._log_loss()
+                if len(records) < BACKLOG_RECORDS:  # batch many records into one write
                     await asyncio.sleep(BATCH_S)
 
-    def _tell(self) -> None:
+    def _log_loss(self) -> None:
         """Log once when telemetry starts being lost, and once when that ends."""
         why = self._spool.why
-        if bool(why) != bool(self._said):
+        if bool(why) != bool(self._last_problem):
             if why:
                 log.warning("dropping telemetry (no other data is affected): %s", why)
             else:
                 log.warning("storing telemetry again; lines lost so far: %s", self._spool.lost)
-        self._said = why
+        self._last_problem = why

@@ -25,8 +25,8 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
         elif node.status and node.status.object_store:
             buckets.setdefault(node.status.object_store, []).append(node)
 
-    async def ask(where: str, among: list[Node]) -> Holdings:
-        for node in among:
+    async def query(where: str, gateways: list[Node]) -> Holdings:
+        for node in gateways:
             try:
                 found = await fleet.agents.holdings(node.url, where, job)
             except AgentError as error:
@@ -41,21 +41,21 @@ async def catalog_of(fleet: FleetState, name: str) -> Catalog:
         )
 
     holdings = await asyncio.gather(
-        *(ask("node", [node]) for node in nodes if node.reachable),
-        *(ask("object", among[:_GATEWAYS]) for among in buckets.values()),
+        *(query("node", [node]) for node in nodes if node.reachable),
+        *(query("object", gateways[:_GATEWAYS]) for gateways in buckets.values()),
     )
-    checkpoints = assemble((copy for held in holdings for copy in held.copies), fleet.ledger.marks)
+    checkpoints = assemble((copy for held in holdings for copy in held.copies), fleet.state.marks)
     for checkpoint in checkpoints:
         if (
             checkpoint.state == "written"
             and set(checkpoint.tiers) != {"memory"}
-            and checkpoint.id not in fleet.ledger.marks.seen
+            and checkpoint.id not in fleet.state.marks.seen
         ):
-            note(fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent)
+            journal_checkpoint(fleet, checkpoint, "written", t_unix_s=checkpoint.t_unix_s, parent=checkpoint.parent)
     return Catalog(checkpoints, [flaw for held in holdings for flaw in held.flaws], sorted(unread))
 
 
-def note(fleet: FleetState, its: Checkpoint, state: str, **more: Any) -> None:
+def journal_checkpoint(fleet: FleetState, checkpoint: Checkpoint, state: str, **more: Any) -> None:
     """Journal a checkpoint's new state. Raises `Refused`."""
-    about = {"job": its.job, "step": its.step, "path": its.id, "sha256": its.sha256, "state": state}
-    fleet.ledger.append("checkpoint", {**about, "bytes": sum(its.bytes.values()), **more})
+    about = {"job": checkpoint.job, "step": checkpoint.step, "path": checkpoint.id, "sha256": checkpoint.sha256, "state": state}
+    fleet.state.append("checkpoint", {**about, "bytes": sum(checkpoint.bytes.values()), **more})

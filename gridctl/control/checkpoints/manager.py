@@ -10,23 +10,23 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.wire import Item
-from gridctl.assess.checkpoints import differences, named, objection, removals
+from gridctl.assess.checkpoints import differences, named, reason_unusable, removals
 from gridctl.control.checkpoints import restore
-from gridctl.control.checkpoints.listing import catalog_of, note
+from gridctl.control.checkpoints.listing import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate_all
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, Wish
-from gridctl.model.fleet import at_work, jobs, several
+from gridctl.model.checkpoints import Catalog, Checkpoint, Difference, Removal, CheckpointRequest
+from gridctl.model.fleet import active_ranks, jobs, join_names
 from gridctl.model.plans import Gate
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 from gridctl.trust.escrow import Escrow
 
 VERBS = ("ls", "show", "diff", "verify", "restore", "pin", "unpin", "gc", "rotate", "retire")
-#: Pause between two listings of a job: at least `_REST_S`, and `_REST_FACTOR` times the last one's duration.
-_REST_S, _REST_FACTOR = 2.0, 10
+#: Pause between two listings of a job: at least `_PAUSE_S`, and `_PAUSE_FACTOR` times the last one's duration.
+_PAUSE_S, _PAUSE_FACTOR = 2.0, 10
 _DROP_S = 600.0
 
 log = logging.getLogger("gridctl.control")
@@ -39,33 +39,33 @@ class CheckpointManager:
         self._fleet = fleet
         #: Per job: serializes removing, restoring and pinning.
         self._locks: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._tending: dict[str, asyncio.Task[None]] = {}
-        self._tended: dict[str, set[tuple[str, int]]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._last_progress: dict[str, set[tuple[str, int]]] = {}
 
-    async def answer(self, verb: str, wish: Wish) -> Any:
+    async def handle(self, verb: str, request: CheckpointRequest) -> Any:
         """Handle one of `VERBS`."""
         match verb:
             case "ls":
                 await self._fleet.survey(set())
-                found = await catalog_of(self._fleet, wish.name)
-                matching = [c for c in found.checkpoints if c.is_called(wish.name or c.job)]
+                found = await catalog_of(self._fleet, request.name)
+                matching = [c for c in found.checkpoints if c.matches_name(request.name or c.job)]
                 return replace(found, checkpoints=[replace(c, copies=[]) for c in matching])
             case "show":
-                return await self._one(wish.name)
+                return await self._find(request.name)
             case "diff":
-                return await self._diff(await self._one(wish.name), await self._one(wish.other))
+                return await self._diff(await self._find(request.name), await self._find(request.other))
             case "verify":
-                return await restore.verify(self._fleet, wish)
+                return await restore.verify(self._fleet, request)
             case "rotate" | "retire":
-                return await self._keys(verb, wish)
-        async with self._locks[wish.name.partition("@")[0]]:
+                return await self._change_keys(verb, request)
+        async with self._locks[request.name.partition("@")[0]]:
             if verb == "gc":
-                return await self._gc(wish)
+                return await self._gc(request)
             if verb in ("pin", "unpin"):
-                return await self._pin(verb, wish)
-            return await restore.restore(self._fleet, wish)
+                return await self._pin(verb, request)
+            return await restore.restore(self._fleet, request)
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Start a task for each job that has written a new checkpoint or begun to wait for one."""
         progress = defaultdict(set)
         for node in self._fleet.nodes.values():
@@ -75,15 +75,15 @@ class CheckpointManager:
                 elif protection.resuming:
                     progress[rank.job].add((rank.session, -1))
         for job, latest in progress.items():
-            if latest != self._tended.get(job) and job not in self._tending and not self._fleet.read_only:
-                self._tended[job], self._tending[job] = latest, asyncio.create_task(self._tend(job))
+            if latest != self._last_progress.get(job) and job not in self._tasks and not self._fleet.read_only:
+                self._last_progress[job], self._tasks[job] = latest, asyncio.create_task(self._maintain(job))
 
     async def close(self) -> None:
-        for task in self._tending.values():
+        for task in self._tasks.values():
             task.cancel()
-        await asyncio.gather(*self._tending.values(), return_exceptions=True)
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    async def _tend(self, name: str) -> None:
+    async def _maintain(self, name: str) -> None:
         fleet, took_s = self._fleet, 0.0
         try:
             async with self._locks[name]:
@@ -91,43 +91,43 @@ class CheckpointManager:
                 catalog = await catalog_of(fleet, name)
                 took_s = time.monotonic() - began_s
                 await self._restore_if_armed(name, catalog)
-                ours = [c for c in catalog.checkpoints if c.series in fleet.ledger.marks.rewinds]
+                ours = [c for c in catalog.checkpoints if c.series in fleet.state.marks.rewinds]
                 await self._remove(catalog, removals(replace(catalog, checkpoints=ours)), POLICY)
         except Exception as error:
             log.warning("checkpoints of %s: %s", name, error, exc_info=not isinstance(error, GridctlError))
-        await asyncio.sleep(max(_REST_S, _REST_FACTOR * took_s))
-        del self._tending[name]
+        await asyncio.sleep(max(_PAUSE_S, _PAUSE_FACTOR * took_s))
+        del self._tasks[name]
 
     async def _restore_if_armed(self, name: str, catalog: Catalog) -> None:
         """Restore once, and only the newest checkpoint: losing more steps is an operator's decision."""
-        fleet, marks = self._fleet, self._fleet.ledger.marks
+        fleet, marks = self._fleet, self._fleet.state.marks
         job = next((j for j in jobs(fleet.nodes.values()) if j.name == name), None)
-        if not (fleet.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.asked:
+        if not (fleet.policy.auto and job and job.state == "resuming") or job.ranks[0].session in marks.restore_sessions:
             return
         complete = [c for c in named(catalog, name) if not c.abandoned and (c.id in marks.seen or c.tiers)]
-        if complete and not objection(complete[0], name):
+        if complete and not reason_unusable(complete[0], name):
             await restore.restore(
-                fleet, Wish(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
+                fleet, CheckpointRequest(name=complete[0].id, gate=Gate(who=POLICY, reason="auto", yes=True))
             )
 
-    async def _one(self, name: str) -> Checkpoint:
+    async def _find(self, name: str) -> Checkpoint:
         found = named(await catalog_of(self._fleet, name), name)
-        return next((c for c in found if not objection(c, name)), found[0])
+        return next((c for c in found if not reason_unusable(c, name)), found[0])
 
     async def _diff(self, old: Checkpoint, new: Checkpoint) -> list[Difference]:
         if old.shards[0].order.hash != new.shards[0].order.hash:
             raise Refused("not-possible", "cannot compare: the two series use different hash functions")
-        was, now = ({**c.shards[0].facts, "world_size": str(c.world_size)} for c in (old, new))
-        changed = sorted({name for name, _ in was.items() ^ now.items()})
+        old_facts, new_facts = ({**c.shards[0].facts, "world_size": str(c.world_size)} for c in (old, new))
+        changed = sorted({name for name, _ in old_facts.items() ^ new_facts.items()})
         facts = [
-            Difference(n, "provenance", f"{was.get(n, '-'):.16} -> {now.get(n, '-'):.16}") for n in changed
+            Difference(n, "provenance", f"{old_facts.get(n, '-'):.16} -> {new_facts.get(n, '-'):.16}") for n in changed
         ]
         return [*facts, *differences(await self._items(old), await self._items(new))]
 
-    async def _items(self, its: Checkpoint) -> list[list[Item]]:
-        if its.state == "incomplete":
-            raise Refused("not-now", f"{its.id} is incomplete: {its.why}")
-        nearest = {copy.shard.rank: copy for copy in reversed(its.copies)}
+    async def _items(self, checkpoint: Checkpoint) -> list[list[Item]]:
+        if checkpoint.state == "incomplete":
+            raise Refused("not-now", f"{checkpoint.id} is incomplete: {checkpoint.why}")
+        nearest = {copy.shard.rank: copy for copy in reversed(checkpoint.copies)}
         nodes, agents = self._fleet.nodes, self._fleet.agents
         return [
             await agents.items(nodes[c.holder].url, c.tier, c.shard.path) for _, c in sorted(nearest.items())
@@ -136,46 +136,46 @@ class CheckpointManager:
     def _audit(self, what: str, name: str, gate: Gate | None, text: str, **more: Any) -> None:
         if gate is None:
             raise Refused("not-confirmed", f"{what} needs a name and a reason")
-        gates.check_meant(name.partition("@")[0], gate)
+        gates.check_confirmed(name.partition("@")[0], gate)
         record = {"what": what, "id": name, "who": gate.who, "reason": gate.reason}
-        self._fleet.ledger.append("audit", {**record, **more, "text": f"{text}: {gate.reason}"})
+        self._fleet.state.append("audit", {**record, **more, "text": f"{text}: {gate.reason}"})
 
-    async def _pin(self, verb: str, wish: Wish) -> Checkpoint:
-        self._fleet.may_act()
-        checkpoint = await self._one(wish.name)
-        self._check_ours(checkpoint)
+    async def _pin(self, verb: str, request: CheckpointRequest) -> Checkpoint:
+        self._fleet.check_may_act()
+        checkpoint = await self._find(request.name)
+        self._check_owned(checkpoint)
         if verb == "pin" and all(copy.tier == "memory" for copy in checkpoint.copies):
             raise Refused(
                 "not-now", f"cannot pin {checkpoint.id}: it is only in memory, where newer ones evict it"
             )
-        self._audit(f"checkpoint-{verb}", checkpoint.id, wish.gate, checkpoint.id)
-        return await self._one(checkpoint.id)
+        self._audit(f"checkpoint-{verb}", checkpoint.id, request.gate, checkpoint.id)
+        return await self._find(checkpoint.id)
 
-    def _check_ours(self, its: Checkpoint) -> None:
-        if its.shards[0].order.escrow not in Escrow(self._fleet.home.trust, its.tenant).generations:
+    def _check_owned(self, checkpoint: Checkpoint) -> None:
+        if checkpoint.shards[0].order.escrow not in Escrow(self._fleet.home.trust, checkpoint.tenant).generations:
             text = "the home that started these checkpoints; its journal holds the pins and verdicts"
-            raise Refused("no-key", f"{its.id} is managed by {text}")
+            raise Refused("no-key", f"{checkpoint.id} is managed by {text}")
 
-    async def _gc(self, wish: Wish) -> list[Removal]:
-        if "@" in wish.name:
+    async def _gc(self, request: CheckpointRequest) -> list[Removal]:
+        if "@" in request.name:
             raise Refused("bad-request", "gc takes a job, not a checkpoint: omit the @ and what follows it")
-        catalog = await catalog_of(self._fleet, wish.name)
-        named(catalog, wish.name)
+        catalog = await catalog_of(self._fleet, request.name)
+        named(catalog, request.name)
         for checkpoint in catalog.checkpoints:
-            self._check_ours(checkpoint)
-        found = removals(catalog, wish.keep)
-        if wish.gate is not None:
-            self._fleet.may_begin(wish.name)
-            text = f"{plural(len(found), 'copy', 'copies')} of {wish.name}"
-            self._audit("checkpoint-gc", wish.name, wish.gate, text)
-            await self._remove(catalog, found, wish.gate.who)
+            self._check_owned(checkpoint)
+        found = removals(catalog, request.keep)
+        if request.gate is not None:
+            self._fleet.check_may_start(request.name)
+            text = f"{plural(len(found), 'copy', 'copies')} of {request.name}"
+            self._audit("checkpoint-gc", request.name, request.gate, text)
+            await self._remove(catalog, found, request.gate.who)
         return found
 
     async def _remove(self, catalog: Catalog, found: list[Removal], who: str) -> None:
         if not found:
             return
         fleet, job = self._fleet, catalog.checkpoints[0].job
-        fleet.may_begin(job)
+        fleet.check_may_start(job)
         drops: dict[str, dict[str, list[str]]] = defaultdict(dict)
         for removal in found:
             for holder in removal.holders:
@@ -187,14 +187,14 @@ class CheckpointManager:
         await operate_all(fleet, calls, who)
         gone = {(removal.checkpoint, tier) for removal in found for tier in (removal.tier, "memory")}
         for checkpoint in catalog.checkpoints:
-            if checkpoint.id in fleet.ledger.marks.seen and all(
+            if checkpoint.id in fleet.state.marks.seen and all(
                 (checkpoint.id, copy.tier) in gone for copy in checkpoint.copies
             ):
-                note(fleet, checkpoint, "removed", who=who)
+                journal_checkpoint(fleet, checkpoint, "removed", who=who)
 
-    async def _keys(self, verb: str, wish: Wish) -> list[str]:
+    async def _change_keys(self, verb: str, request: CheckpointRequest) -> list[str]:
         """Rotate or retire a tenant's keys; return the jobs (rotate) or checkpoints (retire) on old keys."""
-        fleet, tenant = self._fleet, wish.name
+        fleet, tenant = self._fleet, request.name
         nodes, catalog = await fleet.survey(set()), await catalog_of(fleet, "")
         escrow = Escrow(fleet.home.trust, tenant)
         if not escrow.generations:
@@ -204,23 +204,23 @@ class CheckpointManager:
             for key in list(escrow.generations)[: None if verb == "rotate" else -1]
             if escrow.generations[key]
         ]
-        ranks = (rank for node in nodes.values() for rank in at_work(node))
+        ranks = (rank for node in nodes.values() for rank in active_ranks(node))
         writing = sorted(
             {r.job for r in ranks if r.protection.saving and r.protection.saving.order.escrow in old}
         )
         if verb == "retire" and writing:
             raise Refused(
                 "not-now",
-                f"an older key is still in use by {several(writing)}; run `gridctl checkpoint start JOB`",
+                f"an older key is still in use by {join_names(writing)}; run `gridctl checkpoint start JOB`",
             )
-        if wish.gate is not None:
-            fleet.may_begin("fleet")
-            self._audit(f"key-{verb}", tenant, wish.gate, f"escrow of tenant {tenant}", keys=old)
+        if request.gate is not None:
+            fleet.check_may_start("fleet")
+            self._audit(f"key-{verb}", tenant, request.gate, f"escrow of tenant {tenant}", keys=old)
             (escrow.rotate if verb == "rotate" else escrow.retire)()
             if verb == "retire":  # only now: the keys still work until the file is written
                 self._audit(
-                    "key-retired", tenant, wish.gate, f"{plural(len(old), 'key')} destroyed", keys=old
+                    "key-retired", tenant, request.gate, f"{plural(len(old), 'key')} destroyed", keys=old
                 )
-        under = [c for c in catalog.checkpoints if any(shard.order.escrow in old for shard in c.shards)]
-        closed = [f"{c.id} ({c.kept or c.state})" for c in under]
+        on_old_keys = [c for c in catalog.checkpoints if any(shard.order.escrow in old for shard in c.shards)]
+        closed = [f"{c.id} ({c.kept or c.state})" for c in on_old_keys]
         return writing if verb == "rotate" else [*closed, *(f"possibly more: {why}" for why in catalog.blind)]

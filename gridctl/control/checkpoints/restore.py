@@ -13,13 +13,13 @@ from msgspec.structs import replace
 
 from gridagent.plural import plural
 from gridagent.wire import Release, Resume, Schedule, Terms, Vitals, plain
-from gridctl.assess.checkpoints import magnitude, may_retry, named, nonsense, objection, schedule_of
-from gridctl.control.checkpoints.listing import catalog_of, note
+from gridctl.assess.checkpoints import magnitude, may_retry, named, sanity_problem, reason_unusable, schedule_of
+from gridctl.control.checkpoints.listing import catalog_of, journal_checkpoint
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.runs.operations import operate, operate_all
 from gridctl.errors import Refused
-from gridctl.model.checkpoints import Checkpoint, Trial, Wish
-from gridctl.model.fleet import Job, Node, at_work, jobs, ranks_of, several, state_of
+from gridctl.model.checkpoints import Checkpoint, Trial, CheckpointRequest
+from gridctl.model.fleet import Job, Node, active_ranks, jobs, ranks_of, join_names, state_of
 from gridctl.model.plans import Call, Gate
 from gridctl.rules.rulings import limits
 from gridctl.runbook import checkpointing
@@ -35,37 +35,37 @@ _PROBE_S = 600.0
 _TRIES_MAX = 8
 
 
-async def verify(fleet: FleetState, wish: Wish) -> list[Trial]:
+async def verify(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Verify the named checkpoint, or the job's newest one that is or once was complete."""
-    nodes = await fleet.survey({wish.other})
-    catalog, marks = await catalog_of(fleet, wish.name), fleet.ledger.marks
-    found = named(catalog, wish.name)
+    nodes = await fleet.survey({request.other})
+    catalog, marks = await catalog_of(fleet, request.name), fleet.state.marks
+    found = named(catalog, request.name)
     checkpoint = next(
         (c for c in found if (c.state != "incomplete" or c.id in marks.seen) and not c.abandoned), found[0]
     )
-    if why := objection(checkpoint, wish.name, force=may_retry(checkpoint, marks)):
+    if why := reason_unusable(checkpoint, request.name, force=may_retry(checkpoint, marks)):
         return [Trial(checkpoint.id, "failed", why, notes=catalog.blind)]
-    if wish.gate is None:
+    if request.gate is None:
         raise Refused("not-confirmed", "releasing keys needs a confirmation that names the operator")
-    node = _sandbox(checkpoint, wish.other, nodes)
+    node = _choose_sandbox(checkpoint, request.other, nodes)
     _check(fleet, [node], checkpoint.job)
     if checkpoint.job in marks.reading:
         raise Refused("busy", f"{marks.reading[checkpoint.job]} is being verified; wait until that finishes")
     marks.reading[checkpoint.job] = checkpoint.id
     try:
-        call = await _released(fleet, checkpoint, node, checkpoint.tenant, wish.gate, "verify")
-        vitals = msgspec.convert(await operate(fleet, call, wish.gate.who), list[Vitals])
+        call = await _release_keys(fleet, checkpoint, node, checkpoint.tenant, request.gate, "verify")
+        vitals = msgspec.convert(await operate(fleet, call, request.gate.who), list[Vitals])
     except Refused as error:
-        trial, vitals = _failed(checkpoint, error), []
+        trial, vitals = _failed_trial(checkpoint, error), []
     else:
-        trial = _judged(fleet, checkpoint, vitals)
+        trial = _judge(fleet, checkpoint, vitals)
     finally:
         del marks.reading[checkpoint.job]
-    _note(fleet, checkpoint, trial, vitals, [node.name])
+    _journal_trial(fleet, checkpoint, trial, vitals, [node.name])
     return [trial]
 
 
-def _sandbox(its: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
+def _choose_sandbox(checkpoint: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
     """Choose an idle node: on a GPU shared with a rank, the sandbox could take memory that the rank needs."""
     if wanted:
         if wanted not in nodes:
@@ -73,41 +73,41 @@ def _sandbox(its: Checkpoint, wanted: str, nodes: Mapping[str, Node]) -> Node:
         return nodes[wanted]
 
     def used(node: Node) -> bool:
-        return bool(at_work(node)) or any(spare.state != "parked" for spare in status_of(node).spares)
+        return bool(active_ranks(node)) or any(spare.state != "parked" for spare in status_of(node).spares)
 
     ready = sorted((n for n in nodes.values() if state_of(n) == "ready"), key=lambda n: (used(n), n.name))
-    if not ready or (used(ready[0]) and "gpu" in its.shards[0].facts):
+    if not ready or (used(ready[0]) and "gpu" in checkpoint.shards[0].facts):
         raise Refused("not-idle", "no node is idle, and the sandbox needs a GPU: name one with --on")
     return ready[0]
 
 
-async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
+async def restore(fleet: FleetState, request: CheckpointRequest) -> list[Trial]:
     """Restore a job and return the checkpoints tried or skipped. The restored one, if any, is last."""
     nodes = await fleet.survey(set())
-    catalog = await catalog_of(fleet, wish.name)
-    found = named(catalog, wish.name)
-    if wish.force and "@" not in wish.name:
+    catalog = await catalog_of(fleet, request.name)
+    found = named(catalog, request.name)
+    if request.force and "@" not in request.name:
         raise Refused("bad-request", "--force needs a specific checkpoint: name it as JOB@STEP")
-    job = _waiting(wish.other or found[0].job, nodes)
-    objections = {c.id: objection(c, wish.name, force=wish.force) for c in found}
+    job = _waiting_job(request.other or found[0].job, nodes)
+    objections = {c.id: reason_unusable(c, request.name, force=request.force) for c in found}
     candidates = [c for c in found if not objections[c.id]][:_TRIES_MAX]
     _check_nothing_is_hidden(fleet, found, candidates, catalog.blind)
-    if wish.gate is None:
+    if request.gate is None:
         roles = {c.id: "fallback" if at else "first" for at, c in enumerate(candidates)}
         return [
             Trial(c.id, roles.get(c.id, "passed over"), objections[c.id] or c.why, "", catalog.blind)
             for c in found
         ]
-    gates.check_meant(job.name, wish.gate)
+    gates.check_confirmed(job.name, request.gate)
     _check(fleet, [nodes[name] for name in {rank.node for rank in job.ranks}], job.name)
     epochs = [rank.epoch for node in nodes.values() for rank in ranks_of(node) if rank.job == job.name]
     epochs += [c.epoch for c in catalog.checkpoints]
-    epochs += [epoch + 1 for _, epoch, _ in fleet.ledger.marks.rewinds.get(found[0].series, [])]
+    epochs += [epoch + 1 for _, epoch, _ in fleet.state.marks.rewinds.get(found[0].series, [])]
     schedule = schedule_of([c for c in catalog.checkpoints if c.series == found[0].series])
-    run, trials = _Restore(fleet, job, nodes, wish.gate, max(epochs) + 1, schedule), []
+    run, trials = _Restore(fleet, job, nodes, request.gate, max(epochs) + 1, schedule), []
     await fleet.take_lease(run.name)
     try:
-        run.audit("begun", wish.name)
+        run.audit("begun", request.name)
         for checkpoint in found:
             if checkpoint not in candidates:
                 trials.append(
@@ -116,32 +116,32 @@ async def restore(fleet: FleetState, wish: Wish) -> list[Trial]:
                     )
                 )
                 continue
-            trials.append(await run.attempt(checkpoint, force=wish.force))
+            trials.append(await run.attempt(checkpoint, force=request.force))
             if trials[-1].outcome == "restored":
                 return trials
-        run.audit("failed", wish.name)
+        run.audit("failed", request.name)
     finally:
         await fleet.lease.drop(run.name)
     return trials
 
 
 def _check_nothing_is_hidden(
-    fleet: FleetState, found: list[Checkpoint], turns: list[Checkpoint], blind: list[str]
+    fleet: FleetState, found: list[Checkpoint], candidates: list[Checkpoint], unreachable: list[str]
 ) -> None:
     """Refuse to skip a checkpoint that may only be unreachable. The job's end may have cut off the newest."""
-    newer = found[: found.index(turns[0])] if turns and blind else []
+    newer = found[: found.index(candidates[0])] if candidates and unreachable else []
     hidden = [c for c in newer if c.state == "incomplete" and not c.abandoned]
-    if len(hidden) > 1 or (hidden and hidden[0].id in fleet.ledger.marks.seen):
+    if len(hidden) > 1 or (hidden and hidden[0].id in fleet.state.marks.seen):
         raise Refused(
             "node-unreachable",
-            f"{hidden[0].id} may be complete, but {several(blind)}. Restore access, or name {turns[0].id}"
-            f" and lose {plural(hidden[0].step - turns[0].step, 'step')}",
+            f"{hidden[0].id} may be complete, but {join_names(unreachable)}. Restore access, or name {candidates[0].id}"
+            f" and lose {plural(hidden[0].step - candidates[0].step, 'step')}",
         )
 
 
-def _waiting(name: str, nodes: Mapping[str, Node]) -> Job:
+def _waiting_job(name: str, nodes: Mapping[str, Node]) -> Job:
     job = next((j for j in jobs(nodes.values()) if j.name == name), None)
-    ranks = [(rank, node) for node in nodes.values() for rank in at_work(node) if rank.job == name]
+    ranks = [(rank, node) for node in nodes.values() for rank in active_ranks(node) if rank.job == name]
     for rank, node in ranks:
         if not rank.protection.resuming:
             text = f"rank {rank.rank} of {name} is {rank.state} on {node.name}"
@@ -178,102 +178,102 @@ class _Restore:
         gate, text = self._gate, f"{checkpoint} into {self._job.name}: {self._gate.reason}"
         about = {"who": gate.who, "reason": gate.reason, "text": text, "session": self._members[0].session}
         record = {"what": "checkpoint-restore", "state": state, "id": checkpoint, "run": self.name}
-        self._fleet.ledger.append("audit", {**record, **about, **more})
+        self._fleet.state.append("audit", {**record, **about, **more})
 
-    async def attempt(self, its: Checkpoint, *, force: bool) -> Trial:
-        trial, vitals = await self._try(its, force=force)
-        if its.job == self._job.name:  # a result with another job's script is no verdict on the checkpoint
-            _note(self._fleet, its, trial, vitals, self._names)
+    async def attempt(self, checkpoint: Checkpoint, *, force: bool) -> Trial:
+        trial, vitals = await self._try(checkpoint, force=force)
+        if checkpoint.job == self._job.name:  # a result with another job's script is no verdict on the checkpoint
+            _journal_trial(self._fleet, checkpoint, trial, vitals, self._names)
         if trial.outcome != "verified" and not (force and vitals):
             return trial
-        await self._commit(its)
+        await self._commit(checkpoint)
         return replace(trial, outcome="restored")
 
-    async def _try(self, its: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
+    async def _try(self, checkpoint: Checkpoint, *, force: bool) -> tuple[Trial, list[Vitals]]:
         try:
-            loads = await asyncio.gather(*(self._load(its, name) for name in self._names))
-            loaded = msgspec.convert(await self._all(loads), list[list[Vitals]])
+            loads = await asyncio.gather(*(self._load(checkpoint, name) for name in self._names))
+            loaded = msgspec.convert(await self._operate_all(loads), list[list[Vitals]])
         except Refused as error:
-            return _failed(its, error), []
+            return _failed_trial(checkpoint, error), []
         vitals = [v for node in loaded for v in node]
-        if force or not _nonsense(self._fleet, its, vitals):
+        if force or not _implausibility(self._fleet, checkpoint, vitals):
             probes = [
                 to_session(member, "job.probe", self._job.name, {}, _PROBE_S) for member in self._members
             ]
-            vitals += [Vitals(probe_loss=loss) for loss in await self._all(probes)]
-        return _judged(self._fleet, its, vitals), vitals
+            vitals += [Vitals(probe_loss=loss) for loss in await self._operate_all(probes)]
+        return _judge(self._fleet, checkpoint, vitals), vitals
 
-    async def _load(self, its: Checkpoint, name: str) -> Call:
-        call = await _released(self._fleet, its, self._nodes[name], self._job.tenant, self._gate, "load")
+    async def _load(self, checkpoint: Checkpoint, name: str) -> Call:
+        call = await _release_keys(self._fleet, checkpoint, self._nodes[name], self._job.tenant, self._gate, "load")
         sessions = [member.session for member in self._members if member.node == name]
         return replace(call, job=self._job.name, args={**call.args, "sessions": sessions})
 
-    async def _commit(self, its: Checkpoint) -> None:
-        job, order = self._job.name, its.shards[0].order
+    async def _commit(self, checkpoint: Checkpoint) -> None:
+        job, order = self._job.name, checkpoint.shards[0].order
         wanted = replace(
             order,
-            series=order.series if job == its.job else secrets.token_hex(8),
-            rewinds=[*order.rewinds, (0, its.epoch, its.step), (its.epoch + 1, self._epoch - 1, -1)],
+            series=order.series if job == checkpoint.job else secrets.token_hex(8),
+            rewinds=[*order.rewinds, (0, checkpoint.epoch, checkpoint.step), (checkpoint.epoch + 1, self._epoch - 1, -1)],
             schedule=self._schedule,
-            escrow=Escrow(self._fleet.home.trust, its.tenant).public(),
+            escrow=Escrow(self._fleet.home.trust, checkpoint.tenant).public(),
         )
-        orders = checkpointing.orders(self._names, self._nodes, wanted)
+        orders = checkpointing.node_settings(self._names, self._nodes, wanted)
         with contextlib.suppress(Refused):  # on a full disk the next checkpoints fail and report it
-            await self._all(checkpointing.expectations(job, orders, self._nodes, Schedule()))
-        self.audit("committed", its.id, rewinds={wanted.series: wanted.rewinds})
+            await self._operate_all(checkpointing.expect_calls(job, orders, self._nodes, Schedule()))
+        self.audit("committed", checkpoint.id, rewinds={wanted.series: wanted.rewinds})
         resumes = [
-            to_session(m, "job.resume", job, plain(Resume(its.id, self._epoch, orders[m.node])), _read_s(its))
+            to_session(m, "job.resume", job, plain(Resume(checkpoint.id, self._epoch, orders[m.node])), _read_s(checkpoint))
             for m in self._members
         ]
         try:
-            await self._all(resumes)
+            await self._operate_all(resumes)
         except Refused as error:
             text = f"not all ranks confirmed that they resumed ({error.text}); check `gridctl jobs`"
             raise Refused("outcome-unknown", f"{text} and restart the job if it is not training") from None
-        await self._fleet.look(set(self._names))
+        await self._fleet.poll_now(set(self._names))
 
-    async def _all(self, calls: list[Call]) -> list[Any]:
+    async def _operate_all(self, calls: list[Call]) -> list[Any]:
         return await operate_all(self._fleet, calls, self._gate.who, self.name)
 
 
 def _check(fleet: FleetState, nodes: Sequence[Node], job: str) -> None:
-    fleet.may_begin(job)
-    refuse_if_fatal([blocker for node in nodes for blocker in preflight.of_node(node, job, fleet.policy)])
+    fleet.check_may_start(job)
+    refuse_if_fatal([blocker for node in nodes for blocker in preflight.node_blockers(node, job, fleet.policy)])
 
 
-def _read_s(its: Checkpoint) -> float:
-    return min(_READ_S + sum(its.bytes.values()) / _READ_BYTES, _READ_S_MAX)
+def _read_s(checkpoint: Checkpoint) -> float:
+    return min(_READ_S + sum(checkpoint.bytes.values()) / _READ_BYTES, _READ_S_MAX)
 
 
-async def _released(
-    fleet: FleetState, its: Checkpoint, node: Node, tenant: str, gate: Gate, use: str
+async def _release_keys(
+    fleet: FleetState, checkpoint: Checkpoint, node: Node, tenant: str, gate: Gate, use: str
 ) -> Call:
     """Return the call that reads the checkpoint on `node`. The key release is audited before it is sent."""
-    offer = await operate(fleet, to_node(node, "checkpoint.offer", its.job, {}), gate.who)
-    terms = Terms(offer, node.name, tenant, its.id, time.time() + _read_s(its), status_of(node).attestation)
-    record = {"what": "key-release", "who": gate.who, "reason": gate.reason, "id": its.id, **plain(terms)}
+    offer = await operate(fleet, to_node(node, "checkpoint.offer", checkpoint.job, {}), gate.who)
+    terms = Terms(offer, node.name, tenant, checkpoint.id, time.time() + _read_s(checkpoint), status_of(node).attestation)
+    record = {"what": "key-release", "who": gate.who, "reason": gate.reason, "id": checkpoint.id, **plain(terms)}
     try:
-        wrapped = Escrow(fleet.home.trust, tenant).release(its.shards, terms)
+        wrapped = Escrow(fleet.home.trust, tenant).release(checkpoint.shards, terms)
     except Refused as error:
-        fleet.ledger.append("audit", {**record, "state": "refused", "text": error.text})
+        fleet.state.append("audit", {**record, "state": "refused", "text": error.text})
         raise
-    text = f"keys of {its.id} (tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
-    key_ids = [shard.key_id for shard in its.shards]
-    fleet.ledger.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
-    release = Release(terms, wrapped, its.sought({name: n.url for name, n in fleet.nodes.items()}))
-    return to_node(node, f"checkpoint.{use}", its.job, {"release": plain(release)}, _read_s(its))
+    text = f"keys of {checkpoint.id} (tenant {tenant}) to {node.name} ({terms.attestation}), to {use} it once"
+    key_ids = [shard.key_id for shard in checkpoint.shards]
+    fleet.state.append("audit", {**record, "state": "released", "text": text, "key_ids": key_ids})
+    release = Release(terms, wrapped, checkpoint.shard_locations({name: n.url for name, n in fleet.nodes.items()}))
+    return to_node(node, f"checkpoint.{use}", checkpoint.job, {"release": plain(release)}, _read_s(checkpoint))
 
 
-def _failed(its: Checkpoint, error: Refused) -> Trial:
+def _failed_trial(checkpoint: Checkpoint, error: Refused) -> Trial:
     if error.code != "step-failed":
         raise error
-    return Trial(its.id, "failed", error.text)
+    return Trial(checkpoint.id, "failed", error.text)
 
 
-def _nonsense(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> str:
-    verified, bounds = fleet.ledger.marks.verified, limits().checkpoint
-    before = [value for name, value in verified.items() if name.endswith(its.series) and name != its.id]
-    return nonsense(
+def _implausibility(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vitals]) -> str:
+    verified, bounds = fleet.state.marks.verified, limits().checkpoint
+    before = [value for name, value in verified.items() if name.endswith(checkpoint.series) and name != checkpoint.id]
+    return sanity_problem(
         vitals,
         before[-1] if before else None,
         bounds["magnitude_min"],
@@ -281,19 +281,19 @@ def _nonsense(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> str:
     )
 
 
-def _judged(fleet: FleetState, its: Checkpoint, vitals: list[Vitals]) -> Trial:
-    why, notes = _nonsense(fleet, its, vitals), sorted({text for v in vitals for text in v.notes})
-    loss, last = next((v.probe_loss for v in vitals if v.probe_loss), ""), its.shards[0].loss
+def _judge(fleet: FleetState, checkpoint: Checkpoint, vitals: list[Vitals]) -> Trial:
+    why, notes = _implausibility(fleet, checkpoint, vitals), sorted({text for v in vitals for text in v.notes})
+    loss, last = next((v.probe_loss for v in vitals if v.probe_loss), ""), checkpoint.shards[0].loss
     if not (loss or why):
         notes.append("no loss was probed: the script reports none, or has no steps left")
     elif loss and last and float(loss) > limits().resume["loss_ratio_max"] * float(last) > 0:
         notes.append(f"the probe's loss is {float(loss):.4g}; the step before had {float(last):.4g}")
     if not why and not all(math.isfinite(float(v.probe_loss or 0)) for v in vitals):
         # The script may be at fault, so the checkpoint is not rejected.
-        return Trial(its.id, "failed", "the loss of the probe step is not finite", loss, notes)
-    return Trial(its.id, "rejected" if why else "verified", why, loss, notes)
+        return Trial(checkpoint.id, "failed", "the loss of the probe step is not finite", loss, notes)
+    return Trial(checkpoint.id, "rejected" if why else "verified", why, loss, notes)
 
 
-def _note(fleet: FleetState, its: Checkpoint, trial: Trial, vitals: list[Vitals], nodes: list[str]) -> None:
+def _journal_trial(fleet: FleetState, checkpoint: Checkpoint, trial: Trial, vitals: list[Vitals], nodes: list[str]) -> None:
     found = {"why": trial.why, "probe_loss": trial.probe_loss, "notes": trial.notes, "nodes": nodes}
-    note(fleet, its, trial.outcome, magnitude=magnitude(vitals), taken_unix_s=its.t_unix_s, **found)
+    journal_checkpoint(fleet, checkpoint, trial.outcome, magnitude=magnitude(vitals), taken_unix_s=checkpoint.t_unix_s, **found)

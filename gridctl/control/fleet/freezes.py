@@ -25,7 +25,7 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
     rejects this certificate, in which case retrying is useless.
     """
 
-    async def one(name: str, url: str) -> dict[str, str]:
+    async def send_to(name: str, url: str) -> dict[str, str]:
         try:
             reply = await agents.freeze(url, request)
         except AgentError as error:
@@ -35,45 +35,45 @@ async def relay(agents: Agents, request: FreezeRequest, urls: Mapping[str, str])
             return {**answer, "refused": "forbidden"} if final else answer
         return {"node": name, "answer": "ok" if reply.durable else reply.text}
 
-    return list(await asyncio.gather(*(one(name, url) for name, url in urls.items())))
+    return list(await asyncio.gather(*(send_to(name, url) for name, url in urls.items())))
 
 
-def relayed(scope: str, answers: Sequence[Mapping[str, str]], unasked: Iterable[str] = ()) -> dict[str, Any]:
-    """Return the audit record of a relay. `unasked` nodes missed it earlier and were not retried now."""
+def relay_record(scope: str, answers: Sequence[Mapping[str, str]], not_retried: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the audit record of a relay. `not_retried` nodes missed it earlier and were not retried now."""
     refused = sorted(a["node"] for a in answers if "refused" in a)
     missed = {a["node"] for a in answers if a["answer"] != "ok"} - {*refused}
-    return {"what": "relayed", "scope": scope, "missed": sorted(missed | {*unasked}), "refused": refused}
+    return {"what": "relayed", "scope": scope, "missed": sorted(missed | {*not_retried}), "refused": refused}
 
 
-async def spread(
-    agents: Agents, ledger: JournalState, request: FreezeRequest, urls: Mapping[str, str]
+async def journal_and_relay(
+    agents: Agents, state: JournalState, request: FreezeRequest, urls: Mapping[str, str]
 ) -> list[dict[str, str]]:
     """Journal a freeze or thaw and relay it. Raises `Refused` if a thaw cannot be journaled."""
     what = "freeze" if request.frozen else "thaw"
     record = {"what": what, "scope": request.scope, "who": request.who, "reason": request.reason}
     if request.frozen:
-        ledger.insist(record)
+        state.append_or_defer(record)
     else:
-        ledger.append("audit", record)
+        state.append("audit", record)
     answers = await relay(agents, request, urls)
-    if _is_news(ledger, outcome := relayed(request.scope, answers)):
-        ledger.insist(outcome)
+    if _has_changed(state, outcome := relay_record(request.scope, answers)):
+        state.append_or_defer(outcome)
     return answers
 
 
-async def relay_missed(agents: Agents, ledger: JournalState, nodes: Mapping[str, Node]) -> None:
+async def relay_missed(agents: Agents, state: JournalState, nodes: Mapping[str, Node]) -> None:
     """Resend missed freezes and thaws to nodes that are reachable again. Journal errors raise `Refused`."""
-    for scope, missed in list(ledger.missed.items()):
-        back = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
-        if back and (record := ledger.freezes.get(scope)):
+    for scope, missed in list(state.missed.items()):
+        reachable_again = {name: node.url for name, node in nodes.items() if name in missed and node.reachable}
+        if reachable_again and (record := state.freezes.get(scope)):
             request = FreezeRequest(scope, record["what"] == "freeze", record["who"], record["reason"])
-            outcome = relayed(scope, await relay(agents, request, back), missed - set(back))
-            if _is_news(ledger, outcome):
-                ledger.append("audit", outcome)
+            outcome = relay_record(scope, await relay(agents, request, reachable_again), missed - set(reachable_again))
+            if _has_changed(state, outcome):
+                state.append("audit", outcome)
 
 
-def _is_news(ledger: JournalState, outcome: dict[str, Any]) -> bool:
-    return bool(outcome["refused"]) or set(outcome["missed"]) != ledger.missed.get(outcome["scope"], set())
+def _has_changed(state: JournalState, outcome: dict[str, Any]) -> bool:
+    return bool(outcome["refused"]) or set(outcome["missed"]) != state.missed.get(outcome["scope"], set())
 
 
 def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
@@ -93,12 +93,12 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
             tls_identity = TlsIdentity(home.trust)
         except (IdentityError, OSError) as error:
             raise ConfigError(str(error)) from None
-        if why := tls_identity.may_only_look:
+        if why := tls_identity.read_only_reason:
             raise Refused("read-only", f"nothing was frozen: {why}")
         agents = Agents(
             tls_identity.context,
             lambda url, tls: tls_identity.check(tls, names.get(url, "")),
-            tls_identity.flaw,
+            tls_identity.certificate_problem,
         )
         try:
             return await relay(agents, request, urls)
@@ -110,7 +110,7 @@ def freeze_directly(home: Home, request: FreezeRequest) -> list[dict[str, str]]:
 
 async def freeze(fleet: FleetState, scope: str, gate: Gate, *, frozen: bool) -> list[dict[str, str]]:
     """Relay a freeze or thaw to all agents. Those that miss it get it when they are reachable again."""
-    fleet.may_act()
-    gates.check_meant(scope, gate)
+    fleet.check_may_act()
+    gates.check_confirmed(scope, gate)
     request = FreezeRequest(scope=scope, frozen=frozen, who=gate.who, reason=gate.reason)
-    return await spread(fleet.agents, fleet.ledger, request, fleet.urls)
+    return await journal_and_relay(fleet.agents, fleet.state, request, fleet.urls)

@@ -9,32 +9,32 @@ from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 
 #: States of a rank whose job runs on the node.
-_ON = ("training", "standing")
+_ACTIVE_STATES = ("training", "standing")
 #: Each write blocks the event loop on the disk, so a large fleet is spread over several ticks.
-WRITTEN_A_TURN = 64
+WRITES_PER_TICK = 64
 
 
-def journal_facts(ledger: JournalState, devices: DeviceLog, nodes: Iterable[Node]) -> None:
-    """Journal the changed inventory of reachable nodes, at most `WRITTEN_A_TURN` per call.
+def journal_facts(state: JournalState, devices: DeviceLog, nodes: Iterable[Node]) -> None:
+    """Journal the changed inventory of reachable nodes, at most `WRITES_PER_TICK` per call.
 
     Skips nodes whose agent still waits for sessions, since their jobs are not known yet.
     Raises `Refused` if the journal cannot be written.
     """
     written = 0
     for node in nodes:
-        if written < WRITTEN_A_TURN and node.reachable and node.status and node.status.complete:
-            before = ledger.facts.get(node.name, {})
+        if written < WRITES_PER_TICK and node.reachable and node.status and node.status.complete:
+            before = state.facts.get(node.name, {})
             identities = {**before.get("devices", {}), **devices.identities(node.name)}
             now = _facts(node, node.status, identities)
             if now != before:
-                ledger.append("facts", now)
+                state.append("facts", now)
                 written += 1
 
 
 def _facts(node: Node, status: NodeStatus, devices: dict[str, dict[str, str]]) -> dict[str, Any]:
     jobs: dict[str, list[int]] = {}
     for rank in status.ranks:
-        if rank.state in _ON:
+        if rank.state in _ACTIVE_STATES:
             jobs.setdefault(rank.job, []).append(rank.rank)
     return {
         "node": node.name,

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from gridagent.wire import LeaseReply, LeaseRequest
 from gridctl.errors import Refused
-from gridctl.model.fleet import several
+from gridctl.model.fleet import join_names
 from gridctl.ports.agents import AgentError, AgentRefused, Agents
 
 TTL_S = 15.0
@@ -31,7 +31,7 @@ class FleetLease:
         self._on_lost = on_lost
         self._users: set[str] = set()
         self._renewal: asyncio.Task[None] | None = None
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._held_until_s = 0.0
         self.holder = holder
         self.fence = 0
@@ -49,7 +49,7 @@ class FleetLease:
             Refused: `fenced` while another controller holds the lease, `no-lease` without a majority,
                 `forbidden` if the certificate lacks the role.
         """
-        async with self._turn:
+        async with self._lock:
             if not self.held:
                 await self._acquire(highest_seen)
             self._users.add(user)
@@ -64,14 +64,14 @@ class FleetLease:
 
     async def drop(self, user: str) -> None:
         """Remove `user`, and release the lease if it was the last."""
-        async with self._turn:
+        async with self._lock:
             self._users.discard(user)
             if self._users or self._renewal is None:
                 return
             self._renewal.cancel()
             self._renewal = None
             self._held_until_s = 0.0
-            await self._ask(0.0)
+            await self._request_all(0.0)
 
     async def _acquire(self, highest_seen: int) -> None:
         self.fence = max(self.fence, highest_seen)
@@ -79,25 +79,25 @@ class FleetLease:
         for _ in range(TRIES):
             self.fence += 1
             sent_s = time.monotonic()
-            replies = await self._ask(TTL_S)
-            if self._count(replies, sent_s):
+            replies = await self._request_all(TTL_S)
+            if self._tally(replies, sent_s):
                 return
             seen = [reply.fence for reply in replies.values() if isinstance(reply, LeaseReply)]
             if max(seen, default=0) < self.fence:
                 break
             self.fence = max(seen)
-        await self._ask(0.0)
+        await self._request_all(0.0)
         raise self._refusal(replies)
 
-    def _count(self, replies: Mapping[str, LeaseReply | AgentError], asked_s: float) -> bool:
+    def _tally(self, replies: Mapping[str, LeaseReply | AgentError], sent_s: float) -> bool:
         """Record the replies and return whether a majority of the whole fleet granted the lease."""
         self.granted = sorted(
             node for node, reply in replies.items() if isinstance(reply, LeaseReply) and reply.granted
         )
-        self._denied = {node: _why(replies[node]) for node in replies.keys() - {*self.granted}}
+        self._denied = {node: _denial_reason(replies[node]) for node in replies.keys() - {*self.granted}}
         if 2 * len(self.granted) <= len(replies):
             return False
-        self._held_until_s = asked_s + TTL_S
+        self._held_until_s = sent_s + TTL_S
         return True
 
     def _refusal(self, replies: Mapping[str, LeaseReply | AgentError]) -> Refused:
@@ -115,14 +115,14 @@ class FleetLease:
         return Refused(
             "no-lease",
             f"{len(self.granted)} of {len(replies)} agents granted the lease, more than half are needed;"
-            f" no answer from {several(silent) or 'none'}",
+            f" no answer from {join_names(silent) or 'none'}",
         )
 
     async def _renew(self) -> None:
         while True:
             await asyncio.sleep(TTL_S / 3)
             sent_s = time.monotonic()
-            replies = await self._ask(TTL_S)
+            replies = await self._request_all(TTL_S)
             newer = [r for r in replies.values() if isinstance(r, LeaseReply) and r.fence > self.fence]
             if newer:
                 self._lose(
@@ -130,7 +130,7 @@ class FleetLease:
                     f"{newer[0].holder or 'another controller'} took the lease with fence {newer[0].fence}",
                 )
                 return
-            if not self._count(replies, sent_s) and time.monotonic() > self._held_until_s:
+            if not self._tally(replies, sent_s) and time.monotonic() > self._held_until_s:
                 self._lose("no-lease", "the lease was not renewed in time by a majority of the agents")
                 return
 
@@ -140,21 +140,21 @@ class FleetLease:
         self._renewal = None
         self._on_lost(code, text)
 
-    async def _ask(self, ttl_s: float) -> dict[str, LeaseReply | AgentError]:
+    async def _request_all(self, ttl_s: float) -> dict[str, LeaseReply | AgentError]:
         request = LeaseRequest(holder=self.holder, fence=self.fence, ttl_s=ttl_s)
 
-        async def one(url: str) -> LeaseReply | AgentError:
+        async def request_from(url: str) -> LeaseReply | AgentError:
             try:
                 return await self._agents.lease(url, request)
             except AgentError as error:
                 return error
 
         urls = self._urls()
-        replies = await asyncio.gather(*(one(url) for url in urls.values()))
+        replies = await asyncio.gather(*(request_from(url) for url in urls.values()))
         return dict(zip(urls, replies, strict=True))
 
 
-def _why(reply: LeaseReply | AgentError) -> str:
+def _denial_reason(reply: LeaseReply | AgentError) -> str:
     """Return why an agent did not grant the lease."""
     if isinstance(reply, AgentError):
         return str(reply)

@@ -20,37 +20,37 @@ WITNESSES = 3
 PROBED_MAX = 32
 
 
-def witnesses_of(silent: Node, heard: Sequence[Node]) -> list[Node]:
+def witnesses_of(silent: Node, responsive: Sequence[Node]) -> list[Node]:
     """Return the next nodes by name: one in the same rack (no uplink in between), then from other racks."""
-    ring = sorted(heard, key=lambda node: (node.name < silent.name, node.name))
+    ring = sorted(responsive, key=lambda node: (node.name < silent.name, node.name))
     near = [node for node in ring if node.rack == silent.rack]
     far = [node for node in ring if node.rack != silent.rack]
     return [*near[:1], *far, *near[1:]][:WITNESSES]
 
 
 class PeerProbes:
-    """`unheard_s` returns the seconds since a node's last record; infinity if it never sent one."""
+    """`silence_s` returns the seconds since a node's last record; infinity if it never sent one."""
 
-    def __init__(self, agents: Agents, unheard_s: Callable[[str], float]) -> None:
-        self._agents, self._unheard_s = agents, unheard_s
-        self._asked: dict[tuple[str, str], asyncio.Task[None]] = {}
+    def __init__(self, agents: Agents, silence_s: Callable[[str], float]) -> None:
+        self._agents, self._silence_s = agents, silence_s
+        self._probes: dict[tuple[str, str], asyncio.Task[None]] = {}
 
-    def turn(self, nodes: Mapping[str, Node]) -> None:
+    def tick(self, nodes: Mapping[str, Node]) -> None:
         """Request another probe of every silent node, without waiting for results."""
-        self._asked = {pair: task for pair, task in self._asked.items() if not task.done()}
-        unheard_s = {name: self._unheard_s(name) for name in nodes}
-        responsive = [node for name, node in nodes.items() if node.reachable and unheard_s[name] < QUIET_S]
-        silent = [name for name in nodes if QUIET_S <= unheard_s[name] < GIVE_UP_S]
-        for name in sorted(silent, key=unheard_s.__getitem__)[:PROBED_MAX]:
+        self._probes = {pair: task for pair, task in self._probes.items() if not task.done()}
+        silence_s = {name: self._silence_s(name) for name in nodes}
+        responsive = [node for name, node in nodes.items() if node.reachable and silence_s[name] < QUIET_S]
+        silent = [name for name in nodes if QUIET_S <= silence_s[name] < GIVE_UP_S]
+        for name in sorted(silent, key=silence_s.__getitem__)[:PROBED_MAX]:
             for witness in witnesses_of(nodes[name], responsive):
-                if (witness.name, name) not in self._asked:
-                    self._asked[witness.name, name] = asyncio.create_task(self._ask(witness, nodes[name]))
+                if (witness.name, name) not in self._probes:
+                    self._probes[witness.name, name] = asyncio.create_task(self._probe(witness, nodes[name]))
 
     async def close(self) -> None:
-        for task in self._asked.values():
+        for task in self._probes.values():
             task.cancel()
-        await asyncio.gather(*self._asked.values(), return_exceptions=True)
+        await asyncio.gather(*self._probes.values(), return_exceptions=True)
 
-    async def _ask(self, witness: Node, silent: Node) -> None:
+    async def _probe(self, witness: Node, silent: Node) -> None:
         with contextlib.suppress(AgentError):  # an unreachable witness counts neither way
             await self._agents.probe(witness.url, silent.name, silent.url)

@@ -15,22 +15,22 @@ from gridctl.ports.agents import AgentError, Agents
 POLL_S = 2.0
 PAUSE_S_MAX = 30.0
 #: Jitter, as a share of the pause, so that nodes that fell silent together are not always polled together.
-SPREAD = 0.25
+JITTER = 0.25
 #: Concurrent polls of silent nodes, which hold a socket until the timeout. Others take milliseconds: no cap.
-SILENT_ASKED_MAX = 256
+SILENT_POLLS_MAX = 256
 #: At start, stop waiting for first answers once none has arrived for this long.
 FIRST_S = 2.0
 
 log = logging.getLogger("gridctl.control")
 
 
-def pause_s(silences: int, chance: float) -> float:
+def pause_s(failures: int, chance: float) -> float:
     """Return the pause after 0, 1, 2 ... consecutive failed polls: 2, 2, 4, 8, 16, then 30 s.
 
     `chance` in [0, 1) shortens it by up to a quarter.
     """
-    backoff_s = POLL_S * 2.0 ** min(max(silences - 1, 0), 8)
-    return min(backoff_s, PAUSE_S_MAX) * (1 - SPREAD * chance)
+    backoff_s = POLL_S * 2.0 ** min(max(failures - 1, 0), 8)
+    return min(backoff_s, PAUSE_S_MAX) * (1 - JITTER * chance)
 
 
 class Poll:
@@ -40,45 +40,45 @@ class Poll:
         self._agents = agents
         self._members: dict[str, FleetNode] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._room = asyncio.Semaphore(SILENT_ASKED_MAX)
-        self._unasked: set[str] = set()
-        self._news = asyncio.Event()  #: set when another node has answered, or all were polled
+        self._silent_slots = asyncio.Semaphore(SILENT_POLLS_MAX)
+        self._unpolled: set[str] = set()
+        self._progress = asyncio.Event()  #: set when another node has answered, or all were polled
         self.nodes: dict[str, Node] = {}  #: every node of the fleet, including those not polled yet
 
-    def keep(self, members: Iterable[FleetNode]) -> None:
+    def set_members(self, members: Iterable[FleetNode]) -> None:
         """Poll exactly these nodes from now on. New nodes and changed addresses are polled at once."""
         before, self._members = self._members, {member.name: member for member in members}
         for name in before.keys() - self._members.keys():
             self._tasks.pop(name).cancel()
             del self.nodes[name]
-        self._unasked = {name for name in self._members if name not in self.nodes or name in self._unasked}
+        self._unpolled = {name for name in self._members if name not in self.nodes or name in self._unpolled}
         for name, member in self._members.items():
             self.nodes.setdefault(name, Node(name=name, url=member.url, rack=member.rack))
             if before.get(name) != member or self._tasks[name].done():
-                self._begin(member)
+                self._start_polling(member)
 
-    async def first(self) -> None:
+    async def wait_first_poll(self) -> None:
         """Wait until every node was polled, or none has answered for `FIRST_S`."""
-        while self._unasked:
-            self._news.clear()
+        while self._unpolled:
+            self._progress.clear()
             try:
-                await asyncio.wait_for(self._news.wait(), FIRST_S)
+                await asyncio.wait_for(self._progress.wait(), FIRST_S)
             except TimeoutError:
                 return
 
-    async def look(self, names: set[str]) -> Mapping[str, Node]:
+    async def poll_now(self, names: set[str]) -> Mapping[str, Node]:
         """Poll these nodes now, ignoring their backoff, and return them."""
         before = dict(self.nodes)
         wanted = [member for name, member in self._members.items() if name in names]
-        found = await asyncio.gather(*(self._ask(member) for member in wanted))
+        found = await asyncio.gather(*(self._poll_node(member) for member in wanted))
         for member, node in zip(wanted, found, strict=True):
             if node.reachable and not before[node.name].reachable and node.name in self._members:
-                self._begin(member)  # reset its backoff
+                self._start_polling(member)  # reset its backoff
         return {node.name: node for node in found}
 
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """Poll `names` and every node that has ever answered, then return all nodes."""
-        await self.look(names | {name for name, node in self.nodes.items() if node.status})
+        await self.poll_now(names | {name for name, node in self.nodes.items() if node.status})
         return dict(self.nodes)
 
     async def close(self) -> None:
@@ -86,40 +86,40 @@ class Poll:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    def _begin(self, member: FleetNode) -> None:
+    def _start_polling(self, member: FleetNode) -> None:
         if before := self._tasks.get(member.name):
             before.cancel()
-        self._tasks[member.name] = asyncio.create_task(self._keep_asking(member))
+        self._tasks[member.name] = asyncio.create_task(self._poll_forever(member))
 
-    async def _keep_asking(self, member: FleetNode) -> None:
-        silences = 0
+    async def _poll_forever(self, member: FleetNode) -> None:
+        failures = 0
         while True:
             if self.nodes[member.name].reachable:
-                node = await self._ask(member)
+                node = await self._poll_node(member)
             else:
-                async with self._room:
-                    node = await self._ask(member)
-            silences = 0 if node.reachable else silences + 1
-            await asyncio.sleep(pause_s(silences, random.random()))
+                async with self._silent_slots:
+                    node = await self._poll_node(member)
+            failures = 0 if node.reachable else failures + 1
+            await asyncio.sleep(pause_s(failures, random.random()))
 
-    async def _ask(self, member: FleetNode) -> Node:
+    async def _poll_node(self, member: FleetNode) -> Node:
         """Poll one node. Never raises: on failure the node is unreachable and carries the error."""
         try:
             node = await self._status(member)
         except AgentError as error:
-            node = self._silent(member, str(error))
+            node = self._mark_unreachable(member, str(error))
         except Exception as error:
-            known, node = self.nodes.get(member.name), self._silent(member, f"poll failed: {error!r}")
+            known, node = self.nodes.get(member.name), self._mark_unreachable(member, f"poll failed: {error!r}")
             if known and known.error != node.error:  # otherwise already logged
                 log.exception("cannot poll %s at %s", member.name, member.url)
         if node.reachable and (before := self.nodes.get(member.name)):
             node = msgspec.structs.replace(node, missed=missed(before, node, self.nodes.values()))
         if self._members.get(member.name) == member:
             self.nodes[member.name] = node
-            if member.name in self._unasked:
-                self._unasked.discard(member.name)
-                if node.reachable or not self._unasked:
-                    self._news.set()
+            if member.name in self._unpolled:
+                self._unpolled.discard(member.name)
+                if node.reachable or not self._unpolled:
+                    self._progress.set()
         return node
 
     async def _status(self, member: FleetNode) -> Node:
@@ -142,7 +142,7 @@ class Poll:
             status=status,
         )
 
-    def _silent(self, member: FleetNode, error: str) -> Node:
+    def _mark_unreachable(self, member: FleetNode, error: str) -> Node:
         """Mark a node unreachable, keeping its last known status."""
         known = self.nodes.get(member.name) or Node(name=member.name, url=member.url)
         return msgspec.structs.replace(

@@ -14,7 +14,7 @@ from gridctl.ports.agents import AgentError, Agents
 from gridctl.runbook.standby import callees
 
 #: Frequent enough to survive one lost introduction.
-AGAIN_S = INTRODUCED_S / 3
+RESEND_S = INTRODUCED_S / 3
 
 
 class Preconnector:
@@ -22,26 +22,26 @@ class Preconnector:
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
-        self._told: dict[str, tuple[dict[str, str], float]] = {}  #: node -> peers sent, and when
-        self._asking: set[asyncio.Task[None]] = set()
+        self._sent: dict[str, tuple[dict[str, str], float]] = {}  #: node -> peers sent, and when
+        self._tasks: set[asyncio.Task[None]] = set()
 
-    def turn(self, nodes: Mapping[str, Node]) -> None:
-        """Send each node its peers if they changed or were last sent `AGAIN_S` ago. Does not wait."""
-        now_s, before, self._told = time.monotonic(), self._told, {}
+    def tick(self, nodes: Mapping[str, Node]) -> None:
+        """Send each node its peers if they changed or were last sent `RESEND_S` ago. Does not wait."""
+        now_s, before, self._sent = time.monotonic(), self._sent, {}
         for name, others in callees(nodes).items():
             urls = {other: nodes[other].url for other in others if nodes[other].reachable}
-            if name in before and before[name][0] == urls and now_s - before[name][1] < AGAIN_S:
-                self._told[name] = before[name]
+            if name in before and before[name][0] == urls and now_s - before[name][1] < RESEND_S:
+                self._sent[name] = before[name]
             elif nodes[name].reachable:
-                self._told[name] = (urls, now_s)
-                self._asking.add(task := asyncio.create_task(self._tell(nodes[name], urls)))
-                task.add_done_callback(self._asking.discard)
+                self._sent[name] = (urls, now_s)
+                self._tasks.add(task := asyncio.create_task(self._introduce(nodes[name], urls)))
+                task.add_done_callback(self._tasks.discard)
 
     async def close(self) -> None:
-        for task in self._asking:
+        for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._asking, return_exceptions=True)
+        await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _tell(self, node: Node, urls: dict[str, str]) -> None:
+    async def _introduce(self, node: Node, urls: dict[str, str]) -> None:
         with contextlib.suppress(AgentError):
             await self._agents.introduce(node.url, urls)

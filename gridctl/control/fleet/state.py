@@ -18,7 +18,7 @@ from gridctl.model.device_cache import DeviceLog
 from gridctl.model.fleet import Node
 from gridctl.model.policy import Policy
 from gridctl.ports.agents import Agents
-from gridctl.runbook.slurm.drains import Seen
+from gridctl.runbook.slurm.drains import SlurmView
 from gridctl.trust import IdentityError
 
 log = logging.getLogger("gridctl.control")
@@ -48,17 +48,17 @@ class FleetState:
         self.policy = load_policy(home)
         self._read_only = read_only or self.config.fleet.read_only
         self.tls_identity = TlsIdentity(home.trust)
-        self.agents = Agents(self.tls_identity.context, self._check_peer, self.tls_identity.flaw)
+        self.agents = Agents(self.tls_identity.context, self._check_peer, self.tls_identity.certificate_problem)
         holder = _holder(home)
-        self.ledger = JournalState(home, holder)
+        self.state = JournalState(home, holder)
         self.lease = FleetLease(self.agents, holder, lambda: self.urls, on_lease_lost)
         self.poll = Poll(self.agents)
         self.steps = StepLog()
         self.devices = DeviceLog()
-        self.slurm = Seen()  #: what Slurm reported last
+        self.slurm = SlurmView()  #: what Slurm reported last
         self._on_policy = on_policy
-        self._files = _stamps(home)
-        self._misread = ""  #: the error from the last reload of the files, if any
+        self._files = _mtimes(home)
+        self._config_error = ""  #: the error from the last reload of the files, if any
 
     @property
     def urls(self) -> dict[str, str]:
@@ -67,16 +67,16 @@ class FleetState:
     @property
     def read_only(self) -> str:
         """Why this controller is read-only; empty if it may act."""
-        return "it is read-only" if self._read_only else self.tls_identity.may_only_look
+        return "it is read-only" if self._read_only else self.tls_identity.read_only_reason
 
     @property
     def nodes(self) -> dict[str, Node]:
         """Every node of the fleet as the last poll found it."""
         return self.poll.nodes
 
-    async def look(self, names: set[str]) -> Mapping[str, Node]:
+    async def poll_now(self, names: set[str]) -> Mapping[str, Node]:
         """Poll these nodes now and return them."""
-        return await self.poll.look(names)
+        return await self.poll.poll_now(names)
 
     async def survey(self, names: set[str]) -> Mapping[str, Node]:
         """Poll `names` and every node that has ever answered, then return all nodes."""
@@ -88,29 +88,29 @@ class FleetState:
         Does not wait: a new node shows as not yet polled until its first poll returns.
         """
         self._reread_files()
-        self.poll.keep(self.config.node)
+        self.poll.set_members(self.config.node)
 
-    def may_act(self) -> None:
+    def check_may_act(self) -> None:
         """Raise `Refused` if this controller is read-only."""
         if why := self.read_only:
             raise Refused("read-only", f"this controller cannot make changes: {why}")
 
-    def may_begin(self, job: str) -> None:
+    def check_may_start(self, job: str) -> None:
         """Raise `Refused` or `ConfigError` if no action may start on this job."""
-        self.may_act()
-        self.refuse_unsound()
+        self.check_may_act()
+        self.check_config_and_journal()
         self.refuse_frozen(job)
 
-    def refuse_unsound(self) -> None:
+    def check_config_and_journal(self) -> None:
         """Raise if the config files cannot be read or the journal was altered."""
-        if self._misread:
-            raise ConfigError(f"{self._misread}; nothing can be planned or started until this is fixed")
-        if self.ledger.damage:
-            raise Refused("journal", self.ledger.damage)
+        if self._config_error:
+            raise ConfigError(f"{self._config_error}; nothing can be planned or started until this is fixed")
+        if self.state.damage:
+            raise Refused("journal", self.state.damage)
 
     def refuse_frozen(self, job: str) -> None:
         for scope in ("fleet", job):
-            if (freeze := self.ledger.freezes.get(scope)) and freeze["what"] == "freeze":
+            if (freeze := self.state.freezes.get(scope)) and freeze["what"] == "freeze":
                 raise Refused(
                     "frozen",
                     f"{scope} was frozen from this home by {freeze['who']} ({freeze['reason']}) and not"
@@ -129,21 +129,21 @@ class FleetState:
 
     def _reread_files(self) -> None:
         """Reload fleet.toml, the policy and the certificate if one changed. Retry while any is unreadable."""
-        stamps = _stamps(self.home)
+        stamps = _mtimes(self.home)
         if stamps == self._files:
             return
-        before, self._misread = self._misread, ""
+        before, self._config_error = self._config_error, ""
         try:
             self.config, self.policy = load_fleet(self.home), load_policy(self.home)
             self._on_policy(self.policy)
             self.tls_identity.reload()
         except ConfigError as error:
-            self._misread = str(error)
+            self._config_error = str(error)
         except (OSError, IdentityError) as error:  # perhaps only half of a new pair is written yet
-            self._misread = f"{self.home.trust / 'operator.crt'} and its key: {error}"
-        self._files = [] if self._misread else stamps
-        if self._misread not in ("", before):
-            log.warning("%s; keeping the previous configuration", self._misread)
+            self._config_error = f"{self.home.trust / 'operator.crt'} and its key: {error}"
+        self._files = [] if self._config_error else stamps
+        if self._config_error not in ("", before):
+            log.warning("%s; keeping the previous configuration", self._config_error)
 
 
 def _holder(home: Home) -> str:
@@ -158,6 +158,6 @@ def _holder(home: Home) -> str:
     return name
 
 
-def _stamps(home: Home) -> list[int]:
+def _mtimes(home: Home) -> list[int]:
     files = (home.fleet_file, home.policy_file, home.trust / "operator.crt")
     return [path.stat().st_mtime_ns if path.exists() else 0 for path in files]

@@ -17,7 +17,7 @@ from gridctl.ports.agents import AgentError, Agents
 REREAD_RECORDS = 20_000
 
 #: Yield to the event loop this often, so that a burst of records on a slow disk does not starve other tasks.
-TURN_S = 0.05
+YIELD_S = 0.05
 
 log = logging.getLogger("gridctl.control")
 
@@ -31,7 +31,7 @@ class NodeStreams:
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  #: keyed by (node, url)
         self.seqs: dict[str, int] = {}  #: node -> seq of the last record received
 
-    def keep(self, nodes: Mapping[str, Node]) -> None:
+    def sync(self, nodes: Mapping[str, Node]) -> None:
         """Resume the streams that ended, except those of unreachable nodes. Call periodically."""
         wanted = {(node.name, node.url): node for node in nodes.values()}
         for key in self._tasks.keys() - wanted.keys():
@@ -53,7 +53,7 @@ class NodeStreams:
         yielded_s = loop.time()
         with contextlib.suppress(AgentError):
             async for record in self._agents.stream(url, after):
-                if loop.time() - yielded_s > TURN_S:
+                if loop.time() - yielded_s > YIELD_S:
                     await asyncio.sleep(0)
                     yielded_s = loop.time()
                 try:

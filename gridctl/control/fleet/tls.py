@@ -23,7 +23,7 @@ from gridctl.trust import (
 )
 from gridctl.trust.acts import FILE as ACTS_FILE
 
-TEND_S = 3600.0
+RENEW_CHECK_S = 3600.0
 
 log = logging.getLogger("gridctl.control")
 
@@ -34,10 +34,10 @@ class TlsIdentity:
     def __init__(self, trust: Path) -> None:
         self._trust = trust
         self.context = client_context(trust)
-        self.may_only_look = self._may_only_look()  #: why this certificate is read-only, else empty
-        self._tended_s = float("-inf")
-        self._acts_bytes = -1  #: size of the trust log when it was last read to the end
-        self._given: dict[str, str] = {}  #: node -> digest of the revocation list sent to it
+        self.read_only_reason = self._read_only_reason()  #: why this certificate is read-only, else empty
+        self._renew_checked_s = float("-inf")
+        self._log_bytes = -1  #: size of the trust log when it was last read to the end
+        self._sent_crl: dict[str, str] = {}  #: node -> digest of the revocation list sent to it
 
     def check(self, tls: Any, node: str) -> None:
         """Raise `AgentRefused` unless the peer is `node` ("" for any node) and is not revoked."""
@@ -48,7 +48,7 @@ class TlsIdentity:
         if peer.role != "node":
             raise AgentRefused("forbidden", f"{peer} answered, but is not a node")
 
-    def flaw(self) -> str:
+    def certificate_problem(self) -> str:
         """Return why agents may reject this home's certificate, or "". They give no reason themselves."""
         try:
             own, now = own_identity(self._trust), time.time()
@@ -60,7 +60,7 @@ class TlsIdentity:
             return f"the certificate in {self._trust} is not valid yet, or the local clock is wrong"
         return ""
 
-    def acts(self) -> Iterator[dict[str, Any]]:
+    def audit_records(self) -> Iterator[dict[str, Any]]:
         """Yield the actions on the fleet's trust as audit records, each with a unique `key`.
 
         Yields nothing if the file is unchanged since it was last read to the end, as this runs every tick.
@@ -69,33 +69,33 @@ class TlsIdentity:
             size = (self._trust / ACTS_FILE).stat().st_size
         except FileNotFoundError:
             return
-        if size == self._acts_bytes:
+        if size == self._log_bytes:
             return
         for number, action in read_acts(self._trust):
             yield {
                 **msgspec.to_builtins(action),
                 "key": ["trust", number, action.what, action.target, action.t_unix_s],
             }
-        self._acts_bytes = size
+        self._log_bytes = size
 
     def reload(self) -> None:
         """Use the certificate that is in the folder now for new connections."""
         self.context.load_cert_chain(self._trust / "operator.crt", self._trust / "operator.key")
-        self.may_only_look = self._may_only_look()
+        self.read_only_reason = self._read_only_reason()
 
-    def _may_only_look(self) -> str:
+    def _read_only_reason(self) -> str:
         own = own_identity(self._trust)
         return "" if own.role == "operator" else f"the certificate in {self._trust} belongs to {own}"
 
-    async def turn(self, agents: Agents, nodes: Iterable[Node], *, read_only: bool) -> None:
+    async def tick(self, agents: Agents, nodes: Iterable[Node], *, read_only: bool) -> None:
         """Renew the certificate if due and distribute the revocation list. Call periodically."""
-        if time.monotonic() - self._tended_s > TEND_S and (self._trust / "issuer.key").exists():
-            self._tended_s = time.monotonic()
-            self._tend()
+        if time.monotonic() - self._renew_checked_s > RENEW_CHECK_S and (self._trust / "issuer.key").exists():
+            self._renew_checked_s = time.monotonic()
+            self._renew()
         if not read_only:
-            await self._pass_on(agents, nodes)
+            await self._distribute_crl(agents, nodes)
 
-    def _tend(self) -> None:
+    def _renew(self) -> None:
         try:
             for line in Authority(self._trust).tend():
                 log.info("%s", line)
@@ -103,7 +103,7 @@ class TlsIdentity:
         except (TrustError, IdentityError, OSError) as error:
             log.warning("the operator's certificate: %s", error)
 
-    async def _pass_on(self, agents: Agents, nodes: Iterable[Node]) -> None:
+    async def _distribute_crl(self, agents: Agents, nodes: Iterable[Node]) -> None:
         """Send the newest revocation list once to every reachable node."""
         try:
             pem = (self._trust / "crl.pem").read_bytes()
@@ -113,16 +113,16 @@ class TlsIdentity:
         due = []
         for node in nodes:
             if not node.reachable:
-                self._given.pop(node.name, None)
-            elif self._given.get(node.name) != digest:
-                due.append(self._give(agents, node, pem, digest))
+                self._sent_crl.pop(node.name, None)
+            elif self._sent_crl.get(node.name) != digest:
+                due.append(self._send_crl(agents, node, pem, digest))
         await asyncio.gather(*due)
 
-    async def _give(self, agents: Agents, node: Node, pem: bytes, digest: str) -> None:
+    async def _send_crl(self, agents: Agents, node: Node, pem: bytes, digest: str) -> None:
         try:
             await agents.put_crl(node.url, pem)
         except AgentRefused as error:
             log.warning("%s rejected the revocation list: %s", node.name, error.text)
         except AgentUnreachable:
             return  # retried at the next tick
-        self._given[node.name] = digest
+        self._sent_crl[node.name] = digest

@@ -10,55 +10,55 @@ import msgspec
 from gridagent.wire import Evidence, OpRequest, OpStatus
 from gridctl.control.fleet.state import FleetState
 from gridctl.errors import Refused
-from gridctl.model.evidence import Collected, Wanted
+from gridctl.model.evidence import CollectedEvidence, EvidenceRequest
 from gridctl.ports.agents import AgentRefused, AgentUnreachable
-from gridctl.ports.archive import ArchiveFile, NotAsTold
+from gridctl.ports.archive import ArchiveFile, ArchiveMismatch
 
 #: Timeout for collecting on the node; vendor tools are slow.
 DEADLINE_S = 300.0
 
 
-async def collect(fleet: FleetState, wanted: Wanted) -> Collected:
+async def collect(fleet: FleetState, evidence_request: EvidenceRequest) -> CollectedEvidence:
     """Collect evidence. An incident's is collected once; later calls fetch the same archive again.
 
     Raises `Refused`, e.g. for an unreachable node, which is not retried later.
     """
     if why := fleet.read_only:
         raise Refused("read-only", f"this controller cannot collect evidence: {why}")
-    incident = fleet.ledger.incidents.get(wanted.target)
-    node = incident.node if incident else wanted.target
+    incident = fleet.state.incidents.get(evidence_request.target)
+    node = incident.node if incident else evidence_request.target
     if node not in fleet.urls:
-        what = f"{wanted.target} is on {node!a}, which is" if incident else f"{node!a} is"
+        what = f"{evidence_request.target} is on {node!a}, which is" if incident else f"{node!a} is"
         raise Refused("unknown-node", f"{what} not a node of this fleet; `gridctl nodes` lists them")
-    about = incident or fleet.ledger.incidents.open_on(node)
+    about = incident or fleet.state.incidents.open_on(node)
     known = [found["id"] for found in incident.evidence if found["node"] == node] if incident else []
     for name in (*known[-1:], f"ev-{secrets.token_hex(6)}"):
         try:
-            return await _take(fleet, wanted, node, name, about.id if about else "")
+            return await _collect_once(fleet, evidence_request, node, name, about.id if about else "")
         except Refused as refused:
             if refused.code != "evidence-failed" or name not in known:
                 raise
     raise AssertionError("unreachable")
 
 
-async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, incident: str) -> Collected:
+async def _collect_once(fleet: FleetState, evidence_request: EvidenceRequest, node: str, name: str, incident: str) -> CollectedEvidence:
     """Run one collection, journaling it before and after. Raises `Refused`."""
-    record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": wanted.who}
-    text = f"{wanted.who} requested evidence from {node}"
-    fleet.ledger.append("audit", {**record, "state": "asked", "text": text})
-    file = Path(wanted.folder) / f"{node}-{name}.tar.gz"
+    record = {"what": "evidence", "incident": incident, "node": node, "id": name, "who": evidence_request.who}
+    text = f"{evidence_request.who} requested evidence from {node}"
+    fleet.state.append("audit", {**record, "state": "asked", "text": text})
+    file = Path(evidence_request.folder) / f"{node}-{name}.tar.gz"
     try:
-        evidence = await _asked(fleet, node, name, incident, wanted.who)
+        evidence = await _request_evidence(fleet, node, name, incident, evidence_request.who)
         await _fetch(fleet, node, evidence, file)
     except Refused as refused:
         text = f"no evidence from {node}: {refused.text}"
-        fleet.ledger.append("audit", {**record, "state": "failed", "code": refused.code, "text": text})
+        fleet.state.append("audit", {**record, "state": "failed", "code": refused.code, "text": text})
         raise
-    collected = Collected(
+    collected = CollectedEvidence(
         id=name,
         node=node,
         incident=incident,
-        who=wanted.who,
+        who=evidence_request.who,
         file=str(file),
         bytes=evidence.bytes,
         sha256=evidence.sha256,
@@ -66,14 +66,14 @@ async def _take(fleet: FleetState, wanted: Wanted, node: str, name: str, inciden
         items=evidence.items,
     )
     facts = {name: getattr(collected, name) for name in ("file", "bytes", "sha256", "taken_unix_s")}
-    text = f"{wanted.who} collected evidence from {node}: {file}, SHA-256 {evidence.sha256}"
-    fleet.ledger.append("audit", {**record, **facts, "state": "collected", "text": text})
+    text = f"{evidence_request.who} collected evidence from {node}: {file}, SHA-256 {evidence.sha256}"
+    fleet.state.append("audit", {**record, **facts, "state": "collected", "text": text})
     return collected
 
 
-async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: str) -> Evidence:
+async def _request_evidence(fleet: FleetState, node: str, name: str, incident: str, who: str) -> Evidence:
     """Have the node collect evidence and return its description. Raises `Refused`."""
-    polled = (await fleet.look({node}))[node]
+    polled = (await fleet.poll_now({node}))[node]
     if not polled.reachable:
         raise Refused(
             "node-unreachable",
@@ -91,7 +91,7 @@ async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: st
         deadline_s=DEADLINE_S,
     )
     try:
-        return _told(node, await fleet.agents.operate(fleet.urls[node], request))
+        return _parse_evidence(node, await fleet.agents.operate(fleet.urls[node], request))
     except AgentRefused as error:
         if error.code == "unknown-op":
             raise Refused(
@@ -103,7 +103,7 @@ async def _asked(fleet: FleetState, node: str, name: str, incident: str, who: st
         raise Refused("outcome-unknown", text) from None
 
 
-def _told(node: str, status: OpStatus) -> Evidence:
+def _parse_evidence(node: str, status: OpStatus) -> Evidence:
     if status.state != "done":
         raise Refused("evidence-failed", f"{node} could not collect evidence: {status.error or status.state}")
     try:
@@ -114,17 +114,17 @@ def _told(node: str, status: OpStatus) -> Evidence:
         ) from None
 
 
-async def _fetch(fleet: FleetState, node: str, told: Evidence, file: Path) -> None:
+async def _fetch(fleet: FleetState, node: str, declared: Evidence, file: Path) -> None:
     """Download the archive to `file`. Raises `Refused` and leaves no file on failure."""
     try:
-        archive = ArchiveFile(file, told)
+        archive = ArchiveFile(file, declared)
         try:
-            while part := await fleet.agents.evidence(fleet.urls[node], told.id, archive.size):
+            while part := await fleet.agents.evidence(fleet.urls[node], declared.id, archive.size):
                 await asyncio.to_thread(archive.write, part)
-            await asyncio.to_thread(archive.keep)
+            await asyncio.to_thread(archive.commit)
         finally:
-            archive.drop()
-    except NotAsTold as error:
+            archive.discard()
+    except ArchiveMismatch as error:
         text = f"the evidence from {node} failed verification: {error}. It was discarded; try again"
         raise Refused("evidence-failed", text) from None
     except AgentRefused as error:

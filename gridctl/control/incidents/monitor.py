@@ -13,7 +13,7 @@ import msgspec
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.detect.ingest import Ingest
-from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, Standing
+from gridctl.detect.job.dead_ranks import KINDS, RANK_DIED, RANK_SILENT, StalledJobs
 from gridctl.detect.watchdog import Watch
 from gridctl.errors import Refused
 from gridctl.journal.state import JournalState, close_incident
@@ -25,9 +25,9 @@ from gridctl.rules.tables import DetectPolicy, builtin
 from gridctl.runbook.standby import covered
 
 #: States of a rank whose job runs on the node.
-_ON = ("training", "standing")
+_ACTIVE_STATES = ("training", "standing")
 #: Delay before retrying a refused plan for a stalled job.
-AGAIN_S = 2.0
+RETRY_S = 2.0
 
 
 def steady_clock() -> Callable[[], float]:
@@ -39,7 +39,7 @@ def steady_clock() -> Callable[[], float]:
     return lambda: offset_s + time.monotonic()
 
 
-def watched(node: Node) -> WatchedNode:
+def watched_node(node: Node) -> WatchedNode:
     """Return detection's view of a node; only its name and rack if it never answered."""
     if (status := node.status) is None:
         return WatchedNode(name=node.name, rack=node.rack)
@@ -59,19 +59,19 @@ class IncidentMonitor:
 
     def __init__(
         self,
-        ledger: JournalState,
+        state: JournalState,
         steps: StepLog,
         propose: Callable[[Incident, Decision], Awaitable[bool]],
         policy: DetectPolicy | None = None,
     ) -> None:
-        self._ledger = ledger
+        self._state = state
         self._steps = steps
         self._propose = propose
         policy = policy or builtin()
         self._jobs: dict[str, set[str]] = {}  #: node -> the jobs that have a rank on it
         self._watch = Watch(policy, jobs=self._jobs)
         self._ingest = Ingest(policy, self._watch)
-        self._standing = Standing(ledger.deaths)
+        self._stalls = StalledJobs(state.deaths)
         self._now_unix_s = steady_clock()
         self._proposals: set[asyncio.Task[None]] = set()
         self._handovers: dict[str, tuple[str, str]] = {}  #: handover -> (incident, run)
@@ -85,18 +85,18 @@ class IncidentMonitor:
         all_reported = all(node.status for node in nodes)
         known, by_name = jobs(nodes), {node.name: node for node in nodes}
         with_standbys = {job.name for job in known if job.state == "standing" and covered(job, by_name)}
-        found = self._standing.look(known, self._now_unix_s(), heard=all_reported, covered=with_standbys)
-        self._settle()
+        found = self._stalls.update(known, self._now_unix_s(), all_reported=all_reported, covered=with_standbys)
+        self._close_resolved()
         for output in found:
-            self._said(output)
+            self._handle_output(output)
         for node in nodes:
             if node.status:
-                self._watch.update(watched(node))
-                self._jobs[node.name] = {rank.job for rank in node.status.ranks if rank.state in _ON}
+                self._watch.update(watched_node(node))
+                self._jobs[node.name] = {rank.job for rank in node.status.ranks if rank.state in _ACTIVE_STATES}
 
-    def follow(self, policy: DetectPolicy) -> None:
+    def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to another policy, keeping existing findings."""
-        self._watch.follow(policy)
+        self._watch.set_policy(policy)
 
     def expect(self, handover: str, incident: str, run: str) -> None:
         """Attribute a handover's phases to this incident and run. `handover` is "" if the run has none."""
@@ -111,17 +111,17 @@ class IncidentMonitor:
         elif record.kind == "checkpoint":
             self._checkpoint(record)
         for output in self._ingest.record(record, self._now_unix_s()):
-            self._said(output)
+            self._handle_output(output)
         if record.kind == "progress":
-            self._note_phases()
+            self._journal_phases()
 
     def tick(self) -> None:
         """Advance time, marking silent nodes unmonitored. Raises `Refused` on a journal error."""
         for output in self._watch.tick(self._now_unix_s()):
-            self._said(output)
-        self._note_phases()
+            self._handle_output(output)
+        self._journal_phases()
 
-    def unheard_s(self, node: str) -> float:
+    def silence_s(self, node: str) -> float:
         """Return the seconds since a node's last record; infinity if it never sent one."""
         return self._now_unix_s() - self._watch.heard_unix_s(node)
 
@@ -131,41 +131,41 @@ class IncidentMonitor:
 
     def findings(self, node: str) -> list[Finding]:
         """Return a node's current findings, including those of jobs stalled by ranks missing there."""
-        return self._standing.findings(node) + self._watch.findings(node)
+        return self._stalls.findings(node) + self._watch.findings(node)
 
     def warnings(self, job: str) -> list[str]:
         """Return the warnings to show before a stalled job is recovered."""
-        return self._standing.warnings(job)
+        return self._stalls.warnings(job)
 
     async def close(self) -> None:
         for task in self._proposals:
             task.cancel()
         await asyncio.gather(*self._proposals, return_exceptions=True)
         with contextlib.suppress(Refused):
-            self._note_phases()
+            self._journal_phases()
 
-    def _settle(self) -> None:
+    def _close_resolved(self) -> None:
         """Close dead-rank incidents whose job resumed or ended, unless an unfinished run will close them."""
-        unended = set(self._ledger.unended())
-        for incident in self._ledger.incidents.open():
+        unended = set(self._state.unfinished_runs())
+        for incident in self._state.incidents.open():
             if incident.kind not in KINDS or not incident.job:
                 continue
             if incident.reopened_by:
                 continue
-            fate = self._standing.fate(incident.job, incident.node)
+            fate = self._stalls.outcome(incident.job, incident.node)
             if fate and not unended.intersection(incident.runs):
-                close_incident(self._ledger, incident.id, f"{incident.job}: {fate}")
+                close_incident(self._state, incident.id, f"{incident.job}: {fate}")
 
     async def _until_proposed(self, incident: Incident, decision: Decision) -> None:
         """Propose once; for a stalled job, retry until there is a plan, since a spare may still appear."""
         while not await self._propose(incident, decision):
             if decision.kind != RANK_DIED:
                 return
-            await asyncio.sleep(AGAIN_S)
-            if not self._standing.stands(decision):
+            await asyncio.sleep(RETRY_S)
+            if not self._stalls.is_pending(decision):
                 return
 
-    def _note_phases(self) -> None:
+    def _journal_phases(self) -> None:
         while self._phases:
             self._phase(self._phases.popleft())
 
@@ -173,45 +173,45 @@ class IncidentMonitor:
         v = record.v
         handover = str(v.get("handover", ""))
         key = ["phase", handover, v.get("session"), v.get("phase"), record.t_unix_s]
-        if handover not in self._handovers or tuple(key) in self._ledger.said:
+        if handover not in self._handovers or tuple(key) in self._state.journaled_keys:
             return
         incident, run = self._handovers[handover]
         about = {name: v.get(name) for name in ("phase", "rank", "role", "session", "detail")}
         where = {"incident": incident, "run": run, "node": record.node, "handover": handover}
-        self._ledger.append("note", {**where, **about, "t_unix_s": record.t_unix_s, "key": key})
+        self._state.append("note", {**where, **about, "t_unix_s": record.t_unix_s, "key": key})
 
     def _checkpoint(self, record: StreamRecord) -> None:
         key = ["checkpoint", record.node, record.t_unix_s]
-        if tuple(key) not in self._ledger.said:
+        if tuple(key) not in self._state.journaled_keys:
             saved = msgspec.convert({**record.v, "t_unix_s": record.t_unix_s}, Saved)
             about = {"node": record.node, "state": "told", "key": key}
-            self._ledger.append("checkpoint", {**msgspec.to_builtins(saved), **about})
+            self._state.append("checkpoint", {**msgspec.to_builtins(saved), **about})
 
-    def _said(self, output: Output) -> None:
+    def _handle_output(self, output: Output) -> None:
         data: dict[str, Any] = msgspec.to_builtins(output)
         # Every controller rediscovers process findings. They are duplicates only while the incident is open.
         when = output.whose or output.t_unix_s
         key = [data["type"], output.node, output.device, output.kind, output.rule, when]
-        journaled = tuple(key) in self._ledger.said
+        journaled = tuple(key) in self._state.journaled_keys
         if journaled and not output.whose:
             return
-        known = self._ledger.incidents.open_on(output.node, output.job)
+        known = self._state.incidents.open_on(output.node, output.job)
         incident = known or self._incident(output)
         if not (journaled and known):
-            self._tell(output, {**data, "key": key, "incident": incident.id if incident else ""})
+            self._journal_output(output, {**data, "key": key, "incident": incident.id if incident else ""})
         if isinstance(output, Decision) and incident and output.decision == "swap_now":
             task = asyncio.ensure_future(self._until_proposed(incident, output))
             self._proposals.add(task)
             task.add_done_callback(self._proposals.discard)
 
-    def _tell(self, output: Output, data: dict[str, Any]) -> None:
+    def _journal_output(self, output: Output, data: dict[str, Any]) -> None:
         died = isinstance(output, Finding) and output.kind == RANK_DIED
-        incident = self._ledger.incidents.get(data["incident"])
+        incident = self._state.incidents.get(data["incident"])
         if died:
-            data["death"] = msgspec.to_builtins(self._standing.death(output.job), order="sorted")
+            data["death"] = msgspec.to_builtins(self._stalls.death(output.job), order="sorted")
         if died and incident and incident.kind == RANK_SILENT:  # the silent rank is now known to be dead
-            self._ledger.append("incident", _opened(incident.id, output))
-        self._ledger.append("finding" if isinstance(output, Finding | Verdict) else "decision", data)
+            self._state.append("incident", _opening_record(incident.id, output))
+        self._state.append("finding" if isinstance(output, Finding | Verdict) else "decision", data)
 
     def _incident(self, output: Output) -> Incident | None:
         """Open and return an incident for a decision or a finding of at least warning severity, else None."""
@@ -219,11 +219,11 @@ class IncidentMonitor:
         if not (isinstance(output, Decision) or (isinstance(output, Finding) and severe)):
             return None
         name = f"i-{secrets.token_hex(4)}"
-        self._ledger.append("incident", _opened(name, output))
-        return self._ledger.incidents.get(name)
+        self._state.append("incident", _opening_record(name, output))
+        return self._state.incidents.get(name)
 
 
-def _opened(name: str, output: Output) -> dict[str, Any]:
+def _opening_record(name: str, output: Output) -> dict[str, Any]:
     """Return the journal record that opens an incident for `output`."""
     node = output.node or "several nodes"
     where = node if output.device == "node" else f"{output.device} of {node}"

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import NodeStatus
-from gridctl.assess.caps import DAY_S, Act, full
+from gridctl.assess.caps import DAY_S, HandoverRecord, exceeded_limits
 from gridctl.assess.decide import Case, Choice
 from gridctl.assess.forecast import Forecast, NodeHistory, forecast
 from gridctl.assess.outlook import NodeRisk, outlook
@@ -43,67 +43,67 @@ class Assessor:
         self._fleet = fleet
         self._weights = weights()
 
-    def all(self) -> list[NodeRisk]:
+    def all_risks(self) -> list[NodeRisk]:
         """Return the risk of every node, sorted by name."""
-        scene = _Scene(self._fleet, self._monitor, time.time())
-        return [self._of(scene, name) for name in sorted(self._fleet.nodes)]
+        view = _FleetView(self._fleet, self._monitor, time.time())
+        return [self._node_risk(view, name) for name in sorted(self._fleet.nodes)]
 
-    def glance(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
-        """Return each node's index, P(fault within 24 h) and its basis. Skips the costly choice of `all`."""
-        scene = _Scene(self._fleet, self._monitor, time.time())
-        return {name: self._glance(scene, name) for name in names}
+    def summaries(self, names: Iterable[str]) -> dict[str, tuple[int, float, str]]:
+        """Return each node's index, P(fault within 24 h) and its basis. Skips the costly choice of `all_risks`."""
+        view = _FleetView(self._fleet, self._monitor, time.time())
+        return {name: self._summary(view, name) for name in names}
 
-    def judged(self, nodes: list[Node]) -> list[Node]:
+    def with_verdicts(self, nodes: list[Node]) -> list[Node]:
         """Return the nodes with their verdict and risk index filled in."""
-        glances, verdict = self.glance(node.name for node in nodes), self._monitor.verdict
-        return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=glances[n.name][0]) for n in nodes]
+        by_node, verdict = self.summaries(node.name for node in nodes), self._monitor.verdict
+        return [msgspec.structs.replace(n, verdict=verdict(n.name), risk=by_node[n.name][0]) for n in nodes]
 
-    def one(self, node: str) -> NodeRisk:
+    def risk_for(self, node: str) -> NodeRisk:
         """Return one node's risk. Raises `Refused` for an unknown node."""
         if node not in self._fleet.nodes:
             raise Refused("unknown-node", f"the fleet has no node {node!r}; `gridctl nodes` lists them")
-        return self._of(_Scene(self._fleet, self._monitor, time.time()), node)
+        return self._node_risk(_FleetView(self._fleet, self._monitor, time.time()), node)
 
     def forecasts(self, names: Iterable[str]) -> dict[str, Forecast]:
         """Return the forecasts of these nodes."""
-        scene = _Scene(self._fleet, self._monitor, time.time())
-        return {name: scene.forecast(name) for name in names}
+        view = _FleetView(self._fleet, self._monitor, time.time())
+        return {name: view.forecast(name) for name in names}
 
-    def turn(self) -> None:
+    def tick(self) -> None:
         """Journal changed choices for open incidents. Raises `Refused` on a journal error."""
-        incidents = [i for i in self._fleet.ledger.incidents.open() if i.kind not in ("manual", *TICKETS)]
+        incidents = [i for i in self._fleet.state.incidents.open() if i.kind not in ("manual", *TICKETS)]
         if incidents:
-            scene = _Scene(self._fleet, self._monitor, time.time())
+            view = _FleetView(self._fleet, self._monitor, time.time())
             for incident in incidents:
                 if incident.node in self._fleet.nodes:
-                    self._weigh(scene, incident)
+                    self._update_choice(view, incident)
 
-    def weigh(self, incident: Incident) -> Choice:
+    def choice_for(self, incident: Incident) -> Choice:
         """Return the choice for an incident's node, journaling it if it changed."""
-        return self._weigh(_Scene(self._fleet, self._monitor, time.time()), incident)
+        return self._update_choice(_FleetView(self._fleet, self._monitor, time.time()), incident)
 
-    def _weigh(self, scene: "_Scene", incident: Incident) -> Choice:
-        found = self._of(scene, incident.node, incident.job)
+    def _update_choice(self, view: "_FleetView", incident: Incident) -> Choice:
+        found = self._node_risk(view, incident.node, incident.job)
         choice = msgspec.to_builtins(found.choice)
-        if _gist(choice) != _gist(incident.choice):
+        if _choice_key(choice) != _choice_key(incident.choice):
             about = {"incident": incident.id, "node": incident.node, "kind": incident.kind, "type": "choice"}
-            rests = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
-            self._fleet.ledger.append("decision", {**about, **rests, **choice})
+            forecast_fields = {"p_24h": found.forecast.p_24h, "basis": found.forecast.basis}
+            self._fleet.state.append("decision", {**about, **forecast_fields, **choice})
         return found.choice
 
-    def _of(self, scene: "_Scene", name: str, job: str = "") -> NodeRisk:
-        return outlook(scene.case(name, job), scene.history(name), scene.faults_30d(name), self._weights)
+    def _node_risk(self, view: "_FleetView", name: str, job: str = "") -> NodeRisk:
+        return outlook(view.case(name, job), view.history(name), view.faults_30d(name), self._weights)
 
-    def _glance(self, scene: "_Scene", name: str) -> tuple[int, float, str]:
-        repaired_h_ago, found = scene.history(name).repaired_h_ago, scene.forecast(name)
+    def _summary(self, view: "_FleetView", name: str) -> tuple[int, float, str]:
+        repaired_h_ago, found = view.history(name).repaired_h_ago, view.forecast(name)
         known = Known(
-            verdict=scene.verdict(name), faults_30d=scene.faults_30d(name), repaired_h_ago=repaired_h_ago
+            verdict=view.verdict(name), faults_30d=view.faults_30d(name), repaired_h_ago=repaired_h_ago
         )
-        findings, _ = scene.findings(name)
+        findings, _ = view.findings(name)
         return indices(findings, known, self._weights)[0].index, found.p_24h, found.basis
 
 
-class _Scene:
+class _FleetView:
     """A view of the fleet at one moment, which computes the values common to all nodes once."""
 
     def __init__(self, fleet: FleetState, monitor: IncidentMonitor, now_unix_s: float) -> None:
@@ -112,17 +112,17 @@ class _Scene:
         self._fleet = fleet
         self._nodes = fleet.nodes
         gpus = {name: node.status.gpus for name, node in fleet.nodes.items() if node.status}
-        self._base: Base = base_of(fleet.ledger.record.known, fleet.ledger.record.fleet(now_unix_s, gpus))
-        plans = fleet.ledger.plans
+        self._base: Base = base_of(fleet.state.record.known, fleet.state.record.fleet(now_unix_s, gpus))
+        plans = fleet.state.plans
         self._acts = [
             self._act(state.started_unix_s, plans[plan].node, plans[plan].job)
-            for plan, state in fleet.ledger.runs.values()
-            if plans[plan].cuts and plans[plan].moves  # not resets: their node was already empty
+            for plan, state in fleet.state.runs.values()
+            if plans[plan].has_cutover and plans[plan].moves  # not resets: their node was already empty
         ]
-        self._own = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
+        self._own_plans = {(p.node, p.job, p.epoch_from): p for p in plans.values() if p.who == PROPOSER}
         self._decided = {
             i.node
-            for i in fleet.ledger.incidents.open()
+            for i in fleet.state.incidents.open()
             if i.decision.get("decision") == "swap_now"
             and i.decision.get("action") != RECOVER  # a dead rank is no verdict on its node
         }
@@ -136,7 +136,7 @@ class _Scene:
         return {name: _gpus(job) for name, job in self._jobs.items()}
 
     @cached_property
-    def _here(self) -> dict[str, dict[str, list[Rank]]]:
+    def _ranks_by_node(self) -> dict[str, dict[str, list[Rank]]]:
         """Node -> job -> its ranks there."""
         found: dict[str, dict[str, list[Rank]]] = {}
         for job in self._jobs.values():
@@ -149,10 +149,10 @@ class _Scene:
         return sum(spare.state == "parked" for spare in spares(self._nodes.values()))
 
     def faults_30d(self, name: str) -> int:
-        return len(self._fleet.ledger.record.faults_since(name, self.now_unix_s - 30 * DAY_S))
+        return len(self._fleet.state.record.faults_since(name, self.now_unix_s - 30 * DAY_S))
 
     def history(self, name: str) -> NodeHistory:
-        return self._fleet.ledger.record.node(name, self.now_unix_s)
+        return self._fleet.state.record.node(name, self.now_unix_s)
 
     def verdict(self, name: str) -> str:
         return "faulty" if name in self._decided else self._monitor.verdict(name)
@@ -171,10 +171,10 @@ class _Scene:
         """Return the node's case. If jobs are stalled by ranks missing there, use `about` or the first."""
         policy, node = self._fleet.policy, self._nodes[name]
         findings, stalled = self.findings(name, about)
-        job, ranks = self._wanting(stalled) if stalled else self._ranks(name)
+        job, ranks = self._missing_ranks(stalled) if stalled else self._ranks(name)
         device = next((f.device for f in findings if f.preempt_job), "")
-        there = [rank for rank in ranks if device in {f"gpu:{gpu}" for gpu in rank.gpus}]
-        takers, targets = self._spares(node, ranks, there)
+        device_ranks = [rank for rank in ranks if device in {f"gpu:{gpu}" for gpu in rank.gpus}]
+        spare_count, targets = self._spares(node, ranks, device_ranks)
         recovery_h = policy.recovery_h or self._base.known.priors.recovery.hours
         own = self._act(self.now_unix_s, name, job.name if job else "")
         return Case(
@@ -184,8 +184,8 @@ class _Scene:
             forecast=self.forecast(name),
             spare=self.forecast(targets[0]) if targets else forecast(self._base),
             ranks=len(ranks),
-            device_ranks=len(there),
-            spares=takers,
+            device_ranks=len(device_ranks),
+            spares=spare_count,
             job_gpus=self._gpus[job.name] if job else 0,
             pause_s=self._pause_s(job.name if job else ""),
             step_s=max((rank.step_s_median for rank in ranks), default=0.0),
@@ -194,10 +194,10 @@ class _Scene:
             recovery_basis="policy.toml" if policy.recovery_h else self._base.known.priors.recovery.source,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
             run=self._run_on(stalled) if stalled else "",
-            held=_held(node, job.name if job else ""),
-            caps=full(policy.caps, self._acts, own, len(self._nodes)),
+            held=_hold_reason(node, job.name if job else ""),
+            caps=exceeded_limits(policy.caps, self._acts, own, len(self._nodes)),
             armed=policy.auto and not self._fleet.read_only,
-            person=self._person(name, job),
+            person=self._operator_reason(name, job),
         )
 
     def findings(self, name: str, about: str = "") -> tuple[list[Finding], str]:
@@ -206,34 +206,34 @@ class _Scene:
         stalled = next((f.job for f in found if f.action == RECOVER and about in ("", f.job)), "")
         return [f for f in found if f.action != RECOVER or f.job == stalled], stalled
 
-    def _wanting(self, name: str) -> tuple[Job | None, list[Rank]]:
+    def _missing_ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return a stalled job and all its ranks without a known process; one plan covers them all."""
         job = self._jobs.get(name)
         return job, [rank for rank in job.ranks if rank.state in (*GIVEN_UP, "unknown")] if job else []
 
-    def _person(self, node: str, job: Job | None) -> str:
+    def _operator_reason(self, node: str, job: Job | None) -> str:
         """Return why gridctl's newest plan to move the job's generation off the node needs an operator."""
-        plan = self._own.get((node, job.name, job.epoch)) if job else None
+        plan = self._own_plans.get((node, job.name, job.epoch)) if job else None
         return "; ".join(for_a_person(plan, self._fleet.policy.auto_steps_lost_max)) if plan else ""
 
     def _run_on(self, job: str) -> str:
-        ledger = self._fleet.ledger
-        return next((run for run in ledger.unended() if ledger.plans[ledger.runs[run][0]].job == job), "")
+        state = self._fleet.state
+        return next((run for run in state.unfinished_runs() if state.plans[state.runs[run][0]].job == job), "")
 
     def _ranks(self, name: str) -> tuple[Job | None, list[Rank]]:
         """Return the largest job with ranks on the node, and those ranks, including dead ones."""
         here = [
             (self._jobs[job], ranks)
-            for job, ranks in self._here.get(name, {}).items()
+            for job, ranks in self._ranks_by_node.get(name, {}).items()
             if any(rank.state != "finished" for rank in ranks)
         ]
         return max(here, key=lambda pair: (len(pair[0].ranks), pair[0].name), default=(None, []))
 
-    def _spares(self, node: Node, ranks: list[Rank], there: list[Rank]) -> tuple[int, list[str]]:
+    def _spares(self, node: Node, ranks: list[Rank], device_ranks: list[Rank]) -> tuple[int, list[str]]:
         """Return how many ranks spares would take (all, the device's, or none) and the spares' nodes."""
         if self._is_quiet(node.name):  # nothing will move, so skip checking each spare
             return self._parked, []
-        for moved in (ranks, there):
+        for moved in (ranks, device_ranks):
             if moved and node.status:
                 found = choose(moved, node, self._nodes, self._fleet.policy).spares
                 if found:
@@ -245,16 +245,16 @@ class _Scene:
 
     def _pause_s(self, job: str) -> float:
         """Estimate the pause from the job's newest plan; before the first, its state size is unknown."""
-        ledger = self._fleet.ledger
-        known = next((plan.cost for plan in reversed(ledger.plans.values()) if plan.job == job), None)
-        return preflight.pause_s(known.state_bytes if known else 0, ledger.cut_rates())[0]
+        state = self._fleet.state
+        known = next((plan.cost for plan in reversed(state.plans.values()) if plan.job == job), None)
+        return preflight.pause_s(known.state_bytes if known else 0, state.cutover_rates())[0]
 
     def _status(self, name: str) -> NodeStatus | None:
         return self._nodes[name].status if name in self._nodes else None
 
-    def _act(self, t_unix_s: float, node: str, job: str) -> Act:
+    def _act(self, t_unix_s: float, node: str, job: str) -> HandoverRecord:
         status = self._status(node)
-        return Act(
+        return HandoverRecord(
             t_unix_s=t_unix_s,
             node=node,
             job=job,
@@ -268,7 +268,7 @@ def _gpus(job: Job) -> int:
     return sum(len(rank.gpus) for rank in job.ranks) or len(job.ranks)
 
 
-def _held(node: Node, job: str) -> str:
+def _hold_reason(node: Node, job: str) -> str:
     """Return the operator's cordon or the freeze that forbids a move, or ""."""
     status = node.status
     if status is None:
@@ -279,7 +279,7 @@ def _held(node: Node, job: str) -> str:
     return f"frozen: {', '.join(frozen)}" if frozen else ""
 
 
-def _gist(choice: Mapping[str, Any]) -> Any:
+def _choice_key(choice: Mapping[str, Any]) -> Any:
     """Return the parts that identify a choice, leaving out the figures, which change with every sample."""
     options = [(option["action"], bool(option.get("refused"))) for option in choice.get("alternatives", [])]
     return (*(choice.get(key) for key in ("action", "wanted", "automatic", "cheapest")), options)

@@ -12,20 +12,20 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.node import NodeMaintenance
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords, untouched
 from gridctl.errors import Refused
-from gridctl.model.fleet import several
+from gridctl.model.fleet import join_names
 from gridctl.model.hostlist import compress, expand
-from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, Terms, UpkeepWish, Visit
+from gridctl.model.maintenance import ACTIVE, OUT, Maintenance, Terms, MaintenanceRequest, MaintenanceEntry
 from gridctl.runbook import maintenance
 from gridctl.runbook.engine import gates
-from gridctl.runbook.maintenance import Scene
+from gridctl.runbook.maintenance import FleetView
 
 #: Verb -> (states in which it is allowed, resulting state).
-_STEERS = {
+_TRANSITIONS = {
     "pause": (("scheduled", "running"), "paused"),
     "resume": (("paused",), "scheduled"),
     "cancel": (("scheduled", "running", "paused"), "ending"),
 }
-VERBS = ("list", "show", "plan", "replan", "apply", "done", *_STEERS)
+VERBS = ("list", "show", "plan", "replan", "apply", "done", *_TRANSITIONS)
 
 
 class MaintenanceManager:
@@ -36,30 +36,30 @@ class MaintenanceManager:
         fleet: FleetState,
         plans: MaintenancePlans,
         quarantine: QuarantineRecords,
-        new_visitor: Callable[[str, str], NodeMaintenance],
+        new_worker: Callable[[str, str], NodeMaintenance],
     ) -> None:
-        self._fleet, self._all = fleet, fleet.ledger.upkeep.maintenances
-        self._plans, self._quarantine, self._new_visitor = plans, quarantine, new_visitor
-        self._visitors: dict[tuple[str, str], NodeMaintenance] = {}  #: by maintenance and node
+        self._fleet, self._all = fleet, fleet.state.maintenance.maintenances
+        self._plans, self._quarantine, self._new_worker = plans, quarantine, new_worker
+        self._workers: dict[tuple[str, str], NodeMaintenance] = {}  #: by maintenance and node
         self._tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
 
-    async def answer(self, verb: str, wish: UpkeepWish) -> Any:
+    async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
         """Handle one of `VERBS` and return the updated maintenance, or all of them for `list`."""
-        fleet, gate = self._fleet, wish.gate
+        fleet, gate = self._fleet, request.gate
         if verb == "list":
             return list(self._all.values())
-        if verb != "plan" and wish.id not in self._all:
+        if verb != "plan" and request.id not in self._all:
             raise Refused(
-                "unknown-maintenance", f"there is no maintenance {wish.id}; see `gridctl maintain list`"
+                "unknown-maintenance", f"there is no maintenance {request.id}; see `gridctl maintain list`"
             )
         if verb in ("plan", "replan"):
             await fleet.survey(set())
-            terms = self._rest(self._all[wish.id], wish.terms) if verb == "replan" else wish.terms
-            return self._plans.write(self._plans.plan(terms, await self._plans.scene(), wish.id), gate.who)
-        current = self._all[wish.id]
+            terms = self._remaining_terms(self._all[request.id], request.terms) if verb == "replan" else request.terms
+            return self._plans.write(self._plans.plan(terms, await self._plans.scene(), request.id), gate.who)
+        current = self._all[request.id]
         if verb != "show":
-            fleet.may_act() if verb in ("pause", "cancel") else fleet.may_begin("fleet")
-            gates.check_meant(wish.node or current.id, gate)
+            fleet.check_may_act() if verb in ("pause", "cancel") else fleet.check_may_start("fleet")
+            gates.check_confirmed(request.node or current.id, gate)
         if verb == "apply":
             if gate.digest != current.digest:
                 raise Refused(
@@ -67,21 +67,21 @@ class MaintenanceManager:
                 )
             self._plans.confirm(current, gate)
         elif verb == "done":
-            await self._done(current, wish)
-        elif verb in _STEERS:
-            if current.state not in _STEERS[verb][0]:
+            await self._mark_done(current, request)
+        elif verb in _TRANSITIONS:
+            if current.state not in _TRANSITIONS[verb][0]:
                 raise Refused("not-now", f"{current.id} is {current.state}: there is nothing to {verb}")
-            self._plans.note(current, _STEERS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
-        current = self._all[wish.id]
+            self._plans.record_change(current, _TRANSITIONS[verb][1], f"{verb} by {gate.who}: {gate.reason}", gate.who)
+        current = self._all[request.id]
         active = (m for m in self._all.values() if m.state in ACTIVE)
-        out = several(visit.node for m in active for visit in m.visits if visit.phase in OUT)
-        return replace(current, visits=[self._shown(current, visit, out) for visit in current.visits])
+        out = join_names(visit.node for m in active for visit in m.visits if visit.phase in OUT)
+        return replace(current, visits=[self._with_reason(current, visit, out) for visit in current.visits])
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Advance the active maintenances and start node tasks, without waiting for them."""
         self._tasks = {key: task for key, task in self._tasks.items() if not task.done()}
         for name in [m.id for m in self._all.values() if m.state in ACTIVE and not self._fleet.read_only]:
-            self._by_the_clock(self._all[name])
+            self._apply_window(self._all[name])
             current = self._all[name]
             for visit in current.visits:
                 if visit.phase in OUT:
@@ -95,85 +95,85 @@ class MaintenanceManager:
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
-    def _rest(self, its: Maintenance, terms: Terms) -> Terms:
-        if not (left := untouched(its)):
-            raise Refused("nothing-to-move", f"{its.id} has no nodes left to service")
-        return replace(terms, nodes=compress(left.intersection(expand(its.terms.nodes))))
+    def _remaining_terms(self, current: Maintenance, terms: Terms) -> Terms:
+        if not (left := untouched(current)):
+            raise Refused("nothing-to-move", f"{current.id} has no nodes left to service")
+        return replace(terms, nodes=compress(left.intersection(expand(current.terms.nodes))))
 
-    async def _done(self, its: Maintenance, wish: UpkeepWish) -> None:
-        await self._fleet.look({wish.node})
-        visit = next((v for v in self._all[its.id].visits if v.node == wish.node), None)
+    async def _mark_done(self, current: Maintenance, request: MaintenanceRequest) -> None:
+        await self._fleet.poll_now({request.node})
+        visit = next((v for v in self._all[current.id].visits if v.node == request.node), None)
         if visit is None or visit.phase != "working" or visit.work not in ("repair", "replace"):
-            raise Refused("not-now", f"{its.id} is not waiting for manual work on {wish.node}")
+            raise Refused("not-now", f"{current.id} is not waiting for manual work on {request.node}")
         if visit.work == "replace":
             self._quarantine.check_replaced(visit.node, visit.hardware)
-        self._visitor(its, visit).go("testing", f"{wish.gate.who} completed the work: {wish.gate.reason}")
+        self._worker(current, visit).enter_phase("testing", f"{request.gate.who} completed the work: {request.gate.reason}")
 
-    def _by_the_clock(self, its: Maintenance) -> None:
+    def _apply_window(self, current: Maintenance) -> None:
         fleet, now_unix_s = self._fleet, time.time()
-        if its.state != "ending" and now_unix_s + its.terms.visit_s > its.end_unix_s:
-            if now_unix_s > its.end_unix_s or not any(visit.phase in OUT for visit in its.visits):
-                self._plans.note(its, "ending", "not enough time left in the window")
-        elif its.state == "scheduled" and now_unix_s >= its.start_unix_s:
-            scene = Scene(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.ledger.incidents.open())
-            known = maintenance.pending(self._all.values()) | {visit.node for visit in its.visits}
-            deferred = sorted(maintenance.deferred(scene, its.terms).values(), key=lambda pair: pair[0])
-            self._plans.note(
-                its, "running", "its window is open", adopted=[v for _, v in deferred if v.node not in known]
+        if current.state != "ending" and now_unix_s + current.terms.per_node_s > current.end_unix_s:
+            if now_unix_s > current.end_unix_s or not any(visit.phase in OUT for visit in current.visits):
+                self._plans.record_change(current, "ending", "not enough time left in the window")
+        elif current.state == "scheduled" and now_unix_s >= current.start_unix_s:
+            scene = FleetView(now_unix_s, fleet.nodes, fleet.policy, incidents=fleet.state.incidents.open())
+            known = maintenance.pending(self._all.values()) | {visit.node for visit in current.visits}
+            deferred = sorted(maintenance.deferred(scene, current.terms).values(), key=lambda pair: pair[0])
+            self._plans.record_change(
+                current, "running", "its window is open", adopted=[v for _, v in deferred if v.node not in known]
             )
 
-    def _admit(self, its: Maintenance) -> None:
+    def _admit(self, current: Maintenance) -> None:
         """Start waiting nodes within the limits, fewest retries first. Quarantined nodes are exempt."""
         active = (m for m in self._all.values() if m.state in ACTIVE)
         busy = [
             (m.terms, v) for m in active for v in m.visits if v.phase in OUT or (m.id, v.node) in self._tasks
         ]
-        taken, cases = {visit.node for _, visit in busy}, self._fleet.ledger.upkeep.cases
+        taken, cases = {visit.node for _, visit in busy}, self._fleet.state.maintenance.cases
         busy = [(terms, visit) for terms, visit in busy if not (terms.work == "none" and visit.node in cases)]
-        limits = [its.terms, *(terms for terms, _ in busy)]
+        limits = [current.terms, *(terms for terms, _ in busy)]
         slots, per_rack = min(t.max_parallel for t in limits) - len(busy), min(t.per_rack for t in limits)
         racks = Counter(visit.rack for _, visit in busy)
-        waiting = [visit for visit in its.visits if visit.phase == "waiting" and visit.node not in taken]
-        for visit in sorted(waiting, key=lambda v: self._visitor(its, v).tries):
+        waiting = [visit for visit in current.visits if visit.phase == "waiting" and visit.node not in taken]
+        for visit in sorted(waiting, key=lambda v: self._worker(current, v).tries):
             fits = (slots > 0 and racks[visit.rack] < per_rack) or (
                 visit.work == "none" and visit.node in cases
             )
-            if fits and self._begin(its, visit):
+            if fits and self._begin(current, visit):
                 racks[visit.rack] += 1
                 slots -= 1
 
-    def _end_if_over(self, its: Maintenance) -> None:
-        phases = Counter(visit.phase for visit in its.visits)
-        if any(name == its.id for name, _ in self._tasks) or phases.keys() & OUT:
+    def _end_if_over(self, current: Maintenance) -> None:
+        phases = Counter(visit.phase for visit in current.visits)
+        if any(name == current.id for name, _ in self._tasks) or phases.keys() & OUT:
             return
-        if phases["waiting"] and its.state != "ending":
+        if phases["waiting"] and current.state != "ending":
             return
-        for visit in its.visits:
+        for visit in current.visits:
             if (
-                (visitor := self._visitors.pop((its.id, visit.node), None))
+                (worker := self._workers.pop((current.id, visit.node), None))
                 and visit.phase == "waiting"
-                and visitor.why
+                and worker.why
             ):
-                visitor.go("left", visitor.why)
+                worker.enter_phase("left", worker.why)
         complete = all(
-            visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in its.visits
+            visit.phase == ("quarantined" if visit.work == "evict" else "renewed") for visit in current.visits
         )
-        why = f"{phases['renewed']} of {len(its.visits)} serviced" + f"; {its.why}" * (its.state != "running")
-        self._plans.note(its, "done" if complete else "ended", why)
+        why = f"{phases['renewed']} of {len(current.visits)} serviced" + f"; {current.why}" * (current.state != "running")
+        self._plans.record_change(current, "done" if complete else "ended", why)
 
-    def _begin(self, its: Maintenance, visit: Visit) -> bool:
-        visitor = self._visitor(its, visit)
-        if due := (its.id, visit.node) not in self._tasks and time.monotonic() >= visitor.again_s:
-            self._tasks[its.id, visit.node] = asyncio.create_task(visitor.walk())
+    def _begin(self, current: Maintenance, visit: MaintenanceEntry) -> bool:
+        worker = self._worker(current, visit)
+        if due := (current.id, visit.node) not in self._tasks and time.monotonic() >= worker.retry_at_s:
+            self._tasks[current.id, visit.node] = asyncio.create_task(worker.advance())
         return due
 
-    def _visitor(self, its: Maintenance, visit: Visit) -> NodeMaintenance:
-        if (key := (its.id, visit.node)) not in self._visitors:
-            self._visitors[key] = self._new_visitor(*key)
-        return self._visitors[key]
+    def _worker(self, current: Maintenance, visit: MaintenanceEntry) -> NodeMaintenance:
+        if (key := (current.id, visit.node)) not in self._workers:
+            self._workers[key] = self._new_worker(*key)
+        return self._workers[key]
 
-    def _shown(self, its: Maintenance, visit: Visit, out: str) -> Visit:
-        visitor = self._visitors.get((its.id, visit.node))
-        queued = (its.state, visit.phase) == ("running", "waiting") and out
-        why = (visitor and visitor.why) or visit.why or (f"after {out}" if queued else "")
+    def _with_reason(self, current: Maintenance, visit: MaintenanceEntry, out: str) -> MaintenanceEntry:
+        worker = self._workers.get((current.id, visit.node))
+        queued = (current.state, visit.phase) == ("running", "waiting") and out
+        why = (worker and worker.why) or visit.why or (f"after {out}" if queued else "")
         return replace(visit, why=why)

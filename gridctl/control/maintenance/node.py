@@ -26,26 +26,26 @@ from gridctl.control.incidents import actions
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
 from gridctl.control.runs.manager import RunManager
-from gridctl.control.runs.operations import order
+from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import close_incident
-from gridctl.model.fleet import at_work, jobs
-from gridctl.model.maintenance import Maintenance, Visit
+from gridctl.model.fleet import active_ranks, jobs
+from gridctl.model.maintenance import Maintenance, MaintenanceEntry
 from gridctl.model.plans import Gate, Request
-from gridctl.model.runs import ENDS, Act, Run
-from gridctl.model.slurm import SlurmWish
+from gridctl.model.runs import ENDS, IncidentAction, Run
+from gridctl.model.slurm import SlurmRequest
 from gridctl.ports.agents import AgentRefused
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
-from gridctl.runbook.maintenance import POWERS_OFF, Scene, delays, forbids, holds_again, staying
+from gridctl.runbook.maintenance import POWERS_OFF, FleetView, delays, skip_reason, rejoins_pool, blocking_jobs
 from gridctl.runbook.slurm import drains
 from gridctl.runbook.slurm.allocations import POOL
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal, select, status_of
 
-_LOOK_S, _AGAIN_S_MAX = 0.2, 30.0
-_RENEW_S, _BESIDE_A_LOAD_S = 3600.0, 450.0
+_POLL_S, _RETRY_S_MAX = 0.2, 30.0
+_RENEW_S, _LOAD_OVERHEAD_S = 3600.0, 450.0
 #: How long a node may stay silent or refuse once its work has begun; also the limit for its return.
 _STUCK_S = 1800.0
 #: Swap refusals that waiting does not fix.
@@ -76,16 +76,16 @@ class NodeMaintenance:
         runs: RunManager,
         scheduler: SlurmManager,
         monitor: IncidentMonitor,
-        followers: NodeStreams,
+        streams: NodeStreams,
         maintenance: str,
         node: str,
     ) -> None:
         self._fleet, self._id, self._name = fleet, maintenance, node
         self._plans, self._quarantine, self._manager = plans, quarantine, runs
-        self._scheduler, self._monitor, self._followers = scheduler, monitor, followers
-        self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
+        self._scheduler, self._monitor, self._streams = scheduler, monitor, streams
+        self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
 
-    async def walk(self) -> None:
+    async def advance(self) -> None:
         """Advance through as many phases as possible now. Never raises."""
         phases = {
             "waiting": self._wait,
@@ -97,29 +97,29 @@ class NodeMaintenance:
             "reopening": self._reopen,
         }
         try:
-            while (phase := self._visit.phase) in phases:
+            while (phase := self._entry.phase) in phases:
                 try:
                     in_fleet = self._name in self._fleet.nodes
                     following = (
                         await phases[phase]() if in_fleet else ("left", "it is not in the fleet any more")
                     )
                 except GridctlError as error:
-                    if not (instead := self._given_up(phase, error)):
+                    if not (instead := self._phase_after_timeout(phase, error)):
                         raise
                     following = instead
-                if self._visit.phase == phase:  # otherwise an operator has marked the work as done
-                    self.go(*following)
+                if self._entry.phase == phase:  # otherwise an operator has marked the work as done
+                    self.enter_phase(*following)
         except Exception as error:
             if not isinstance(error, GridctlError) and str(error) != self.why:
                 log.exception("maintenance of %s failed; retrying", self._name)
             self.why, self.tries = str(error), self.tries + 1
             frozen = isinstance(error, Refused) and error.code == "frozen"  # not the node's fault
             self._stuck_s = 0.0 if frozen else self._stuck_s or time.monotonic()
-            self.again_s = time.monotonic() + min(self.tries / 2, _AGAIN_S_MAX)
+            self.retry_at_s = time.monotonic() + min(self.tries / 2, _RETRY_S_MAX)
 
-    def go(self, phase: str, why: str) -> None:
+    def enter_phase(self, phase: str, why: str) -> None:
         """Journal the transition to `phase`. Raises `Refused`."""
-        visit = self._found() if phase == "leaving" and self._visit.phase == "waiting" else self._visit
+        visit = self._with_initial_state() if phase == "leaving" and self._entry.phase == "waiting" else self._entry
         if phase == "quarantined":
             if visit.work != "evict":
                 self._pause(why)
@@ -133,44 +133,44 @@ class NodeMaintenance:
             "state": phase,
         }
         details = {"who": self._gate.who, "text": why, "visit": msgspec.to_builtins(visit)}
-        self._fleet.ledger.append("audit", about | details)
-        self.why, self.tries, self.again_s, self._stuck_s = "", 0, 0.0, 0.0
+        self._fleet.state.append("audit", about | details)
+        self.why, self.tries, self.retry_at_s, self._stuck_s = "", 0, 0.0, 0.0
 
     # ------------------------------------------------------------------------------------------ phases
 
     async def _wait(self) -> Next:
         scene = await self._scene()
-        if why := forbids(scene, self._visit):
+        if why := skip_reason(scene, self._entry):
             return "left", why
-        self._check_may_go_on(scene, self._its.terms.visit_s)
+        self._check_may_continue(scene, self._maintenance.terms.per_node_s)
         fleet, status = self._fleet, status_of(scene.nodes[self._name])
-        gates.check_alone(self._name, "", map(fleet.ledger.run, fleet.ledger.unended()))
+        gates.check_no_other_run(self._name, "", map(fleet.state.run, fleet.state.unfinished_runs()))
         if stalled := [job.name for job in jobs(scene.nodes.values()) if job.state == "standing"]:
             raise _not_yet(f"{stalled[0]} is stalled and has priority for spares")
         if any(spare.state not in ("parked", "spent") for spare in status.spares):
             raise _not_yet("it hosts a standby, or a spare that is being claimed")
         for job in self._jobs():
             select(
-                Request(node=self._name, job=job), scene.nodes, fleet.policy, fleet.ledger.claims(time.time())
+                Request(node=self._name, job=job), scene.nodes, fleet.policy, fleet.state.claims(time.time())
             )
         return "leaving", "next in the queue"
 
     async def _leave(self) -> Next:
         while not (failure := await self._follow(self._runs(reset=False))):
             scene = await self._scene()
-            if why := forbids(scene, self._visit):
+            if why := skip_reason(scene, self._entry):
                 return "reopening", why
-            self._check_may_go_on(scene, self._its.terms.soak_s)
+            self._check_may_continue(scene, self._maintenance.terms.soak_s)
             if not self._jobs():
                 if not (await self._status()).cordoned:
-                    await self._order("node.cordon", {"reason": f"maintenance {self._id}"})
+                    await self._operate("node.cordon", {"reason": f"maintenance {self._id}"})
                 return "draining", "no ranks left on it"
             await self._run(Request(node=self._name, job=self._jobs()[0]))
         return "reopening", failure
 
     async def _drain(self) -> Next:
-        fleet, scene, visit = self._fleet, await self._scene(), self._visit
-        if why := forbids(scene, visit):
+        fleet, scene, visit = self._fleet, await self._scene(), self._entry
+        if why := skip_reason(scene, visit):
             return "reopening", why
         status, slurm_node = await self._status(), scene.slurm.nodes.get(self._name)
         if not status.cordoned:
@@ -178,38 +178,38 @@ class NodeMaintenance:
         if self._jobs():
             return "leaving", "a new rank appeared on it"
         if visit.work == "evict":
-            return "quarantined", f"{fleet.ledger.incident(visit.incident).title} ({visit.incident})"
-        self._check_may_go_on(scene, self._its.terms.soak_s)
+            return "quarantined", f"{fleet.state.incident(visit.incident).title} ({visit.incident})"
+        self._check_may_continue(scene, self._maintenance.terms.soak_s)
         if slurm_node and not drains.is_out(slurm_node):
             raise _not_yet("Slurm does not show it as drained; a manual resume in Slurm is not overridden")
-        for job, why in staying(scene, visit):
+        for job, why in blocking_jobs(scene, visit):
             raise _not_yet(f"it drains at job end: job {job.id}, {why}")
         for spare in status.spares:
-            await self._order("spare.end", {"session": spare.session})
+            await self._operate("spare.end", {"session": spare.session})
         if any(job.name == POOL + self._name for job in scene.jobs_on[self._name]):
             await self._slurm("release")
         if visit.work in POWERS_OFF and any(
             not job.name.startswith(POOL) for job in scene.jobs_on[self._name]
         ):
             await self._slurm("shrink")
-        await self._order("node.clear", {})
+        await self._operate("node.clear", {})
         return ("testing" if visit.work == "none" else "working"), "no longer in use"
 
     async def _work(self) -> Next:
-        work = self._visit.work
+        work = self._entry.work
         if work in ("repair", "replace"):
-            if time.time() > self._its.end_unix_s:
+            if time.time() > self._maintenance.end_unix_s:
                 return "quarantined", "the window ended before the work was marked as done"
             raise Refused(
                 "not-confirmed",
                 f"ready for manual work; then run `gridctl maintain done {self._id} {self._name}`",
             )
         if not self._runs(reset=True):
-            stale = self.tries or time.time() - self._visit.at_unix_s > _AGAIN_S_MAX
-            if (stale or self._its.state != "running") and not await self._was_ordered("renew"):
+            stale = self.tries or time.time() - self._entry.at_unix_s > _RETRY_S_MAX
+            if (stale or self._maintenance.state != "running") and not await self._was_started("renew"):
                 return "draining", "the work has not started: repeating the checks"
-            if work == "command" or self._visit.renews:
-                ran = msgspec.convert(await self._order("node.renew", {}, "renew", _RENEW_S), ResetReport)
+            if work == "command" or self._entry.renews:
+                ran = msgspec.convert(await self._operate("node.renew", {}, "renew", _RENEW_S), ResetReport)
                 outcome = f"renew exited with status {ran.status}: {ran.text[-300:] or 'no output'}"
                 if ran.status or work == "command":
                     return ("quarantined" if ran.status else "testing"), outcome
@@ -218,19 +218,19 @@ class NodeMaintenance:
         return ("quarantined", failure) if failure else ("testing", "it has booted")
 
     async def _test(self) -> Next:
-        status, soak_s = await self._status(), self._its.terms.soak_s
+        status, soak_s = await self._status(), self._maintenance.terms.soak_s
         if not status.cordoned:
             return "left", "its cordon was lifted before its test finished"
         for tier, seconds in acceptance.tiers(soak_s):
             self.why = f"tier {tier}, {seconds:.0f} s"
-            result = await self._order("node.load", {"seconds": seconds}, tier, seconds + _BESIDE_A_LOAD_S)
+            result = await self._operate("node.load", {"seconds": seconds}, tier, seconds + _LOAD_OVERHEAD_S)
             if faults := list(acceptance.faults(report := msgspec.convert(result, LoadReport), status.gpus)):
                 return "quarantined", f"it failed its test ({tier}): {'; '.join(faults[:8])}"
-        seq, until_s = (await self._status()).stream_seq, time.monotonic() + _AGAIN_S_MAX
-        while self._followers.seqs.get(self._name, 0) < seq:
+        seq, until_s = (await self._status()).stream_seq, time.monotonic() + _RETRY_S_MAX
+        while self._streams.seqs.get(self._name, 0) < seq:
             if time.monotonic() > until_s:
                 raise _not_yet("the watchdog has not received all of its records yet")
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
         if (verdict := self._monitor.verdict(self._name)) in ("suspect", "faulty"):
             found = [line for finding in self._monitor.findings(self._name) for line in finding.why[:1]]
             return "quarantined", f"the watchdog rated it {verdict} during its test: {'; '.join(found[:8])}"
@@ -240,23 +240,23 @@ class NodeMaintenance:
         )
 
     async def _return(self) -> Next:
-        fleet, visit = self._fleet, self._visit
-        if (case := fleet.ledger.upkeep.cases.get(self._name)) and case.test != self._id:
+        fleet, visit = self._fleet, self._entry
+        if (case := fleet.state.maintenance.cases.get(self._name)) and case.test != self._id:
             return "left", f"{visit.why}, but it is in quarantine: {case.reason}"
         self._quarantine.release(self._name, visit.why, self._gate.who)
-        close_incident(fleet.ledger, visit.incident, f"{self._name} was serviced ({self._id})")
-        return "renewed", visit.why + await self._open()
+        close_incident(fleet.state, visit.incident, f"{self._name} was serviced ({self._id})")
+        return "renewed", visit.why + await self._return_to_service()
 
     async def _reopen(self) -> Next:
-        fleet, visit = self._fleet, self._visit
-        out = visit.cordoned or self._name in fleet.ledger.upkeep.cases
+        fleet, visit = self._fleet, self._entry
+        out = visit.cordoned or self._name in fleet.state.maintenance.cases
         if out or self._monitor.verdict(self._name) == "faulty":
             return "left", f"{visit.why}; its cordon is unchanged"
-        return "left", visit.why + await self._open()
+        return "left", visit.why + await self._return_to_service()
 
-    def _given_up(self, phase: str, error: GridctlError) -> Next | None:
+    def _phase_after_timeout(self, phase: str, error: GridctlError) -> Next | None:
         """Return the next phase if the node cannot wait for `error` to clear any longer, else None."""
-        code, maintenance = error.code if isinstance(error, Refused) else "", self._its
+        code, maintenance = error.code if isinstance(error, Refused) else "", self._maintenance
         stuck_s = time.monotonic() - self._stuck_s if self._stuck_s else 0.0
         if phase == "waiting":
             return ("left", str(error)) if code in _FINAL else None
@@ -266,36 +266,36 @@ class NodeMaintenance:
                 if maintenance.state == "ending" or code in (*_FINAL, "not-owner")
                 else None
             )
-        stuck = stuck_s > _STUCK_S or (stuck_s > _AGAIN_S_MAX and maintenance.state == "ending")
+        stuck = stuck_s > _STUCK_S or (stuck_s > _RETRY_S_MAX and maintenance.state == "ending")
         if phase in ("working", "testing"):
             over = code == "step-failed" or (stuck and code != "not-confirmed")
             return ("quarantined", f"the outcome of phase {phase} is unknown: {error}") if over else None
-        return ("left", f"{self._visit.why}; not back in service yet: {error}") if stuck else None
+        return ("left", f"{self._entry.why}; not back in service yet: {error}") if stuck else None
 
     # ------------------------------------------------------------------------------------------- parts
 
-    async def _open(self) -> str:
+    async def _return_to_service(self) -> str:
         """Lift gridctl's cordon and park spares where the node had processes. Returns a note to append."""
-        fleet, visit = self._fleet, self._visit
+        fleet, visit = self._fleet, self._entry
         if (await self._status()).cordon_owner == "gridctl":
             await self._manager.uncordon(
                 self._name, self._gate, repaired=visit.cordoned or bool(visit.incident)
             )
         scene, status = await self._scene(), await self._status()
-        if self._name in fleet.ledger.drains and self._name in scene.slurm.nodes:
+        if self._name in fleet.state.drains and self._name in scene.slurm.nodes:
             raise _not_yet("Slurm has not been updated yet")
         if why := scene.slurm.taken(self._name) or status.cordon_reason:
             return "" if why == visit.why else f"; {why}"
         had = [process.gpus for process in status.spares] + [
-            process.gpus for process in at_work(scene.nodes[self._name])
+            process.gpus for process in active_ranks(scene.nodes[self._name])
         ]
         try:
             for number, gpus in enumerate(visit.parks):
                 if gpus in had:
                     had.remove(gpus)
                 else:
-                    await self._order("spare.park", {"gpus": gpus}, f"park-{number}", 300.0)
-            if holds_again(scene, visit):
+                    await self._operate("spare.park", {"gpus": gpus}, f"park-{number}", 300.0)
+            if rejoins_pool(scene, visit):
                 await self._slurm("hold")
         except Refused as error:
             if error.code != "step-failed" and self.tries < 8:  # Slurm takes a moment to show it idle
@@ -303,42 +303,42 @@ class NodeMaintenance:
             return f"; no spare is parked on it: {error}"
         return ""
 
-    def _check_may_go_on(self, scene: Scene, needs_s: float) -> None:
-        maintenance = self._its
-        self._fleet.may_begin("fleet")
+    def _check_may_continue(self, scene: FleetView, needs_s: float) -> None:
+        maintenance = self._maintenance
+        self._fleet.check_may_start("fleet")
         if maintenance.state != "running" or time.time() + needs_s > maintenance.end_unix_s:
             raise _not_yet(
                 "not enough time left in the window" if maintenance.state == "running" else maintenance.why
             )
-        refuse_if_fatal(list(preflight.of_node(scene.nodes[self._name], "", scene.policy)))
-        for why in delays(scene, self._visit, maintenance.terms, time.time(), maintenance.end_unix_s):
+        refuse_if_fatal(list(preflight.node_blockers(scene.nodes[self._name], "", scene.policy)))
+        for why in delays(scene, self._entry, maintenance.terms, time.time(), maintenance.end_unix_s):
             raise Refused("not-owner", why)  # a node that is already out is returned to service
 
     async def _run(self, request: Request) -> None:
         """Plan and apply. The new incident is acknowledged at once, so that nobody is paged."""
         fleet, gate = self._fleet, self._gate
-        gates.check_alone(self._name, request.job, map(fleet.ledger.run, fleet.ledger.unended()))
+        gates.check_no_other_run(self._name, request.job, map(fleet.state.run, fleet.state.unfinished_runs()))
         plan = await self._manager.plan(replace(request, who=gate.who))
-        if fleet.ledger.incident(plan.incident).kind == "manual":
-            actions.act(fleet.ledger, plan.incident, "ack", Act(who=gate.who, reason=gate.reason))
-        if plan.standing or (plan.cuts and self._its.state != "running"):
-            raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._its.why)
+        if fleet.state.incident(plan.incident).kind == "manual":
+            actions.apply_action(fleet.state, plan.incident, "ack", IncidentAction(who=gate.who, reason=gate.reason))
+        if plan.standing or (plan.has_cutover and self._maintenance.state != "running"):
+            raise _not_yet(f"{plan.job} is stalled" if plan.standing else self._maintenance.why)
         if why := gates.for_a_person(plan):
-            if (opened := fleet.ledger.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
-                close_incident(fleet.ledger, opened.id, f"{self._id} leaves {self._name} to an operator")
+            if (opened := fleet.state.incident(plan.incident)).kind == "manual" and not opened.plans[1:]:
+                close_incident(fleet.state, opened.id, f"{self._id} leaves {self._name} to an operator")
             raise Refused("not-possible", f"its swap needs an operator: {'; '.join(why)}")
         await self._manager.apply(plan.id, replace(gate, digest=plan.digest))
 
     async def _follow(self, runs: list[Run]) -> str:
         """Wait for the runs to end. Returns a description of the first failure, or ""."""
         for name in [r.id for r in runs]:
-            while (run := self._fleet.ledger.run(name)).state not in ENDS:
+            while (run := self._fleet.state.run(name)).state not in ENDS:
                 if run.state == "held":
                     self._alarm(run)
                     raise _not_yet(f"run {name} is held for an operator: {run.text}")
                 if run.state == "interrupted":
                     await self._manager.resume(name, self._gate)
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
             if run.state != "done":
                 self._alarm(run)
                 return f"run {name} is {run.state}: {run.text}"
@@ -346,13 +346,13 @@ class NodeMaintenance:
 
     def _pause(self, why: str) -> None:
         """Pause the maintenance, since what failed on one node may fail on all."""
-        if self._its.state in ("running", "scheduled"):
-            self._plans.note(self._its, "paused", f"{self._name}: {why}")
+        if self._maintenance.state in ("running", "scheduled"):
+            self._plans.record_change(self._maintenance, "paused", f"{self._name}: {why}")
 
     def _alarm(self, run: Run) -> None:
         """Pause and open a separate, unacknowledged incident, since a failed swap affects a job."""
-        ledger, why = self._fleet.ledger, f"run {run.id} is {run.state}: {run.text}"
-        if ("alarm", run.id) not in ledger.said:
+        state, why = self._fleet.state, f"run {run.id} is {run.state}: {run.text}"
+        if ("alarm", run.id) not in state.journaled_keys:
             self._pause(why)
             about = {
                 "incident": f"i-{secrets.token_hex(4)}",
@@ -360,18 +360,18 @@ class NodeMaintenance:
                 "kind": "maintenance",
                 "job": run.job,
             }
-            ledger.append(
+            state.append(
                 "incident",
                 {**about, "node": run.node, "title": f"{self._id}: {why}", "key": ["alarm", run.id]},
             )
 
-    def _found(self) -> Visit:
+    def _with_initial_state(self) -> MaintenanceEntry:
         node = self._fleet.nodes[self._name]
-        seated = [(rank.seat, rank.gpus) for rank in at_work(node)] + [
+        seated = [(rank.seat, rank.gpus) for rank in active_ranks(node)] + [
             (s.seat, s.gpus) for s in status_of(node).spares
         ]
         return replace(
-            self._visit,
+            self._entry,
             jobs=self._jobs(),
             cordoned=status_of(node).cordoned,
             hardware=self._quarantine.hardware(self._name),
@@ -380,14 +380,14 @@ class NodeMaintenance:
             pooled=any(spare.seat.allocation and not spare.seat.slot_of for spare in status_of(node).spares),
         )
 
-    async def _order(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
+    async def _operate(self, kind: str, args: dict[str, Any], once: str = "", deadline_s: float = 30.0) -> Any:
         """Run an operation on the node. `once` gives it a fixed id, so that it never runs twice."""
         await self._status()
-        self._fleet.may_begin("fleet")
+        self._fleet.check_may_start("fleet")
         call = to_node(self._fleet.nodes[self._name], kind, "", args, deadline_s)
-        return await order(self._fleet, call, self._gate.who, once and f"{self._id}.{once}")
+        return await operate_with_lease(self._fleet, call, self._gate.who, once and f"{self._id}.{once}")
 
-    async def _was_ordered(self, once: str) -> bool:
+    async def _was_started(self, once: str) -> bool:
         await self._status()
         try:
             await self._fleet.agents.op(self._fleet.nodes[self._name].url, f"{self._id}.{once}")
@@ -398,43 +398,43 @@ class NodeMaintenance:
         return True
 
     async def _slurm(self, verb: str) -> None:
-        request = SlurmWish(target=self._name, count=1, incident=self._visit.incident, gate=self._gate)
-        await self._scheduler.answer(verb, request)
+        request = SlurmRequest(target=self._name, count=1, incident=self._entry.incident, gate=self._gate)
+        await self._scheduler.handle(verb, request)
 
-    async def _scene(self) -> Scene:
-        await self._fleet.look({self._name})
+    async def _scene(self) -> FleetView:
+        await self._fleet.poll_now({self._name})
         return await self._plans.scene()
 
     async def _status(self) -> NodeStatus:
-        node = (await self._fleet.look({self._name})).get(self._name)
+        node = (await self._fleet.poll_now({self._name})).get(self._name)
         if node is None or not node.reachable:
             raise Refused("node-unreachable", f"{self._name} does not answer")
         return status_of(node)
 
     def _jobs(self) -> list[str]:
-        return sorted({rank.job for rank in at_work(self._fleet.nodes[self._name])})
+        return sorted({rank.job for rank in active_ranks(self._fleet.nodes[self._name])})
 
     def _runs(self, *, reset: bool) -> list[Run]:
-        ledger, ours = self._fleet.ledger, (self._gate.who, self._name, reset)
-        plans = {run: ledger.plans[plan] for run, (plan, _) in ledger.runs.items()}
+        state, ours = self._fleet.state, (self._gate.who, self._name, reset)
+        plans = {run: state.plans[plan] for run, (plan, _) in state.runs.items()}
         return [
-            ledger.run(run)
+            state.run(run)
             for run, plan in plans.items()
             if (plan.who, plan.node, plan.runbook == "reset") == ours
         ]
 
     @property
-    def _its(self) -> Maintenance:
-        return self._fleet.ledger.upkeep.maintenances[self._id]
+    def _maintenance(self) -> Maintenance:
+        return self._fleet.state.maintenance.maintenances[self._id]
 
     @property
-    def _visit(self) -> Visit:
-        return next(visit for visit in self._its.visits if visit.node == self._name)
+    def _entry(self) -> MaintenanceEntry:
+        return next(visit for visit in self._maintenance.visits if visit.node == self._name)
 
     @property
     def _gate(self) -> Gate:
         """The maintenance's confirmation, reused for each of its actions."""
-        gate = self._its.gate
+        gate = self._maintenance.gate
         assert gate is not None
         return Gate(who=f"{gate.who}/{self._id}", reason=gate.reason, yes=True)
 

@@ -11,11 +11,11 @@ from gridagent.plural import plural
 from gridctl.assess.caps import DAY_S
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.maintenance.state import MaintenancePlans, QuarantineRecords
-from gridctl.control.runs.operations import order
+from gridctl.control.runs.operations import operate_with_lease
 from gridctl.errors import GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.fleet import Node, at_work, state_of
-from gridctl.model.maintenance import Maintenance, UpkeepWish
+from gridctl.model.fleet import Node, active_ranks, state_of
+from gridctl.model.maintenance import Maintenance, MaintenanceRequest
 from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.calls import to_node
 
@@ -26,42 +26,42 @@ class QuarantineManager:
     """One per controller. Its methods raise `Refused`."""
 
     def __init__(self, fleet: FleetState, plans: MaintenancePlans, records: QuarantineRecords) -> None:
-        self._fleet, self._book = fleet, fleet.ledger.upkeep
+        self._fleet, self._state = fleet, fleet.state.maintenance
         self._plans, self._records = plans, records
         self._marking: asyncio.Task[None] | None = None
 
-    async def answer(self, verb: str, wish: UpkeepWish) -> Any:
+    async def handle(self, verb: str, request: MaintenanceRequest) -> Any:
         """Handle one of `VERBS` and return all cases; for `return`, the maintenance that tests the node."""
-        fleet, name, gate = self._fleet, wish.node, wish.gate
+        fleet, name, gate = self._fleet, request.node, request.gate
         if verb != "list":
-            fleet.may_begin("fleet")
-            gates.check_meant(name, gate)
-            if not await fleet.look({name}) and name not in self._book.cases:
+            fleet.check_may_start("fleet")
+            gates.check_confirmed(name, gate)
+            if not await fleet.poll_now({name}) and name not in self._state.cases:
                 raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
             if verb == "add":
                 self._records.enter(name, gate.reason, gate.who)
                 await self._mark([name])
-            elif name not in self._book.cases:
+            elif name not in self._state.cases:
                 raise Refused("not-now", f"{name} is not in quarantine: see `gridctl quarantine list`")
             elif verb == "return":
-                return await self._attempt(wish)
+                return await self._start_test(request)
             else:
                 self._records.release(name, f"untested: {gate.reason}", gate.who)
                 await self._cordon(name, "released from quarantine, untested", quarantine=False)
-        return list(self._book.cases.values())
+        return list(self._state.cases.values())
 
-    async def turn(self) -> None:
-        fleet, cases = self._fleet, self._book.cases
+    async def tick(self) -> None:
+        fleet, cases = self._fleet, self._state.cases
         if fleet.read_only:
             return
         for node in fleet.nodes.values():
-            if node.name not in cases and (why := self._offence(node)):
+            if node.name not in cases and (why := self._quarantine_reason(node)):
                 self._records.enter(node.name, why, POLICY)
         for case in list(cases.values()):
             if time.time() > case.due_unix_s and not case.incidents[1:]:
                 why = f"is still in quarantine after its deadline ({case.incidents[0]}): {case.reason}"
                 ticket = self._records.ticket("quarantine_overdue", case.node, why)
-                self._records.note(replace(case, incidents=[*case.incidents, ticket]), "overdue", why, POLICY)
+                self._records.record_change(replace(case, incidents=[*case.incidents, ticket]), "overdue", why, POLICY)
         if cases and (self._marking is None or self._marking.done()):
             self._marking = asyncio.create_task(self._mark(list(cases)))
 
@@ -70,28 +70,28 @@ class QuarantineManager:
             self._marking.cancel()
             await asyncio.gather(self._marking, return_exceptions=True)
 
-    def _offence(self, node: Node) -> str:
+    def _quarantine_reason(self, node: Node) -> str:
         """Return why to quarantine a repeat offender without ranks, or "". Uncordoned nodes need `auto`."""
-        ledger, policy = self._fleet.ledger, self._fleet.policy
-        faults = ledger.record.faults_since(node.name, time.time() - 30 * DAY_S)
-        if len(faults) < policy.quarantine.faults_30d or not ledger.record.given_up(node.name):
+        state, policy = self._fleet.state, self._fleet.policy
+        faults = state.record.faults_since(node.name, time.time() - 30 * DAY_S)
+        if len(faults) < policy.quarantine.faults_30d or not state.record.given_up(node.name):
             return ""
         out = state_of(node) == "cordoned" or (policy.auto and node.reachable)
-        if not out or at_work(node) or faults[-1][0] < self._book.released_unix_s.get(node.name, 0.0):
+        if not out or active_ranks(node) or faults[-1][0] < self._state.released_unix_s.get(node.name, 0.0):
             return ""
-        if any(ledger.run(run).node == node.name for run in ledger.unended()):
+        if any(state.run(run).node == node.name for run in state.unfinished_runs()):
             return ""
         return (
             f"{plural(len(faults), 'fault')} in 30 days ({', '.join(sorted({kind for _, kind in faults}))})"
         )
 
-    async def _attempt(self, wish: UpkeepWish) -> Maintenance:
+    async def _start_test(self, request: MaintenanceRequest) -> Maintenance:
         """Start an acceptance test. It is counted first, so that a crash does not grant an extra attempt."""
-        fleet, name = self._fleet, wish.node
-        test = await self._plans.plan_test(name, wish.terms.soak_s)
-        if (case := self._book.cases.get(name)) is None:
+        fleet, name = self._fleet, request.node
+        test = await self._plans.plan_test(name, request.terms.soak_s)
+        if (case := self._state.cases.get(name)) is None:
             raise Refused("not-now", f"{name} was released just now")
-        if wish.terms.work == "replace":
+        if request.terms.work == "replace":
             self._records.check_replaced(name, case.hardware)
             case = replace(case, hardware=self._records.hardware(name), attempts=0)
         if case.attempts >= fleet.policy.quarantine.attempts_max:
@@ -100,17 +100,17 @@ class QuarantineManager:
                 " replace a part (--replaced)"
             )
             raise Refused("not-now", f"{text}, or release it untested (`gridctl quarantine release {name}`)")
-        self._records.note(
+        self._records.record_change(
             replace(case, attempts=case.attempts + 1, test=test.id),
             "attempt",
-            wish.gate.reason,
-            wish.gate.who,
+            request.gate.reason,
+            request.gate.who,
         )
-        return self._plans.confirm(self._plans.write(test, wish.gate.who), wish.gate)
+        return self._plans.confirm(self._plans.write(test, request.gate.who), request.gate)
 
     async def _mark(self, names: list[str]) -> None:
         for name in names:
-            node, case = self._fleet.nodes.get(name), self._book.cases.get(name)
+            node, case = self._fleet.nodes.get(name), self._state.cases.get(name)
             if node and case and state_of(node) in ("ready", "cordoned"):
                 await self._cordon(name, f"quarantine ({case.incidents[0]}): {case.reason}", quarantine=True)
 
@@ -118,7 +118,7 @@ class QuarantineManager:
         """Cordon the node, best effort: the mark is retried at the next tick and ends with the cordon."""
         if node := self._fleet.nodes.get(name):
             with contextlib.suppress(GridctlError):
-                self._fleet.may_begin("fleet")
+                self._fleet.check_may_start("fleet")
                 args = {"reason": reason, "quarantine": quarantine}
-                await order(self._fleet, to_node(node, "node.cordon", "", args), POLICY)
-                await self._fleet.look({name})
+                await operate_with_lease(self._fleet, to_node(node, "node.cordon", "", args), POLICY)
+                await self._fleet.poll_now({name})

@@ -12,13 +12,13 @@ from gridctl.control.fleet.state import FleetState
 from gridctl.control.slurm.manager import SlurmManager
 from gridctl.errors import Refused
 from gridctl.journal.state import POLICY, close_incident
-from gridctl.model.fleet import at_work
+from gridctl.model.fleet import active_ranks
 from gridctl.model.hostlist import compress
-from gridctl.model.maintenance import ACTIVE, Case, Hardware, Maintenance, Terms
+from gridctl.model.maintenance import ACTIVE, QuarantineCase, Hardware, Maintenance, Terms
 from gridctl.model.plans import Gate
-from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook import maintenance
-from gridctl.runbook.maintenance import Scene
+from gridctl.runbook.maintenance import FleetView
 from gridctl.runbook.quarantine import hardware_of, not_replaced
 
 
@@ -26,23 +26,23 @@ class MaintenancePlans:
     """Plan, confirm and journal maintenances. Raises `Refused`."""
 
     def __init__(self, fleet: FleetState, scheduler: SlurmManager) -> None:
-        self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.ledger.upkeep.maintenances
+        self._fleet, self._scheduler, self._all = fleet, scheduler, fleet.state.maintenance.maintenances
 
-    async def scene(self) -> Scene:
+    async def scene(self) -> FleetView:
         """Return the fleet with Slurm's current state. Without it, other users of a node are unknown."""
         fleet, access = self._fleet, self._fleet.config.slurm
         try:
             jobs = await self._scheduler.slurm().jobs() if access else []
-            seen = await self._scheduler.look()
-        except SlurmAway as error:
+            seen = await self._scheduler.poll_now()
+        except SlurmUnreachable as error:
             raise Refused("slurm-away", str(error)) from None
-        ledger, holds = fleet.ledger, bool(access and access.spare_job)
-        return Scene(
+        state, holds = fleet.state, bool(access and access.spare_job)
+        return FleetView(
             time.time(),
             dict(fleet.nodes),
             fleet.policy,
-            ledger.saved,
-            ledger.incidents.open(),
+            state.saved,
+            state.incidents.open(),
             seen,
             jobs,
             holds,
@@ -53,44 +53,44 @@ class MaintenancePlans:
         scene, hours = await self.scene(), int(soak_s / 3600) + 2
         terms = Terms(nodes=name, window=f"now+{hours}h", work="none", soak_s=soak_s, deferred=False)
         test = self.plan(terms, scene)
-        if why := "ranks are training on it" if at_work(scene.nodes[name]) else test.visits[0].why:
+        if why := "ranks are training on it" if active_ranks(scene.nodes[name]) else test.visits[0].why:
             raise Refused("not-idle", f"{name} cannot be tested: {why}")
         return test
 
-    def write(self, made: Maintenance, who: str) -> Maintenance:
-        nodes = compress(visit.node for visit in made.visits)
-        self.note(made, "planned", f"{nodes} in {made.terms.window}", who, maintenance=made)
-        return made
+    def write(self, planned: Maintenance, who: str) -> Maintenance:
+        nodes = compress(visit.node for visit in planned.visits)
+        self.record_change(planned, "planned", f"{nodes} in {planned.terms.window}", who, maintenance=planned)
+        return planned
 
-    def confirm(self, its: Maintenance, gate: Gate) -> Maintenance:
+    def confirm(self, current: Maintenance, gate: Gate) -> Maintenance:
         """Confirm and schedule a maintenance, which then runs unattended."""
-        if its.state != "planned":
-            raise Refused("used-plan", f"{its.id} is {its.state}; use `gridctl maintain replan {its.id}`")
-        if time.time() + its.terms.visit_s > its.end_unix_s:
+        if current.state != "planned":
+            raise Refused("used-plan", f"{current.id} is {current.state}; use `gridctl maintain replan {current.id}`")
+        if time.time() + current.terms.per_node_s > current.end_unix_s:
             raise Refused(
-                "expired-plan", f"its window is over; use `gridctl maintain replan {its.id} --window ...`"
+                "expired-plan", f"its window is over; use `gridctl maintain replan {current.id} --window ...`"
             )
-        old = self._all.get(its.replaces)
+        old = self._all.get(current.replaces)
         if old and (
-            begun := {visit.node for visit in its.visits} & {v.node for v in old.visits} - untouched(old)
+            begun := {visit.node for visit in current.visits} & {v.node for v in old.visits} - untouched(old)
         ):
             raise Refused(
                 "stale-plan", f"{old.id} has since started on {compress(begun)}: pause it and replan"
             )
-        maintenance.overlaps(its, [other for other in self._all.values() if other is not old])
+        maintenance.overlaps(current, [other for other in self._all.values() if other is not old])
         if old and old.state in ACTIVE:
-            self.note(old, "ending", f"replaced by {its.id}", gate.who)
-        self.note(its, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate)
-        return self._all[its.id]
+            self.record_change(old, "ending", f"replaced by {current.id}", gate.who)
+        self.record_change(current, "scheduled", f"confirmed by {gate.who}: {gate.reason}", gate.who, gate=gate)
+        return self._all[current.id]
 
-    def note(self, its: Maintenance, state: str, why: str, who: str = POLICY, **more: Any) -> None:
+    def record_change(self, current: Maintenance, state: str, why: str, who: str = POLICY, **more: Any) -> None:
         """Journal a change of state."""
-        record = {"what": "maintenance", "id": its.id, "state": state, "who": who, "why": why}
-        self._fleet.ledger.append(
-            "audit", {**record, "text": f"{its.id}: {why}", **msgspec.to_builtins(more)}
+        record = {"what": "maintenance", "id": current.id, "state": state, "who": who, "why": why}
+        self._fleet.state.append(
+            "audit", {**record, "text": f"{current.id}: {why}", **msgspec.to_builtins(more)}
         )
 
-    def plan(self, terms: Terms, scene: Scene, replaces: str = "") -> Maintenance:
+    def plan(self, terms: Terms, scene: FleetView, replaces: str = "") -> Maintenance:
         others = [m for m in self._all.values() if m.id != replaces]
         return maintenance.plan(f"m-{secrets.token_hex(4)}", terms, scene, others, replaces)
 
@@ -99,24 +99,24 @@ class QuarantineRecords:
     """Put nodes into quarantine and release them. Raises `Refused`."""
 
     def __init__(self, fleet: FleetState) -> None:
-        self._fleet, self._book = fleet, fleet.ledger.upkeep
+        self._fleet, self._state = fleet, fleet.state.maintenance
 
     def hardware(self, name: str) -> Hardware:
         """Return the node's hardware as last reported, possibly to an earlier controller."""
-        facts, node = self._fleet.ledger.facts.get(name, {}), self._fleet.nodes.get(name)
+        facts, node = self._fleet.state.facts.get(name, {}), self._fleet.nodes.get(name)
         identities = {**facts.get("devices", {}), **self._fleet.devices.identities(name)}
         return hardware_of(
             node.status.serial if node and node.status else facts.get("serial", ""), identities
         )
 
     def check_replaced(self, name: str, before: Hardware) -> None:
-        if why := not_replaced(name, before, self.hardware(name), self._book.cases.values()):
+        if why := not_replaced(name, before, self.hardware(name), self._state.cases.values()):
             raise Refused("same-host", why)
 
     def enter(self, name: str, reason: str, who: str) -> None:
         """Quarantine a node. One that is already quarantined keeps its ticket, deadline and attempts."""
         now_unix_s = time.time()
-        case = self._book.cases.get(name) or Case(
+        case = self._state.cases.get(name) or QuarantineCase(
             node=name,
             reason=reason,
             since_unix_s=now_unix_s,
@@ -124,30 +124,30 @@ class QuarantineRecords:
             hardware=self.hardware(name),
             incidents=[self.ticket("quarantine", name, f"is in quarantine: {reason}")],
         )
-        self.note(replace(case, reason=reason, test=""), "entered", reason, who)
+        self.record_change(replace(case, reason=reason, test=""), "entered", reason, who)
 
     def release(self, name: str, why: str, who: str) -> None:
         """Release a node from quarantine. Its cordon stays."""
-        if case := self._book.cases.get(name):
-            self.note(case, "released", why, who)
+        if case := self._state.cases.get(name):
+            self.record_change(case, "released", why, who)
             for incident in case.incidents:
-                close_incident(self._fleet.ledger, incident, f"{name} is out of quarantine: {why}")
+                close_incident(self._fleet.state, incident, f"{name} is out of quarantine: {why}")
 
     def ticket(self, kind: str, name: str, what: str) -> str:
         """Open a ticket as an incident, so that notify.toml routes and escalates it and reports its end."""
         ticket, serial = f"i-{secrets.token_hex(4)}", self.hardware(name).get("chassis", "unknown")
         about = {"incident": ticket, "state": "open", "kind": kind, "node": name, "job": ""}
-        self._fleet.ledger.append("incident", {**about, "title": f"{name} (serial {serial}) {what}"})
+        self._fleet.state.append("incident", {**about, "title": f"{name} (serial {serial}) {what}"})
         return ticket
 
-    def note(self, case: Case, state: str, why: str, who: str) -> None:
+    def record_change(self, case: QuarantineCase, state: str, why: str, who: str) -> None:
         about = {"what": "quarantine", "node": case.node, "incident": case.incidents[0], "who": who}
         stored = None if state == "released" else msgspec.to_builtins(case)
-        self._fleet.ledger.append(
+        self._fleet.state.append(
             "audit", {**about, "state": state, "text": f"{state}: {why}", "case": stored}
         )
 
 
-def untouched(its: Maintenance) -> set[str]:
+def untouched(current: Maintenance) -> set[str]:
     """Return the nodes of a maintenance that nothing was done to."""
-    return {visit.node for visit in its.visits if visit.phase in ("waiting", "left")}
+    return {visit.node for visit in current.visits if visit.phase in ("waiting", "left")}

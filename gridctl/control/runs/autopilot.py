@@ -16,14 +16,14 @@ from gridctl.errors import Refused
 from gridctl.journal.state import POLICY
 from gridctl.model.actions import RECOVER
 from gridctl.model.findings import Decision
-from gridctl.model.fleet import jobs, several
+from gridctl.model.fleet import jobs, join_names
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.runs import Incident, Run
 from gridctl.runbook.engine.gates import for_a_person
-from gridctl.runbook.standby import covered, to_ask
+from gridctl.runbook.standby import covered, nodes_to_poll
 
 #: Transient refusals: nodes answer again, or another action ends.
-_PASSING = ("no-lease", "node-unreachable", "not-now", "frozen")
+_TRANSIENT = ("no-lease", "node-unreachable", "not-now", "frozen")
 
 
 class Autopilot:
@@ -32,7 +32,7 @@ class Autopilot:
     def __init__(self, fleet: FleetState, assessor: Assessor, runs: RunManager) -> None:
         self._fleet, self._assessor, self._runs = fleet, assessor, runs
         self._unplanned: dict[str, str] = {}  #: incident -> last journaled refusal code
-        self._interrupted = set(fleet.ledger.unended())  #: runs have no driver when a controller starts
+        self._interrupted = set(fleet.state.unfinished_runs())  #: runs have no driver when a controller starts
 
     # ----------------------------------------------------------------------------------------------
     # Decisions
@@ -42,13 +42,13 @@ class Autopilot:
         fleet = self._fleet
         if (taken := await self._take_over(incident, decision)) is not None:
             return taken
-        open_plan = fleet.ledger.open_plan(incident.id, time.time())
+        open_plan = fleet.state.open_plan(incident.id, time.time())
         if self._unplanned.get(incident.id) == "stale-plan" and open_plan and open_plan.who == PROPOSER:
             open_plan = None
         if open_plan and (open_plan.who != PROPOSER or not fleet.policy.auto):
             return True
         try:
-            choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
+            choice = self._assessor.choice_for(fleet.state.incident(incident.id))
             devices = [decision.device] if choice.action == "evacuate_device" else []
             request = Request(
                 node=decision.node, job=decision.job, devices=devices, incident=incident.id, who=PROPOSER
@@ -58,15 +58,15 @@ class Autopilot:
             # plan may need an operator.
             if _by_standbys(plan) and (taken := await self._take_over(incident, decision)) is not None:
                 return taken
-            choice = self._assessor.weigh(fleet.ledger.incident(incident.id))
-            person = for_a_person(plan, fleet.policy.auto_steps_lost_max)
-            if choice.automatic and not person:
+            choice = self._assessor.choice_for(fleet.state.incident(incident.id))
+            operator_reasons = for_a_person(plan, fleet.policy.auto_steps_lost_max)
+            if choice.automatic and not operator_reasons:
                 reason = decision.why[0] if decision.why else decision.kind
                 await self._runs.apply(plan.id, Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True))
             elif fleet.policy.auto:
-                self._ask(plan, person or choice.why[:1])
+                self._request_operator(plan, operator_reasons or choice.why[:1])
         except Refused as error:
-            self._no_plan(incident, decision, error)
+            self._journal_refusal(incident, decision, error)
             return False
         return True
 
@@ -87,26 +87,26 @@ class Autopilot:
             elif decision.kind != "peer_unreachable" or not silent or job.state == "standing":
                 continue
             try:
-                plan = await self._runs.plan(request, ask=to_ask(job, fleet.nodes, time.time()))
-                if plan.cuts and not _by_standbys(plan):
+                plan = await self._runs.plan(request, poll_only=nodes_to_poll(job, fleet.nodes, time.time()))
+                if plan.has_cutover and not _by_standbys(plan):
                     return None
                 reason = f"a standby takes over: {decision.why[0]}"
                 gate = Gate(digest=plan.digest, who=POLICY, reason=reason, yes=True)
-                await self._runs.apply(plan.id, gate, just_made=plan.cuts and not plan.assume_dead)
+                await self._runs.apply(plan.id, gate, just_made=plan.has_cutover and not plan.assume_dead)
             except Refused as error:
-                self._no_plan(incident, decision, error)
+                self._journal_refusal(incident, decision, error)
                 return False
             return True
         return None
 
-    def _no_plan(self, incident: Incident, decision: Decision, error: Refused) -> None:
+    def _journal_refusal(self, incident: Incident, decision: Decision, error: Refused) -> None:
         if self._unplanned.get(incident.id) != error.code:  # otherwise already journaled
             self._unplanned[incident.id] = error.code
             text = f"no plan for {decision.node}: {error.text}"
             with contextlib.suppress(Refused):
-                self._fleet.ledger.append("note", {"incident": incident.id, "code": error.code, "text": text})
+                self._fleet.state.append("note", {"incident": incident.id, "code": error.code, "text": text})
 
-    def _ask(self, plan: Plan, why: list[str]) -> None:
+    def _request_operator(self, plan: Plan, why: list[str]) -> None:
         """Journal once that an operator must apply the plan. Raises `Refused`."""
         text = (
             f"operator needed: plan {plan.id} is not applied automatically, although `auto` is armed:"
@@ -115,30 +115,30 @@ class Autopilot:
         )
         blockers = sorted(blocker.code for blocker in plan.blockers)
         key = ["person", plan.incident, plan.job, plan.node, plan.epoch_from, *blockers]
-        self._once({"incident": plan.incident, "text": text, "key": key})
+        self._journal_once({"incident": plan.incident, "text": text, "key": key})
 
-    def _once(self, note: dict[str, Any]) -> None:
-        if tuple(note["key"]) not in self._fleet.ledger.said:
-            self._fleet.ledger.append("note", note)
+    def _journal_once(self, note: dict[str, Any]) -> None:
+        if tuple(note["key"]) not in self._fleet.state.journaled_keys:
+            self._fleet.state.append("note", note)
 
     # ----------------------------------------------------------------------------------------------
     # Runs interrupted by a controller's exit
 
-    async def take_up(self) -> None:
+    async def resume_interrupted(self) -> None:
         """Resume each of gridctl's own interrupted runs, once. Raises `Refused` on a journal error.
 
         Completed steps are in the journal. Calls in flight are answered from the agents' journals, because
         operation ids are derived from the run and step names.
         """
         for name in sorted(self._interrupted):
-            run = self._fleet.ledger.run(name)
+            run = self._fleet.state.run(name)
             if run.state != "interrupted":  # ended, held for an operator, or already resumed
                 self._interrupted.discard(name)
-            elif not self._own(run):
-                self._wait(run, "person", "an operator started it or intervened, and must decide what to do")
+            elif not self._is_automatic(run):
+                self._journal_waiting(run, "person", "an operator started it or intervened, and must decide what to do")
                 self._interrupted.discard(name)
-            elif hindrance := self._hindrance(run):
-                self._wait(run, *hindrance)
+            elif blocker := self._resume_blocker(run):
+                self._journal_waiting(run, *blocker)
             else:
                 await self._resume(run)
 
@@ -147,12 +147,12 @@ class Autopilot:
         try:
             await self._runs.resume(run.id, Gate(who=POLICY, reason=reason, yes=True))
         except Refused as error:
-            self._wait(run, error.code, error.text)
-            if error.code in _PASSING:
+            self._journal_waiting(run, error.code, error.text)
+            if error.code in _TRANSIENT:
                 return
         self._interrupted.discard(run.id)
 
-    def _wait(self, run: Run, code: str, why: str) -> None:
+    def _journal_waiting(self, run: Run, code: str, why: str) -> None:
         """Journal that the run is not resumed, once per reason and step."""
         step = next((step.name for step in reversed(run.steps) if step.started_unix_s), "")
         where = f" in step {step}" if step else ""
@@ -162,31 +162,31 @@ class Autopilot:
             f" with `gridctl run rollback {run.id}`"
         )
         key = ["interrupted", run.id, step, code]
-        self._once({"incident": run.incident, "run": run.id, "text": text, "key": key})
+        self._journal_once({"incident": run.incident, "run": run.id, "text": text, "key": key})
 
-    def _own(self, run: Run) -> bool:
+    def _is_automatic(self, run: Run) -> bool:
         """Return whether the run was started by policy and no operator has intervened."""
-        return run.who == POLICY and run.id not in self._fleet.ledger.steered
+        return run.who == POLICY and run.id not in self._fleet.state.operator_runs
 
-    def _hindrance(self, run: Run) -> tuple[str, str] | None:
+    def _resume_blocker(self, run: Run) -> tuple[str, str] | None:
         """Return (code, text) for why this controller may not resume its own run, or None if it may."""
         fleet = self._fleet
-        if not (fleet.policy.auto or _by_standbys(fleet.ledger.plan(run.plan))):
+        if not (fleet.policy.auto or _by_standbys(fleet.state.plan(run.plan))):
             return "disarmed", "`auto` is not armed any more"
         if why := fleet.read_only:
             return "read-only", why
         scopes = ("fleet", run.job)
-        frozen = {scope for scope in scopes if fleet.ledger.freezes.get(scope, {}).get("what") == "freeze"}
+        frozen = {scope for scope in scopes if fleet.state.freezes.get(scope, {}).get("what") == "freeze"}
         statuses = [node.status for node in fleet.nodes.values() if node.status]
         frozen |= {scope for status in statuses for scope in status.frozen if scope in scopes}
         if frozen:
-            return "frozen", f"{several(frozen)} is frozen"
-        silent = self._silent(run)
-        return ("node-unreachable", f"no answer yet from {several(silent)}") if silent else None
+            return "frozen", f"{join_names(frozen)} is frozen"
+        silent = self._unreachable_nodes(run)
+        return ("node-unreachable", f"no answer yet from {join_names(silent)}") if silent else None
 
-    def _silent(self, run: Run) -> set[str]:
+    def _unreachable_nodes(self, run: Run) -> set[str]:
         """Return the run's unreachable nodes, except the source after the commit: it may well be dead."""
-        plan, nodes = self._fleet.ledger.plan(run.plan), self._fleet.nodes
+        plan, nodes = self._fleet.state.plan(run.plan), self._fleet.nodes
         done = {step.name for step in run.steps if step.state == "done"}
         left = {plan.node} if any(step.commits and step.name in done for step in plan.steps) else set()
         members = {member.node for member in plan.members} - left

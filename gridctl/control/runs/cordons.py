@@ -19,31 +19,31 @@ async def uncordon(fleet: FleetState, name: str, gate: Gate, *, repaired: bool) 
     Only gridctl's own cordon is lifted; the agent refuses any other with `not-owner`.
     `repaired` marks a node that had a fault and so counts as more likely to have another.
     """
-    gates.check_meant(name, gate)
-    if case := fleet.ledger.upkeep.cases.get(name):
+    gates.check_confirmed(name, gate)
+    if case := fleet.state.maintenance.cases.get(name):
         raise Refused(
             "not-now", f"{name} is in quarantine ({case.reason}); use `gridctl quarantine return {name}`"
         )
     node = await _cordoned(fleet, name)
-    gates.check_alone(name, "", fleet.ledger.all_runs())
+    gates.check_no_other_run(name, "", fleet.state.all_runs())
     op = node.status.running_op if node.status else ""
-    if op.partition(".")[0] in fleet.ledger.upkeep.maintenances:  # like `check_alone`, for maintenances
+    if op.partition(".")[0] in fleet.state.maintenance.maintenances:  # like `check_no_other_run`, for maintenances
         raise Refused("busy", f"{op} is running on {name}; wait until it finishes")
     user = f"u-{secrets.token_hex(4)}"
     await fleet.take_lease(user)
     try:
-        fleet.ledger.append(
+        fleet.state.append(
             "audit",
             {"what": "uncordon", "node": name, "who": gate.who, "reason": gate.reason, "repaired": repaired},
         )
         await operate(fleet, to_node(node, "node.uncordon", "", {}, DEADLINE_S), gate.who, user)
     finally:
         await fleet.lease.drop(user)
-    return (await fleet.look({name}))[name]
+    return (await fleet.poll_now({name}))[name]
 
 
 async def _cordoned(fleet: FleetState, name: str) -> Node:
-    node = (await fleet.look({name})).get(name)
+    node = (await fleet.poll_now({name})).get(name)
     if node is None:
         raise Refused("unknown-node", f"the fleet has no node {name!r}; `gridctl nodes` lists them")
     if not node.reachable or node.status is None:

@@ -11,7 +11,7 @@ from gridagent.wire import OpRequest, OpStatus
 from gridctl.control.fleet.state import FleetState
 from gridctl.control.incidents.evidence import collect
 from gridctl.errors import Refused
-from gridctl.model.evidence import Wanted
+from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.plans import Call, Plan
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook.engine.events import (
@@ -27,13 +27,13 @@ from gridctl.runbook.engine.events import (
     Record,
     Send,
     Stop,
-    Wanting,
+    WatchPending,
     Watch,
     Watched,
 )
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.engine.references import launch_digest, launches_in, resolve
-from gridctl.runbook.engine.watch import Told, wants
+from gridctl.runbook.engine.watch import RankReport, describe_pending
 from gridctl.runbook.registry import CHECKS
 
 RETRY_S = 0.5
@@ -49,7 +49,7 @@ class Driver:
     """Drives one run. `drive` returns when the run has ended or is held."""
 
     def __init__(self, fleet: FleetState, run: str, plan: Plan, who: str) -> None:
-        _, progress = fleet.ledger.runs.get(run, ("", None))
+        _, progress = fleet.state.runs.get(run, ("", None))
         state = RunState(checks=CHECKS, run=run, plan=plan)
         self.state = state if progress is None else msgspec.structs.replace(state, progress=progress)
         self.halted: Halted | None = None  #: why this driver abandoned an unfinished run
@@ -60,7 +60,7 @@ class Driver:
         self._calls: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
 
-    def tell(self, event: Event) -> None:
+    def post(self, event: Event) -> None:
         """Queue an event, e.g. an operator's request or a lost lease."""
         self._events.put_nowait(event)
 
@@ -68,7 +68,7 @@ class Driver:
         """Run the engine until it emits `Stop`, then cancel all remaining tasks."""
         event = first
         try:
-            while not self._take(event):
+            while not self._handle(event):
                 event = await self._events.get()
         finally:
             if self._timer:
@@ -77,7 +77,7 @@ class Driver:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _take(self, event: Event) -> bool:
+    def _handle(self, event: Event) -> bool:
         """Advance the engine by one event and start its effects. Returns whether to stop."""
         if isinstance(event, Halted):
             self.halted = event
@@ -88,13 +88,13 @@ class Driver:
             try:
                 self._start(effect)
             except Refused as refused:  # journal error: no later effect may run
-                return self._take(Halted(refused.code, refused.text))
+                return self._handle(Halted(refused.code, refused.text))
         return False
 
     def _start(self, effect: Effect) -> None:
         match effect:
             case Record(kind, data):
-                self._fleet.ledger.append(kind, data)
+                self._fleet.state.append(kind, data)
             case Arm(token, after_s):
                 self._arm(Deadline(token), after_s)
             case Send(op, call):
@@ -114,19 +114,19 @@ class Driver:
         loop = asyncio.get_running_loop()
         due_s = loop.time() + after_s
 
-        def over() -> None:
+        def on_timeout() -> None:
             if loop.time() - due_s > LATE_S:
                 self._arm(deadline, SLACK_S)
             else:
-                self.tell(deadline)
+                self.post(deadline)
 
         if self._timer:
             self._timer.cancel()
-        self._timer = loop.call_at(due_s, over)
+        self._timer = loop.call_at(due_s, on_timeout)
 
     def _spawn(self, work: Awaitable[Event]) -> asyncio.Task[None]:
         async def report() -> None:
-            self.tell(await work)
+            self.post(await work)
 
         task = asyncio.create_task(report())
         self._tasks.add(task)
@@ -136,13 +136,13 @@ class Driver:
     def _done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()):
-            self.tell(Halted("internal", f"the controller failed in this run: {error!r}"))
+            self.post(Halted("internal", f"the controller failed in this run: {error!r}"))
 
     async def _observe(self, after_s: float) -> Event:
         await asyncio.sleep(after_s)
         plan, fleet = self.state.plan, self._fleet
-        nodes = await fleet.look(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
-        return Observed(nodes, fleet.devices.of(plan.node), fleet.ledger.incidents.get(plan.incident))
+        nodes = await fleet.poll_now(plan.nodes if plan.assume_dead else {plan.node, *plan.nodes})
+        return Observed(nodes, fleet.devices.samples_for(plan.node), fleet.state.incidents.get(plan.incident))
 
     # ----------------------------------------------------------------------------------------------
     # Calls
@@ -153,8 +153,8 @@ class Driver:
             return await self._collect(op)
         until_s = time.monotonic() + call.deadline_s + SLACK_S
         try:
-            args = await self._resolved(call)
-            status = await self._until_answered(op, call, args, until_s)
+            args = await self._resolve_args(call)
+            status = await self._call_with_retries(op, call, args, until_s)
         except AgentRefused as error:
             if error.code == "fenced":  # another controller holds the lease: neither continue nor roll back
                 return Halted("fenced", f"{call.node}: {error.text}")
@@ -171,7 +171,7 @@ class Driver:
     async def _collect(self, op: str) -> Event:
         """Collect, fetch and journal the evidence of the plan's incident, as `gridctl collect` does."""
         plan, folder = self.state.plan, self._fleet.home.evidence
-        wanted = Wanted(target=plan.incident, folder=str(folder), who=self._who)
+        wanted = EvidenceRequest(target=plan.incident, folder=str(folder), who=self._who)
         try:
             found = await collect(self._fleet, wanted)
         except Refused as error:
@@ -179,7 +179,7 @@ class Driver:
             return OpEnded(op, False, code=error.code, text=f"{text} --without-evidence WHY`")
         return OpEnded(op, True, value={"id": found.id, "file": found.file, "sha256": found.sha256})
 
-    async def _until_answered(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
+    async def _call_with_retries(self, op: str, call: Call, args: dict[str, Any], until_s: float) -> OpStatus:
         while True:
             request = OpRequest(
                 id=op,
@@ -209,7 +209,7 @@ class Driver:
                     raise
             await asyncio.sleep(RETRY_S)
 
-    async def _resolved(self, call: Call) -> dict[str, Any]:
+    async def _resolve_args(self, call: Call) -> dict[str, Any]:
         """Return the call's arguments with references resolved. Raises `AgentError`."""
         plan, launches = self.state.plan, {}
         urls = {member.node: member.url for member in plan.members}
@@ -242,28 +242,28 @@ class Driver:
             complete = all(len(after[rank]) >= steps for rank in ranks)
             if complete or over or lost:
                 break
-            reports = await self._told(plan)
+            reports = await self._rank_reports(plan)
             over = {rank.state for rank in reports.values()} == {"finished"}
             lost = sorted(number for number, rank in reports.items() if rank.state == "lost")
             received = {rank: len(after[rank]) for rank in ranks}
-            self.tell(Wanting(wants(plan.members, steps, received, reports)))
+            self.post(WatchPending(describe_pending(plan.members, steps, received, reports)))
         before = log.before(plan.job, ranks, plan.epoch_to, policy.band_steps)
         return Watched(before, {rank: after[rank][:steps] for rank in ranks}, [] if complete else lost)
 
-    async def _told(self, plan: Plan) -> dict[int, Told]:
+    async def _rank_reports(self, plan: Plan) -> dict[int, RankReport]:
         """Return the state of the new generation's ranks, from the agents that answer.
 
         "lost" means that the agent saw the process exit; a reconnecting session is not lost. If other ranks
         are blocked, a target that its agent does not list counts as lost: it died before it first reported.
         """
         try:
-            nodes = await self._fleet.look({member.node for member in plan.members})
+            nodes = await self._fleet.poll_now({member.node for member in plan.members})
         except AgentError:
             return {}
         sessions = {member.session for member in plan.members if member.role != "source"}
         statuses = [node.status for node in nodes.values() if node.reachable and node.status]
         reports = {
-            rank.rank: Told(rank.state, rank.epoch, rank.step)
+            rank.rank: RankReport(rank.state, rank.epoch, rank.step)
             for status in statuses
             for rank in status.ranks
             if rank.session in sessions
@@ -272,5 +272,5 @@ class Driver:
             answering = {status.node for status in statuses}
             for member in plan.members:
                 if member.role == "target" and member.node in answering:
-                    reports.setdefault(member.rank, Told("lost", plan.epoch_to, -1))
+                    reports.setdefault(member.rank, RankReport("lost", plan.epoch_to, -1))
         return reports

@@ -20,10 +20,10 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import DryCall, Gate, Plan, Request
 from gridctl.model.runs import ENDS, Run
 from gridctl.runbook.engine import gates
-from gridctl.runbook.engine.dry_run import dry_rest, dry_run, leases
-from gridctl.runbook.engine.events import BackAsked, Event, Halted, Started
+from gridctl.runbook.engine.dry_run import dry_run_remaining, dry_run, leases
+from gridctl.runbook.engine.events import RollbackRequested, Event, Halted, Started
 from gridctl.runbook.engine.machine import RunState
-from gridctl.runbook.engine.rollback import check_not_past, done
+from gridctl.runbook.engine.rollback import check_can_roll_back, done
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.selection import refuse_if_fatal
 
@@ -34,7 +34,7 @@ class RunManager:
     """Starts a `Driver` for each run, one start at a time."""
 
     def __init__(self, fleet: FleetState, planner: Planner, monitor: IncidentMonitor) -> None:
-        self._fleet, self._ledger = fleet, fleet.ledger
+        self._fleet, self._journal_state = fleet, fleet.state
         self._planner, self._monitor = planner, monitor
         self._drivers: dict[str, Driver] = {}
         self._runs: dict[str, asyncio.Task[None]] = {}
@@ -47,59 +47,59 @@ class RunManager:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def plan(self, request: Request, *, ask: set[str] | None = None) -> Plan:
-        """Make a plan, polling only the nodes in `ask` if given. Raises `Refused` with every blocker."""
-        self._fleet.refuse_unsound()
-        if why := self._fleet.tls_identity.may_only_look:
+    async def plan(self, request: Request, *, poll_only: set[str] | None = None) -> Plan:
+        """Make a plan, polling only the nodes in `poll_only` if given. Raises `Refused` with every blocker."""
+        self._fleet.check_config_and_journal()
+        if why := self._fleet.tls_identity.read_only_reason:
             raise Refused("forbidden", f"planning queries the ranks, which needs the operator role: {why}")
-        return await self._planner.plan(request, ask)
+        return await self._planner.plan(request, poll_only)
 
     def dry_run(self, plan_id: str) -> list[DryCall]:
         """Return the calls that the plan would make. Raises `Refused` for an unknown plan."""
-        return dry_run(self._ledger.plan(plan_id), self._fleet.urls)
+        return dry_run(self._journal_state.plan(plan_id), self._fleet.urls)
 
-    def dry_steer(self, run: str, verb: str) -> list[DryCall]:
+    def dry_run_control(self, run: str, verb: str) -> list[DryCall]:
         """Return the calls that abort, rollback or resume would make now. Raises `Refused` if they would."""
-        plan = self._steerable(run, verb)
+        plan = self._unfinished_plan(run, verb)
         state = self._state(run, plan)
         if verb != "resume":
-            check_not_past(state)
+            check_can_roll_back(state)
         elif run in self._drivers:
-            raise _in_hand(run)
+            raise _already_running(run)
         taken = [] if run in self._drivers else leases(self._fleet.urls)
-        return taken + dry_rest(plan, state.progress, self._fleet.urls, back=verb != "resume")
+        return taken + dry_run_remaining(plan, state.progress, self._fleet.urls, back=verb != "resume")
 
     async def apply(self, plan_id: str, gate: Gate, *, just_made: bool = False) -> Run:
         """Start a plan's run. Raises `Refused` without changing anything.
 
         Pass `just_made` if the plan was made just now from a fresh poll, to skip polling again.
         """
-        self._fleet.may_act()
-        self._fleet.refuse_unsound()
+        self._fleet.check_may_act()
+        self._fleet.check_config_and_journal()
         just_made = just_made and not self._applying.locked()
         async with self._applying:
-            plan = self._ledger.plan(plan_id)
-            if used := [run for run, (applied, _) in self._ledger.runs.items() if applied == plan_id]:
+            plan = self._journal_state.plan(plan_id)
+            if used := [run for run, (applied, _) in self._journal_state.runs.items() if applied == plan_id]:
                 raise Refused("used-plan", f"plan {plan_id} was applied as run {used[0]}: make a new plan")
-            gates.check_gate(plan, gate)
-            gates.check_alone(plan.node, plan.job, self._ledger.all_runs())
-            gates.check_nodes(plan, self._ledger.claims(time.time()))
+            gates.check_confirmation(plan, gate)
+            gates.check_no_other_run(plan.node, plan.job, self._journal_state.all_runs())
+            gates.check_nodes(plan, self._journal_state.claims(time.time()))
             known = {name: self._fleet.nodes[name] for name in plan.nodes & self._fleet.nodes.keys()}
-            nodes = known if just_made else await self._fleet.look(plan.nodes)
+            nodes = known if just_made else await self._fleet.poll_now(plan.nodes)
             self._fleet.refuse_frozen(plan.job)
-            gates.check_unsteered(self._fleet.lease.holder, nodes.values())
+            gates.check_lease_free(self._fleet.lease.holder, nodes.values())
             refuse_if_fatal(
-                [b for node in nodes.values() for b in preflight.of_node(node, plan.job, self._fleet.policy)]
+                [b for node in nodes.values() for b in preflight.node_blockers(node, plan.job, self._fleet.policy)]
             )
             gates.check_fresh(plan, time.time(), nodes)
             if plan.assume_dead:
-                gates.check_silent(plan, await self._fleet.look({plan.node}))
+                gates.check_still_unreachable(plan, await self._fleet.poll_now({plan.node}))
             run = f"r-{secrets.token_hex(4)}"
             await self._fleet.take_lease(run)
             try:
                 self._fleet.lease.check_granted(plan.nodes)
                 about = {"incident": plan.incident, "plan": plan.id, "run": run}
-                self._ledger.append("gate", {**about, **msgspec.to_builtins(gate)})
+                self._journal_state.append("gate", {**about, **msgspec.to_builtins(gate)})
                 self._record_lease(plan, run)
             except Refused:
                 await self._fleet.lease.drop(run)
@@ -108,31 +108,31 @@ class RunManager:
 
     async def abort(self, run: str, gate: Gate) -> Run:
         """Abort a run before its commit. Raises `Refused`."""
-        return await self._back(run, gate, "aborted")
+        return await self._undo(run, gate, "aborted")
 
     async def rollback(self, run: str, gate: Gate) -> Run:
         """Undo a run's steps, before its commit. Raises `Refused`."""
-        return await self._back(run, gate, "rolled-back")
+        return await self._undo(run, gate, "rolled-back")
 
     async def resume(self, run: str, gate: Gate) -> Run:
         """Resume an interrupted or held run. Raises `Refused`."""
-        self._fleet.refuse_unsound()
-        plan = self._confirmed(run, gate, "resume")
+        self._fleet.check_config_and_journal()
+        plan = self._confirmed_plan(run, gate, "resume")
         if run in self._drivers:
-            raise _in_hand(run)
-        return await self._take_up(run, plan, Started(gate.who, accept=True), gate)
+            raise _already_running(run)
+        return await self._restart_driver(run, plan, Started(gate.who, accept=True), gate)
 
     async def uncordon(self, node: str, gate: Gate, *, repaired: bool = True) -> Node:
         """Uncordon a repaired node. Raises `Refused`."""
-        self._fleet.may_act()
-        self._fleet.refuse_unsound()
+        self._fleet.check_may_act()
+        self._fleet.check_config_and_journal()
         async with self._applying:
             return await uncordon(self._fleet, node, gate, repaired=repaired)
 
     def halt(self, code: str, text: str) -> None:
         """Stop driving every run: the lease is lost."""
         for driver in self._drivers.values():
-            driver.tell(Halted(code, text))
+            driver.post(Halted(code, text))
 
     def _record_lease(self, plan: Plan, run: str) -> None:
         lease = {
@@ -140,82 +140,82 @@ class RunManager:
             "holder": self._fleet.lease.holder,
             "granted": self._fleet.lease.granted,
         }
-        self._ledger.append("lease", {"incident": plan.incident, "run": run, **lease})
+        self._journal_state.append("lease", {"incident": plan.incident, "run": run, **lease})
 
     async def _drive(self, run: str, plan: Plan, event: Event, who: str) -> Run:
         driver = Driver(self._fleet, run, plan, who)
         self._drivers[run] = driver
-        self._ledger.driven.add(run)
+        self._journal_state.driven.add(run)
         self._monitor.expect(plan.handover, plan.incident, run)
         self._runs[run] = asyncio.create_task(self._drive_to_end(run, plan, driver, event))
         await asyncio.sleep(0)  # let the run write its first record
-        if run not in self._ledger.runs:
+        if run not in self._journal_state.runs:
             await self._runs[run]
             problem = driver.halted
             raise Refused(problem.code if problem else "journal", problem.text if problem else "not started")
-        return self._ledger.run(run)
+        return self._journal_state.run(run)
 
     async def _drive_to_end(self, run: str, plan: Plan, driver: Driver, event: Event) -> None:
         try:
             await driver.drive(event)
         finally:
-            self._ledger.driven.discard(run)
+            self._journal_state.driven.discard(run)
             del self._drivers[run], self._runs[run]
         if problem := driver.halted:
             log.warning("run %s was interrupted: %s", run, problem.text)
             with contextlib.suppress(Refused):
                 text = f"run {run} was interrupted: {problem.text}; continue with `gridctl run resume {run}`"
-                self._ledger.append("note", {"incident": plan.incident, "run": run, "text": text})
-        ended = self._ledger.runs.get(run)
-        if ended and (ended[1].state == "done" or (ended[1].ended and self._manual(plan.incident))):
+                self._journal_state.append("note", {"incident": plan.incident, "run": run, "text": text})
+        ended = self._journal_state.runs.get(run)
+        if ended and (ended[1].state == "done" or (ended[1].ended and self._is_manual(plan.incident))):
             with contextlib.suppress(Refused):
-                close_incident(self._ledger, plan.incident, f"run {run} is {ended[1].state}")
+                close_incident(self._journal_state, plan.incident, f"run {run} is {ended[1].state}")
         await self._fleet.lease.drop(run)
 
-    def _manual(self, incident: str) -> bool:
-        found = self._ledger.incidents.get(incident)
+    def _is_manual(self, incident: str) -> bool:
+        found = self._journal_state.incidents.get(incident)
         return found is not None and found.kind == "manual"
 
-    def _confirmed(self, run: str, gate: Gate, verb: str) -> Plan:
+    def _confirmed_plan(self, run: str, gate: Gate, verb: str) -> Plan:
         """Check the confirmation for changing a run and return the run's plan. Raises `Refused`."""
-        self._fleet.may_act()
-        gates.check_meant(self._ledger.run(run).node, gate)
-        return self._steerable(run, verb)
+        self._fleet.check_may_act()
+        gates.check_confirmed(self._journal_state.run(run).node, gate)
+        return self._unfinished_plan(run, verb)
 
-    def _steerable(self, run: str, verb: str) -> Plan:
+    def _unfinished_plan(self, run: str, verb: str) -> Plan:
         """Return the plan of an unfinished run. Raises `Refused`."""
-        found = self._ledger.run(run)
+        found = self._journal_state.run(run)
         if found.state == "done":
-            raise done(run, self._ledger.plan(found.plan))
+            raise done(run, self._journal_state.plan(found.plan))
         if found.state in ENDS:
             raise Refused("not-now", f"run {run} has ended ({found.state}): there is nothing to {verb}")
-        return self._ledger.plan(found.plan)
+        return self._journal_state.plan(found.plan)
 
-    async def _back(self, run: str, gate: Gate, end: str) -> Run:
-        plan = self._confirmed(run, gate, "undo")
+    async def _undo(self, run: str, gate: Gate, end: str) -> Run:
+        plan = self._confirmed_plan(run, gate, "undo")
         driver = self._drivers.get(run)
         if driver is None:  # only the journal knows what the run has done
-            self._fleet.refuse_unsound()
-        check_not_past(self._state(run, plan))
-        event = BackAsked(gate.who, gate.reason, end)
+            self._fleet.check_config_and_journal()
+        check_can_roll_back(self._state(run, plan))
+        event = RollbackRequested(gate.who, gate.reason, end)
         if driver is None:
-            return await self._take_up(run, plan, event, gate)
-        self._ledger.append("audit", {**self._audit(run, plan, gate), "what": end})
-        driver.tell(event)
-        return self._ledger.run(run)
+            return await self._restart_driver(run, plan, event, gate)
+        self._journal_state.append("audit", {**self._audit(run, plan, gate), "what": end})
+        driver.post(event)
+        return self._journal_state.run(run)
 
     def _state(self, run: str, plan: Plan) -> RunState:
         driver = self._drivers.get(run)
         return driver.state if driver else Driver(self._fleet, run, plan, "").state
 
-    async def _take_up(self, run: str, plan: Plan, event: Event, gate: Gate) -> Run:
+    async def _restart_driver(self, run: str, plan: Plan, event: Event, gate: Gate) -> Run:
         """Start a driver for a run that has none."""
         async with self._applying:
-            await self._fleet.look(plan.nodes)
+            await self._fleet.poll_now(plan.nodes)
             await self._fleet.take_lease(run)
             try:
                 what = "resume" if isinstance(event, Started) else "rollback"
-                self._ledger.append("audit", {**self._audit(run, plan, gate), "what": what})
+                self._journal_state.append("audit", {**self._audit(run, plan, gate), "what": what})
                 self._record_lease(plan, run)
             except Refused:
                 await self._fleet.lease.drop(run)
@@ -228,5 +228,5 @@ class RunManager:
         return {**about, "text": text}
 
 
-def _in_hand(run: str) -> Refused:
+def _already_running(run: str) -> Refused:
     return Refused("not-now", f"run {run} is already running: there is nothing to resume")

@@ -45,7 +45,7 @@ async def operate_all(fleet: FleetState, calls: list[Call], who: str, run: str =
     return values
 
 
-async def order(fleet: FleetState, call: Call, who: str, name: str = "") -> Any:
+async def operate_with_lease(fleet: FleetState, call: Call, who: str, name: str = "") -> Any:
     """Like `operate`, under the lease. Reusing a `name` returns the earlier result without rerunning."""
     user = f"o-{secrets.token_hex(8)}"
     await fleet.take_lease(user)

@@ -20,22 +20,22 @@ from gridctl.ports.agents import AgentError
 from gridctl.runbook import quarantine
 from gridctl.runbook.swap.spares import candidate
 
-_PROBES, _AT_ONCE = 5, 64
+_PROBES, _CONCURRENT_MAX = 5, 64
 #: `candidates`, given only the names.
 Candidates = Callable[[Iterable[str]], dict[str, Candidate]]
 
 
-def placed(fleet: FleetState) -> list[Place]:
+def node_places(fleet: FleetState) -> list[Place]:
     """Return the place of every node, sorted by name."""
     config, slurm, now_unix_s = fleet.config, fleet.slurm, time.time()
     nodes = [fleet.nodes[name] for name in sorted(fleet.nodes)]
-    plugged = {name: node.switches[0] for name, node in slurm.nodes.items() if node.switches}
-    plugged |= {name: switch.name for switch in config.switch for name in expand(switch.nodes)}
-    samples = {node.name: fleet.devices.of(node.name) for node in nodes}
-    renamed = quarantine.renamed(fleet.ledger.upkeep.cases.values(), fleet.nodes)
+    switch_by_node = {name: node.switches[0] for name, node in slurm.nodes.items() if node.switches}
+    switch_by_node |= {name: switch.name for switch in config.switch for name in expand(switch.nodes)}
+    samples = {node.name: fleet.devices.samples_for(node.name) for node in nodes}
+    renamed = quarantine.renamed(fleet.state.maintenance.cases.values(), fleet.nodes)
     return [
-        replace(place, barred=renamed.get(place.node) or slurm.bar(place.node, now_unix_s))
-        for place in places(nodes, samples, plugged, config.switch, config.zone)
+        replace(place, barred=renamed.get(place.node) or slurm.why_barred(place.node, now_unix_s))
+        for place in places(nodes, samples, switch_by_node, config.switch, config.zone)
     ]
 
 
@@ -44,8 +44,8 @@ def candidates(
 ) -> dict[str, Candidate]:
     """Return a `Candidate` for each of these nodes that has ever answered."""
     forecasts = assessor.forecasts(name for name in names if fleet.nodes[name].status)
-    record, now_unix_s, found = fleet.ledger.record, time.time(), {}
-    for place in placed(fleet):
+    record, now_unix_s, found = fleet.state.record, time.time(), {}
+    for place in node_places(fleet):
         if (name := place.node) in forecasts:
             repaired_h_ago = record.node(name, now_unix_s).repaired_h_ago
             found[name] = replace(
@@ -61,7 +61,7 @@ def candidates(
 
 async def latencies(fleet: FleetState) -> list[Latency]:
     """Have the reachable agents measure the latency to their neighbours; the best of a few probes counts."""
-    slo, slots = fleet.policy.slo, asyncio.Semaphore(_AT_ONCE)
+    slo, slots = fleet.policy.slo, asyncio.Semaphore(_CONCURRENT_MAX)
 
     async def measure(node: Node, peer: Node) -> Latency:
         found: list[float] = []

@@ -23,7 +23,7 @@ from gridctl.control.incidents.risk import Assessor
 from gridctl.control.runs.placement import Candidates
 from gridctl.errors import Refused
 from gridctl.model.fleet import Job, Node
-from gridctl.model.plans import CUTS, RUNBOOKS, Move, Plan, Request
+from gridctl.model.plans import HANDOVER_RUNBOOKS, RUNBOOKS, Move, Plan, Request
 from gridctl.model.runs import Incident
 from gridctl.ports.agents import AgentError, AgentRefused, AgentUnreachable
 from gridctl.runbook import checkpointing, degrade, fence, replication, reset, standby
@@ -31,8 +31,8 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.job_command import JobCommand
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.plan import build
-from gridctl.runbook.swap.selection import Selection, located, members_of, refuse_if_fatal, select
-from gridctl.runbook.swap.sources import Copy, Shelves
+from gridctl.runbook.swap.selection import Selection, resolve_request, members_of, refuse_if_fatal, select
+from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from gridctl.trust.escrow import Escrow
 
 DESCRIBE_S = 15.0
@@ -46,10 +46,10 @@ class Planner:
     ) -> None:
         self._fleet, self._monitor, self._assessor, self._candidates = fleet, monitor, assessor, candidates
 
-    async def plan(self, request: Request, ask: set[str] | None = None) -> Plan:
+    async def plan(self, request: Request, poll_only: set[str] | None = None) -> Plan:
         """Return a digested plan, journaled with its incident. Raises `Refused` without writing anything.
 
-        If `ask` is given, only those nodes are polled again.
+        If `poll_only` is given, only those nodes are polled again.
         """
         if request.runbook == "reset":
             return await _plan_reset(self._fleet, request)
@@ -57,69 +57,69 @@ class Planner:
             has = f"this version has {', '.join(RUNBOOKS)} and reset"
             raise Refused("bad-request", f"there is no runbook {request.runbook}: {has}")
         if request.incident:
-            self._fleet.ledger.incident(request.incident)
+            self._fleet.state.incident(request.incident)
         polled = await (
-            self._fleet.survey({request.node, request.to}) if ask is None else self._fleet.look(ask)
+            self._fleet.survey({request.node, request.to}) if poll_only is None else self._fleet.poll_now(poll_only)
         )
         nodes = {**self._fleet.nodes, **polled}
         try:
-            if request.runbook in (*CUTS, "standby-add"):
+            if request.runbook in (*HANDOVER_RUNBOOKS, "standby-add"):
                 plan = await self._from_best_source(request, nodes)
             else:
-                plan = await _plan_errand(self._fleet, request, nodes)
+                plan = await _plan_job_command(self._fleet, request, nodes)
         except AgentUnreachable as error:
             raise Refused("node-unreachable", f"{error}: unknown, not failed; nothing was changed") from None
         except AgentRefused as error:
             raise Refused(error.code, error.text) from None
-        if self._fleet.ledger.incidents.get(plan.incident) is None:
+        if self._fleet.state.incidents.get(plan.incident) is None:
             what = f"{', '.join(plan.devices)} of {plan.node}" if plan.devices else plan.node
             goal = (
-                f"a swap of {plan.job} off {what}" if plan.asked == "hot-swap" else f"a plan: {plan.purpose}"
+                f"a swap of {plan.job} off {what}" if plan.requested_runbook == "hot-swap" else f"a plan: {plan.purpose}"
             )
             title = f"{request.who or 'an unknown user'} requested {goal}"
-            _open(self._fleet, _manual(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
-        return _written(self._fleet, plan)
+            _open_incident(self._fleet, _manual_incident(plan.incident, plan.node, title, plan.job, plan.created_unix_s))
+        return _journal_plan(self._fleet, plan)
 
     async def _from_best_source(self, request: Request, nodes: Mapping[str, Node]) -> Plan:
         """Plan from live state, and list snapshots only if no live process has the state."""
         try:
-            return await self._plan_cut(request, nodes, None)
+            return await self._plan_handover(request, nodes, None)
         except Refused as error:
             if error.code not in ("state-lost", "called-before") or request.shrink:
                 raise
             because = error.text
-        replication = located(request, nodes)[1].replication
+        replication = resolve_request(request, nodes)[1].replication
         copies = await _copies(self._fleet, replication.series, nodes) if replication else []
-        return await self._plan_cut(request, nodes, Shelves(copies, because))
+        return await self._plan_handover(request, nodes, StoredSnapshots(copies, because))
 
-    async def _plan_cut(self, request: Request, nodes: Mapping[str, Node], shelves: Shelves | None) -> Plan:
-        left = request.node if request.node in nodes else located(request, nodes)[0].node
+    async def _plan_handover(self, request: Request, nodes: Mapping[str, Node], snapshots: StoredSnapshots | None) -> Plan:
+        left = request.node if request.node in nodes else resolve_request(request, nodes)[0].node
         known_nodes = self._candidates(
             {left, *(name for name, n in nodes.items() if n.status and n.status.spares)}
         )
         selection = select(
-            request, nodes, self._fleet.policy, self._fleet.ledger.claims(time.time()), shelves, known_nodes
+            request, nodes, self._fleet.policy, self._fleet.state.claims(time.time()), snapshots, known_nodes
         )
         node, job = selection.request.node, selection.job.name
         # A successful run closes its incident, so attach only a plan that fixes the incident's cause.
-        fixes = request.runbook in CUTS and (selection.moves or request.shrink)
-        known = self._fleet.ledger.incidents.open_for(node, job) if fixes else None
-        incident = request.incident or (known.id if known else _new("i"))
+        fixes = request.runbook in HANDOVER_RUNBOOKS and (selection.moves or request.shrink)
+        known = self._fleet.state.incidents.open_for(node, job) if fixes else None
+        incident = request.incident or (known.id if known else _new_id("i"))
         return build(
             selection,
-            [await _describe(self._fleet, speaker) for speaker in selection.speakers],
+            [await _describe(self._fleet, speaker) for speaker in selection.reporters],
             [await _launch(self._fleet, selection, move) for move in selection.to_parked],
             nodes,
             self._fleet.policy,
-            ids=(_new("p"), f"h-{secrets.token_hex(6)}", incident),
+            ids=(_new_id("p"), f"h-{secrets.token_hex(6)}", incident),
             now_unix_s=time.time(),
-            rates=self._fleet.ledger.cut_rates(),
+            rates=self._fleet.state.cutover_rates(),
             forecasts=self._assessor.forecasts({node, *(move.target.node for move in selection.moves[:1])}),
             warnings=self._monitor.warnings(job),
         )
 
 
-async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, Node]) -> Plan:
+async def _plan_job_command(fleet: FleetState, request: Request, nodes: Mapping[str, Node]) -> Plan:
     if request.runbook == "standby-drop":
         job_command = standby.drop(request, nodes)
         request = msgspec.structs.replace(request, node=job_command.members[0].node)
@@ -128,11 +128,11 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
             raise Refused(
                 "unknown-node", f"the fleet has no node {request.node!r}; `gridctl nodes` lists them"
             )
-        refuse_if_fatal(list(preflight.of_node(node, "", fleet.policy)))
-        job_command = degrade.power_cap(request, node, fleet.devices.of(node.name))
+        refuse_if_fatal(list(preflight.node_blockers(node, "", fleet.policy)))
+        job_command = degrade.power_cap(request, node, fleet.devices.samples_for(node.name))
     elif request.runbook == "shares":
-        request, job = located(request, nodes)
-        refuse_if_fatal(list(preflight.of_job(job)))
+        request, job = resolve_request(request, nodes)
+        refuse_if_fatal(list(preflight.job_blockers(job)))
         members = members_of(job, nodes)
         peer = max(
             job.ranks,
@@ -141,10 +141,10 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
         reports = [await _describe(fleet, members[rank]) for rank in (request.rank, peer.rank)]
         job_command = degrade.shares(request, members, *reports)
     elif request.runbook == "fence":
-        request, job = located(request, nodes)
+        request, job = resolve_request(request, nodes)
         job_command = fence.build(request, job, nodes)
     else:
-        request, job = located(request, nodes)
+        request, job = resolve_request(request, nodes)
         begins = request.cadence.memory_steps or request.schedule.every_steps or request.schedule.every_s
         if job.state != "training" or (job.absent and begins):
             raise Refused(
@@ -158,7 +158,7 @@ async def _plan_errand(fleet: FleetState, request: Request, nodes: Mapping[str, 
             job_command = _checkpointing(fleet, request, job, nodes, report)
         else:
             job_command = replication.build(job, request.cadence, nodes, report, secrets.token_hex(8))
-    return job_command.plan(request, nodes, fleet.policy, (_new("p"), _new("i")), time.time())
+    return job_command.plan(request, nodes, fleet.policy, (_new_id("p"), _new_id("i")), time.time())
 
 
 def _checkpointing(
@@ -176,17 +176,17 @@ def _checkpointing(
     return checkpointing.build(job, wanted, nodes, report, str(escrow.path))
 
 
-def _new(letter: str) -> str:
-    return f"{letter}-{secrets.token_hex(4)}"
+def _new_id(prefix: str) -> str:
+    return f"{prefix}-{secrets.token_hex(4)}"
 
 
 async def _plan_reset(fleet: FleetState, request: Request) -> Plan:
     """Plan a GPU reset, or a reboot if no GPU is named. Raises `Refused` without writing anything."""
-    incidents, now_unix_s = fleet.ledger.incidents, time.time()
-    gates.check_alone(request.node, "", fleet.ledger.all_runs())
+    incidents, now_unix_s = fleet.state.incidents, time.time()
+    gates.check_no_other_run(request.node, "", fleet.state.all_runs())
     nodes = await fleet.survey({request.node})
     if request.incident:
-        incident = fleet.ledger.incident(request.incident)
+        incident = fleet.state.incident(request.incident)
         if incident.node != request.node:
             raise Refused(
                 "bad-request", f"incident {incident.id} is about {incident.node or 'several nodes'}"
@@ -198,38 +198,38 @@ async def _plan_reset(fleet: FleetState, request: Request) -> Plan:
         known = incidents.open_on(request.node) or incidents.open_for(request.node, "")
         what = f"a reset of {', '.join(request.devices)} on {request.node}" if request.devices else "a reboot"
         title = f"{request.who or 'an unknown user'} requested {what}"
-        incident = known or _manual(_new("i"), request.node, title, "", now_unix_s)
+        incident = known or _manual_incident(_new_id("i"), request.node, title, "", now_unix_s)
     plan = reset.build(
         request,
         nodes,
-        fleet.devices.of(request.node),
+        fleet.devices.samples_for(request.node),
         incident,
         fleet.policy,
-        plan_id=_new("p"),
+        plan_id=_new_id("p"),
         now_unix_s=now_unix_s,
     )
-    gates.check_nodes(plan, fleet.ledger.claims(now_unix_s))
+    gates.check_nodes(plan, fleet.state.claims(now_unix_s))
     if incidents.get(incident.id) is None:
-        _open(fleet, incident)
-    return _written(fleet, plan)
+        _open_incident(fleet, incident)
+    return _journal_plan(fleet, plan)
 
 
-def _manual(name: str, node: str, title: str, job: str, now_unix_s: float) -> Incident:
+def _manual_incident(name: str, node: str, title: str, job: str, now_unix_s: float) -> Incident:
     return Incident(
         id=name, kind="manual", state="open", title=title, node=node, job=job, opened_unix_s=now_unix_s
     )
 
 
-def _open(fleet: FleetState, incident: Incident) -> None:
+def _open_incident(fleet: FleetState, incident: Incident) -> None:
     about = {name: getattr(incident, name) for name in ("state", "kind", "node", "job", "title")}
-    fleet.ledger.append("incident", {"incident": incident.id, **about})
+    fleet.state.append("incident", {"incident": incident.id, **about})
 
 
-def _written(fleet: FleetState, plan: Plan) -> Plan:
+def _journal_plan(fleet: FleetState, plan: Plan) -> Plan:
     # Record power for energy costs now: samples are later thinned to hours, and a year takes seconds to read.
     power_w = fleet.devices.gpu_power_w(plan.nodes)
     about = {"incident": plan.incident, "gpu_power_w": power_w}
-    fleet.ledger.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
+    fleet.state.append("plan", {**about, "plan": msgspec.to_builtins(plan)})
     return plan
 
 
@@ -245,16 +245,16 @@ async def _launch(fleet: FleetState, selection: Selection, move: Move) -> Launch
         except AgentRefused as error:
             if error.code != "not-found" or not move.dead:
                 raise
-    deputy = selection.deputy(move)
-    return await fleet.agents.launch(deputy.url, job, deputy.rank)
+    donor = selection.donor(move)
+    return await fleet.agents.launch(donor.url, job, donor.rank)
 
 
 async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> list[Copy]:
     """Return the snapshots of a series on the nodes that answer."""
 
-    async def of(node: Node) -> list[Copy]:
+    async def copies_on(node: Node) -> list[Copy]:
         try:
-            status = await _ask(fleet, node.url, "snapshot.list", {"series": series})
+            status = await _query(fleet, node.url, "snapshot.list", {"series": series})
             return [Copy(node.name, snapshot) for snapshot in msgspec.convert(status.value, list[Snapshot])]
         except (AgentError, msgspec.ValidationError):
             return []
@@ -262,12 +262,12 @@ async def _copies(fleet: FleetState, series: str, nodes: Mapping[str, Node]) -> 
     holders = [
         node for node in nodes.values() if node.reachable and node.status and series in node.status.series
     ]
-    return [copy for found in await asyncio.gather(*map(of, holders)) for copy in found]
+    return [copy for found in await asyncio.gather(*map(copies_on, holders)) for copy in found]
 
 
 async def _describe(fleet: FleetState, member: Member) -> SessionReport:
     """Return the report of a rank's session. Raises `Refused` (`rank-silent`) if it does not answer."""
-    status = await _ask(fleet, member.url, "job.describe", {"session": member.session})
+    status = await _query(fleet, member.url, "job.describe", {"session": member.session})
     if status.state != "done":
         raise Refused(
             "rank-silent",
@@ -280,7 +280,7 @@ async def _describe(fleet: FleetState, member: Member) -> SessionReport:
         raise Refused("version-skew", f"rank {member.rank} on {member.node}: {error}") from None
 
 
-async def _ask(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
+async def _query(fleet: FleetState, url: str, kind: str, args: dict[str, str]) -> OpStatus:
     """Run a read-only operation."""
     name = f"look-{secrets.token_hex(8)}"
     request = OpRequest(

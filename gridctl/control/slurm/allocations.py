@@ -5,16 +5,16 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from gridctl.control.fleet.state import FleetState
-from gridctl.control.runs.operations import order
+from gridctl.control.runs.operations import operate_with_lease
 from gridctl.control.runs.placement import Candidates
 from gridctl.errors import ConfigError, Refused
-from gridctl.model.fleet import at_work, jobs, several, state_of
+from gridctl.model.fleet import active_ranks, jobs, join_names, state_of
 from gridctl.model.hostlist import compress
-from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmWish
+from gridctl.model.slurm import SlurmJob, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
 from gridctl.runbook.engine.calls import to_node
 from gridctl.runbook.slurm import drains
-from gridctl.runbook.slurm.allocations import POOL, allocations_in, fears_down, in_use, keeps
+from gridctl.runbook.slurm.allocations import POOL, allocations_in, why_down_kills, in_use, why_node_needed
 from gridctl.runbook.swap.selection import status_of
 
 #: A description of a change, and the function that makes it.
@@ -22,28 +22,28 @@ Change = tuple[str, Callable[[], Awaitable[None]]]
 
 
 async def hold(
-    fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode], *, candidates: Candidates
+    fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode], *, candidates: Candidates
 ) -> Change:
     """Fill the spare pool, healthiest idle nodes first. A job whose spare became a rank does not count."""
     if not (script := slurm.access.spare_job):
         raise ConfigError("[slurm] in fleet.toml has no spare_job, the script for sbatch (docs/slurm.md)")
     nodes, pool = await fleet.survey(set()), await pool_of(slurm)
-    group = {n.name: nodes[n.name].rack * wish.per_rack for n in among if n.name in nodes}
-    free = {name for name in group if state_of(nodes[name]) == "ready" and not at_work(nodes[name])}
+    group = {n.name: nodes[n.name].rack * request.per_rack for n in targets if n.name in nodes}
+    free = {name for name in group if state_of(nodes[name]) == "ready" and not active_ranks(nodes[name])}
     held = Counter(group[name] for name in free & pool.keys())
-    idle = {n.name for n in among if n.state.available and not (n.state.running or n.comment)}
+    idle = {n.name for n in targets if n.state.available and not (n.state.running or n.comment)}
     known, chosen = candidates((free & idle) - pool.keys()), []
     for name in sorted(known, key=lambda name: (known[name].faults_30d, known[name].p_24h, name)):
-        sound = known[name].verdict in ("healthy", "blind") and not known[name].place.barred
-        if sound and held[group[name]] < wish.count:
+        usable = known[name].verdict in ("healthy", "blind") and not known[name].place.barred
+        if usable and held[group[name]] < request.count:
             chosen.append(name)
             held[group[name]] += 1
-    short = several(
-        f"{rack or 'the pool'} has {held[rack]}" for rack in {*group.values()} if held[rack] < wish.count
+    short = join_names(
+        f"{rack or 'the pool'} has {held[rack]}" for rack in {*group.values()} if held[rack] < request.count
     )
-    lacks = f"no other node is idle and usable: {short} of {wish.count}" if short else ""
-    if lacks and not chosen:
-        raise Refused("no-spare", lacks)
+    shortfall = f"no other node is idle and usable: {short} of {request.count}" if short else ""
+    if shortfall and not chosen:
+        raise Refused("no-spare", shortfall)
 
     async def make() -> None:
         for name in chosen:
@@ -52,71 +52,71 @@ async def hold(
     text = (
         f"{compress(chosen)}: one job per node to park spares" if chosen else "the pool is already that large"
     )
-    return "; ".join(filter(None, (text, lacks))), make
+    return "; ".join(filter(None, (text, shortfall))), make
 
 
-async def release(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def release(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode]) -> Change:
     """Cancel pool jobs. The agents end the spares first, since they know whether one was just taken."""
-    names = {n.name for n in among}
+    names = {n.name for n in targets}
     pool = {name: job for name, job in (await pool_of(slurm)).items() if name in names}
-    nodes = await fleet.look(set(pool))
+    nodes = await fleet.poll_now(set(pool))
     used = {name: why for name, job in pool.items() if job.nodes and (why := in_use(nodes.get(name), job))}
-    stay = several(f"{name} stays: {why}" for name, why in used.items())
+    stay = join_names(f"{name} stays: {why}" for name, why in used.items())
     if used and used.keys() == pool.keys():
         raise Refused("not-idle", stay)
 
     async def make() -> None:
         for name in sorted(pool.keys() - used):
             if pool[name].nodes:
-                await _vacate(fleet, name, pool[name], wish)
+                await _vacate(fleet, name, pool[name], request)
             await slurm.cancel(pool[name].id)
 
     text = f"{compress(pool.keys() - used)}: released to Slurm" if pool else "no job holds spares there"
     return "; ".join(filter(None, (text, stay))), make
 
 
-async def shrink(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def shrink(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode]) -> Change:
     """Remove a node from the allocations whose ranks have left it. This cannot be undone."""
-    name = (node := _one(among)).name
+    name = (node := _single_node(targets)).name
     nodes, node_jobs = await fleet.survey({name}), await jobs_on(slurm, name)
     if not node_jobs:
         raise Refused("not-now", f"no Slurm job is allocated {name}")
     for job in node_jobs:
-        if why := keeps(job, name) or in_use(nodes.get(name), job) or _needs(fleet, job, name):
-            raise Refused("not-idle", f"{name} drains at job end: {_called(job)} keeps it, {why}")
+        if why := why_node_needed(job, name) or in_use(nodes.get(name), job) or _why_needed(fleet, job, name):
+            raise Refused("not-idle", f"{name} drains at job end: {_describe_job(job)} keeps it, {why}")
 
     async def make() -> None:
         for job in node_jobs:
-            await _vacate(fleet, name, job, wish)
+            await _vacate(fleet, name, job, request)
             try:
                 await slurm.shrink(job.id, [n for n in job.nodes if n != name])
             except Refused as refused:  # without slurmdbd, Slurm 22.05 resizes a job only once
-                fears = [why for j in node_jobs if (why := await _fears_down(slurm, j))]
-                if why := "".join(fears[:1]) or "gridctl did not drain it" * (not drains.is_ours(node)):
+                down_risks = [why for j in node_jobs if (why := await _down_risk(slurm, j))]
+                if why := "".join(down_risks[:1]) or "gridctl did not drain it" * (not drains.is_ours(node)):
                     text = f"{name} drains at job end ({refused}), and is not set DOWN: {why}"
                     raise Refused("not-possible", text) from None
                 await slurm.down(name, node.reason)
                 return
 
     text = (
-        f"{name} permanently leaves {', '.join(map(_called, node_jobs))}, whose other tasks on it are killed"
+        f"{name} permanently leaves {', '.join(map(_describe_job, node_jobs))}, whose other tasks on it are killed"
     )
     return f"{text}. If Slurm refuses to resize, the node is set DOWN, provided that ends no job", make
 
 
-async def down(fleet: FleetState, slurm: Slurm, wish: SlurmWish, among: list[SlurmNode]) -> Change:
+async def down(fleet: FleetState, slurm: Slurm, request: SlurmRequest, targets: list[SlurmNode]) -> Change:
     """Set a node DOWN if every job that this would end was named; otherwise drain it."""
-    name = _one(among).name
-    if why := drains.objection("down", among[0]):
+    name = _single_node(targets).name
+    if why := drains.objection("down", targets[0]):
         raise Refused("not-now", f"{why}; nothing was changed")
     node, ended = (await fleet.survey({name})).get(name), {}
     for job in await jobs_on(slurm, name):
-        works = in_use(node, job) if node and node.reachable else ""
-        if why := keeps(job, name) or works or await _fears_down(slurm, job) or _needs(fleet, job, name):
-            ended[job.id] = f"{_called(job)}: {why}"
-    reason = drains.reason_of(wish.gate.who, wish.gate.reason, wish.incident) if wish.gate else ""
+        usage = in_use(node, job) if node and node.reachable else ""
+        if why := why_node_needed(job, name) or usage or await _down_risk(slurm, job) or _why_needed(fleet, job, name):
+            ended[job.id] = f"{_describe_job(job)}: {why}"
+    reason = drains.reason_of(request.gate.who, request.gate.reason, request.incident) if request.gate else ""
     which = "; ".join(ended.values())
-    if ended.keys() <= set(wish.ends):
+    if ended.keys() <= set(request.ends):
         return f"{name}: DOWN, which ends {which or 'no job'}", partial(slurm.down, name, reason)
     anyway = " ".join(f"--end-job {number}" for number in ended)
     text = f"{name} drains at job end, and is not set DOWN without {anyway}. That would end {which}"
@@ -134,29 +134,29 @@ async def jobs_on(slurm: Slurm, name: str) -> list[SlurmJob]:
     return [job for job in await slurm.jobs() if job.live and name in job.nodes]
 
 
-async def _fears_down(slurm: Slurm, job: SlurmJob) -> str:
+async def _down_risk(slurm: Slurm, job: SlurmJob) -> str:
     try:
-        return fears_down(await slurm.script(job.id))
+        return why_down_kills(await slurm.script(job.id))
     except Refused:
         return "it has no batch script (as with salloc)"
 
 
-async def _vacate(fleet: FleetState, name: str, job: SlurmJob, wish: SlurmWish) -> None:
-    node = (await fleet.look({name}))[name]
+async def _vacate(fleet: FleetState, name: str, job: SlurmJob, request: SlurmRequest) -> None:
+    node = (await fleet.poll_now({name}))[name]
     if why := in_use(node, job):
         raise Refused("not-idle", f"{name}: {why}")
     for spare in status_of(node).spares:
-        if wish.gate and spare.connected and spare.seat.allocation == str(job.id):
-            await order(fleet, to_node(node, "spare.end", "", {"session": spare.session}), wish.gate.who)
+        if request.gate and spare.connected and spare.seat.allocation == str(job.id):
+            await operate_with_lease(fleet, to_node(node, "spare.end", "", {"session": spare.session}), request.gate.who)
     for task in status_of(node).supervisors:  # if Slurm killed them, srun would see a failure
         launcher = task.seat.launcher
-        if wish.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
-            await order(fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), wish.gate.who)
+        if request.gate and task.seat.allocation == str(job.id) and launcher and launcher.name == "srun":
+            await operate_with_lease(fleet, to_node(node, "supervisor.end", "", {"pid": task.pid}), request.gate.who)
 
 
-def _needs(fleet: FleetState, job: SlurmJob, name: str) -> str:
+def _why_needed(fleet: FleetState, job: SlurmJob, name: str) -> str:
     """Return why the job may still need the node, even a silent one; "" if its ranks are elsewhere."""
-    moved = {move.allocation for plan in fleet.ledger.plans.values() for move in plan.moves}
+    moved = {move.allocation for plan in fleet.state.plans.values() for move in plan.moves}
     if str(job.id) not in moved | allocations_in(fleet.nodes.values()):
         return "it is unknown what its tasks there are doing"
     for training in jobs(fleet.nodes.values()):
@@ -168,11 +168,11 @@ def _needs(fleet: FleetState, job: SlurmJob, name: str) -> str:
     return ""
 
 
-def _one(among: list[SlurmNode]) -> SlurmNode:
-    if len(among) != 1:
+def _single_node(targets: list[SlurmNode]) -> SlurmNode:
+    if len(targets) != 1:
         raise Refused("bad-request", "this command takes exactly one node")
-    return among[0]
+    return targets[0]
 
 
-def _called(job: SlurmJob) -> str:
+def _describe_job(job: SlurmJob) -> str:
     return f"job {job.id} ({job.name}, user {job.user})"

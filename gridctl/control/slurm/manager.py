@@ -12,21 +12,21 @@ from gridctl.control.runs.placement import Candidates
 from gridctl.control.slurm.allocations import Change, down, hold, release, shrink
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.journal.state import POLICY
-from gridctl.model.fleet import at_work
+from gridctl.model.fleet import active_ranks
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.plans import Gate
-from gridctl.model.slurm import Reservation, SlurmNode, SlurmWish
+from gridctl.model.slurm import Reservation, SlurmNode, SlurmRequest
 from gridctl.ports.slurm import Slurm
-from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.ports.slurm.shapes import SlurmUnreachable
 from gridctl.runbook.engine import gates
 from gridctl.runbook.slurm import drains
 
-_OF_JOBS = {"release": release, "shrink": shrink, "down": down}
+_JOB_CHANGES = {"release": release, "shrink": shrink, "down": down}
 LISTS = ("nodes", "jobs", "reservations")
-CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_OF_JOBS)
+CHANGES = ("drain", "resume", "reboot", "reserve", "unreserve", "signal", "hold", *_JOB_CHANGES)
 _SIGNALS = ("USR1", "USR2", "HUP", "INT", "TERM", "CONT")
 #: Interval for polling Slurm's nodes, and for retrying a cordon that Slurm does not show yet.
-_AGAIN_S = 15.0
+_POLL_S = 15.0
 
 log = logging.getLogger("gridctl.control")
 
@@ -35,31 +35,31 @@ class SlurmManager:
     """One per controller. Reads Slurm right before each change, since Slurm offers nothing more atomic."""
 
     def __init__(self, fleet: FleetState, candidates: Candidates) -> None:
-        self._fleet, self._one = fleet, asyncio.Lock()
+        self._fleet, self._lock = fleet, asyncio.Lock()
         self._candidates = candidates
         self._mirroring: asyncio.Task[None] | None = None
         self._due: dict[str, bool] = {}
-        self._again_s, self._trouble = 0.0, ""
+        self._next_poll_s, self._last_error = 0.0, ""
 
-    async def answer(self, verb: str, wish: SlurmWish) -> tuple[Any, str]:
+    async def handle(self, verb: str, request: SlurmRequest) -> tuple[Any, str]:
         """Return a list or a change's description, and `Slurm.detour`. Raises `Refused` or `ConfigError`."""
         slurm = self.slurm()
         try:
             if verb in LISTS:
-                return await getattr(slurm, verb)(), slurm.detour
-            async with self._one:
-                return await self._change(slurm, verb, wish), slurm.detour
-        except SlurmAway as error:
+                return await getattr(slurm, verb)(), slurm.fallback_reason
+            async with self._lock:
+                return await self._change(slurm, verb, request), slurm.fallback_reason
+        except SlurmUnreachable as error:
             raise Refused("slurm-away", str(error)) from None
 
-    async def look(self) -> drains.Seen:
-        """Poll Slurm now, if it is configured. Raises `SlurmAway`, `Refused`, `ConfigError`."""
+    async def poll_now(self) -> drains.SlurmView:
+        """Poll Slurm now, if it is configured. Raises `SlurmUnreachable`, `Refused`, `ConfigError`."""
         if self._fleet.config.slurm is not None:
             slurm = self.slurm()
-            self._fleet.slurm = drains.Seen(await slurm.nodes(), await slurm.reservations())
+            self._fleet.slurm = drains.SlurmView(await slurm.nodes(), await slurm.reservations())
         return self._fleet.slurm
 
-    async def turn(self) -> None:
+    async def tick(self) -> None:
         """Mirror cordons to Slurm. Each is drained only once, so an operator's resume in Slurm is kept."""
         fleet = self._fleet
         if fleet.config.slurm is None or (self._mirroring and not self._mirroring.done()):
@@ -68,11 +68,11 @@ class SlurmManager:
             name: cordoned
             for name, node in fleet.nodes.items()
             if node.reachable and node.status and not fleet.read_only
-            if (cordoned := node.status.cordon_owner == "gridctl") != (name in fleet.ledger.drains)
+            if (cordoned := node.status.cordon_owner == "gridctl") != (name in fleet.state.drains)
         }
-        if due != self._due or time.monotonic() > self._again_s:
-            self._again_s, self._mirroring = (
-                time.monotonic() + _AGAIN_S,
+        if due != self._due or time.monotonic() > self._next_poll_s:
+            self._next_poll_s, self._mirroring = (
+                time.monotonic() + _POLL_S,
                 asyncio.create_task(self._mirror(due)),
             )
         self._due = due
@@ -90,52 +90,52 @@ class SlurmManager:
             )
         return Slurm(self._fleet.config.slurm)
 
-    async def _change(self, slurm: Slurm, verb: str, wish: SlurmWish) -> str:
-        if wish.incident:
-            self._fleet.ledger.incident(wish.incident)
-        if verb == "hold" or verb in _OF_JOBS:
-            among = await (_named(slurm, wish.target) if wish.target else slurm.nodes())
-            change = partial(hold, candidates=self._candidates) if verb == "hold" else _OF_JOBS[verb]
-            text, make = await change(self._fleet, slurm, wish, among)
+    async def _change(self, slurm: Slurm, verb: str, request: SlurmRequest) -> str:
+        if request.incident:
+            self._fleet.state.incident(request.incident)
+        if verb == "hold" or verb in _JOB_CHANGES:
+            targets = await (_lookup_nodes(slurm, request.target) if request.target else slurm.nodes())
+            change = partial(hold, candidates=self._candidates) if verb == "hold" else _JOB_CHANGES[verb]
+            text, make = await change(self._fleet, slurm, request, targets)
         elif verb == "signal":
-            text, make = await _signal(slurm, wish)
+            text, make = await _signal(slurm, request)
         elif verb == "unreserve":
-            text, make = await _unreserve(slurm, wish)
+            text, make = await _unreserve(slurm, request)
         elif verb == "reserve":
-            text, make = _reserve(slurm, wish, await _named(slurm, wish.target))
+            text, make = _reserve(slurm, request, await _lookup_nodes(slurm, request.target))
         else:
-            text, make = self._of_nodes(slurm, verb, wish, await _named(slurm, wish.target))
-        if wish.gate is not None:
-            gates.check_meant(wish.name, wish.gate)
-            nodes = [] if verb in ("signal", "unreserve") else expand(wish.target)
+            text, make = self._node_change(slurm, verb, request, await _lookup_nodes(slurm, request.target))
+        if request.gate is not None:
+            gates.check_confirmed(request.name, request.gate)
+            nodes = [] if verb in ("signal", "unreserve") else expand(request.target)
             about = {
-                "id": wish.target,
-                "incident": wish.incident,
+                "id": request.target,
+                "incident": request.incident,
                 "node": nodes[0] if len(nodes) == 1 else None,
             }
-            await self._make(verb, (text, make), wish.gate, about)
+            await self._apply(verb, (text, make), request.gate, about)
         return text
 
-    def _of_nodes(self, slurm: Slurm, verb: str, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
+    def _node_change(self, slurm: Slurm, verb: str, request: SlurmRequest, nodes: list[SlurmNode]) -> Change:
         for node in nodes:
             if why := drains.objection(verb, node) or self._own_objection(verb, node.name):
                 raise Refused("not-now", f"{why}; nothing was changed")
-        names, gate = [node.name for node in nodes], wish.gate or Gate(who="")
+        names, gate = [node.name for node in nodes], request.gate or Gate(who="")
         if verb == "resume":
             return f"{compress(names)}: open for new jobs", partial(slurm.resume, names)
         text = "no new jobs" if verb == "drain" else "rebooted, and down until `gridctl slurm resume`"
         if busy := [node.name for node in nodes if node.state.running]:
             text += f"; {compress(busy)} {verb}s at job end"
-        reason = drains.reason_of(gate.who, gate.reason, wish.incident)
+        reason = drains.reason_of(gate.who, gate.reason, request.incident)
         return f"{compress(names)}: {text}", partial(
             slurm.drain if verb == "drain" else slurm.reboot, names, reason
         )
 
     def _own_objection(self, verb: str, name: str) -> str:
-        node, incident = self._fleet.nodes.get(name), self._fleet.ledger.incidents.open_on(name)
+        node, incident = self._fleet.nodes.get(name), self._fleet.state.incidents.open_on(name)
         if verb == "resume" and node and node.status and node.status.cordoned:
             return f"{name} is cordoned: run `gridctl uncordon {name}` first"
-        if verb == "reboot" and node and at_work(node):
+        if verb == "reboot" and node and active_ranks(node):
             return f"ranks are training on {name}: move them with `gridctl swap plan {name}`"
         if verb == "reboot" and incident and incident.kind != "manual" and not incident.evidence:
             return (
@@ -144,9 +144,9 @@ class SlurmManager:
             )
         return ""
 
-    async def _make(self, verb: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
-        (text, make), ledger = change, self._fleet.ledger
-        self._fleet.may_begin("fleet")
+    async def _apply(self, verb: str, change: Change, gate: Gate, about: dict[str, Any]) -> None:
+        (text, make), journal_state = change, self._fleet.state
+        self._fleet.check_may_start("fleet")
         if any(
             node.status and "fleet" in node.status.frozen
             for node in self._fleet.nodes.values()
@@ -154,55 +154,55 @@ class SlurmManager:
         ):
             raise Refused("frozen", "the fleet is frozen; run `gridctl thaw` once the cause is resolved")
         record = {"what": f"slurm-{verb}", "who": gate.who, "reason": gate.reason, **about}
-        ledger.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
+        journal_state.append("audit", {**record, "state": "begun", "text": f"{text} ({gate.reason})"})
         try:
             await make()
         except GridctlError as error:
-            state = "unknown" if isinstance(error, SlurmAway) else "failed"
-            ledger.append("audit", {**record, "state": state, "text": str(error)})
+            state = "unknown" if isinstance(error, SlurmUnreachable) else "failed"
+            journal_state.append("audit", {**record, "state": state, "text": str(error)})
             raise
-        ledger.append("audit", {**record, "state": "done", "text": text})
+        journal_state.append("audit", {**record, "state": "done", "text": text})
 
     async def _mirror(self, due: dict[str, bool]) -> None:
-        before, self._trouble = self._trouble, ""
+        before, self._last_error = self._last_error, ""
         try:
-            for name in sorted(due.keys() & (await self.look()).nodes.keys()):
-                async with self._one:
-                    (node,) = await _named(slurm := self.slurm(), name)
-                    await (self._cordoned if due[name] else self._uncordoned)(slurm, node)
+            for name in sorted(due.keys() & (await self.poll_now()).nodes.keys()):
+                async with self._lock:
+                    (node,) = await _lookup_nodes(slurm := self.slurm(), name)
+                    await (self._mirror_cordon if due[name] else self._mirror_uncordon)(slurm, node)
         except Exception as error:
-            self._trouble = str(error)
-            if self._trouble != before:
+            self._last_error = str(error)
+            if self._last_error != before:
                 log.warning("cannot sync with Slurm (cordons: %s): %s", compress(due) or "none", error)
 
-    async def _cordoned(self, slurm: Slurm, node: SlurmNode) -> None:
-        ledger, status = self._fleet.ledger, self._fleet.nodes[node.name].status
+    async def _mirror_cordon(self, slurm: Slurm, node: SlurmNode) -> None:
+        journal_state, status = self._fleet.state, self._fleet.nodes[node.name].status
         assert status is not None
-        runs = [run for run in ledger.all_runs() if run.node == node.name]
+        runs = [run for run in journal_state.all_runs() if run.node == node.name]
         who, incident = (runs[-1].who, runs[-1].incident) if runs else (POLICY, "")
         gate = Gate(who=who, reason=f"cordoned: {status.cordon_reason}")
         reason = drains.reason_of(who, gate.reason, incident)
         if node.reason == reason or not (drains.objection("drain", node) or drains.is_ours(node)):
             change = f"{node.name}: no new jobs", partial(slurm.drain, [node.name], reason)
-            await self._make(
+            await self._apply(
                 "drain", change, gate, {"node": node.name, "incident": incident, "drain": reason}
             )
 
-    async def _uncordoned(self, slurm: Slurm, node: SlurmNode) -> None:
-        ledger = self._fleet.ledger
-        drain = ledger.drains[node.name]
+    async def _mirror_uncordon(self, slurm: Slurm, node: SlurmNode) -> None:
+        journal_state = self._fleet.state
+        drain = journal_state.drains[node.name]
         about = {"node": node.name, "incident": drain["incident"], "drain": ""}
         other = "" if node.reason == drain["drain"] else f"the drain reason of {node.name} has changed"
         if why := drains.objection("resume", node) or other:
-            ledger.append(
+            journal_state.append(
                 "audit", {"what": "slurm-resume", "who": POLICY, "state": "left", "text": why, **about}
             )
         else:
             change = f"{node.name}: open for new jobs", partial(slurm.resume, [node.name])
-            await self._make("resume", change, Gate(who=POLICY, reason="its cordon was lifted"), about)
+            await self._apply("resume", change, Gate(who=POLICY, reason="its cordon was lifted"), about)
 
 
-async def _named(slurm: Slurm, hostlist: str) -> list[SlurmNode]:
+async def _lookup_nodes(slurm: Slurm, hostlist: str) -> list[SlurmNode]:
     try:
         names = expand(hostlist or " ")
     except ValueError as error:
@@ -215,38 +215,38 @@ async def _named(slurm: Slurm, hostlist: str) -> list[SlurmNode]:
     return [known[name] for name in names]
 
 
-def _reserve(slurm: Slurm, wish: SlurmWish, nodes: list[SlurmNode]) -> Change:
-    start_unix_s = wish.start_unix_s or int(time.time())
+def _reserve(slurm: Slurm, request: SlurmRequest, nodes: list[SlurmNode]) -> Change:
+    start_unix_s = request.start_unix_s or int(time.time())
     reservation = Reservation(
-        name=drains.RESERVED + "-".join(filter(None, (wish.incident, secrets.token_hex(3)))),
+        name=drains.RESERVED + "-".join(filter(None, (request.incident, secrets.token_hex(3)))),
         nodes=[node.name for node in nodes],
         start_unix_s=start_unix_s,
-        end_unix_s=start_unix_s + 60 * wish.minutes,
+        end_unix_s=start_unix_s + 60 * request.minutes,
         flags=["MAINT", "IGNORE_JOBS"],
     )
-    when = f"for {wish.minutes} minutes from {time.strftime('%F %R UTC', time.gmtime(start_unix_s))}"
-    named = f" as {reservation.name}" if wish.gate else ""
+    when = f"for {request.minutes} minutes from {time.strftime('%F %R UTC', time.gmtime(start_unix_s))}"
+    named = f" as {reservation.name}" if request.gate else ""
     return f"{compress(reservation.nodes)}: reserved {when}{named}; running jobs continue", partial(
         slurm.reserve, reservation
     )
 
 
-async def _unreserve(slurm: Slurm, wish: SlurmWish) -> Change:
-    if wish.target not in [r.name for r in await slurm.reservations()]:
+async def _unreserve(slurm: Slurm, request: SlurmRequest) -> Change:
+    if request.target not in [r.name for r in await slurm.reservations()]:
         raise Refused(
-            "unknown-name", f"Slurm has no reservation {wish.target}: see `gridctl slurm reservations`"
+            "unknown-name", f"Slurm has no reservation {request.target}: see `gridctl slurm reservations`"
         )
-    if not wish.target.startswith(drains.RESERVED):
-        raise Refused("not-owner", f"{wish.target} is another user's reservation; only its owner may end it")
-    return f"{wish.target}: ended", partial(slurm.unreserve, wish.target)
+    if not request.target.startswith(drains.RESERVED):
+        raise Refused("not-owner", f"{request.target} is another user's reservation; only its owner may end it")
+    return f"{request.target}: ended", partial(slurm.unreserve, request.target)
 
 
-async def _signal(slurm: Slurm, wish: SlurmWish) -> Change:
-    if (name := wish.signal.upper().removeprefix("SIG")) not in _SIGNALS:
-        raise Refused("bad-request", f"invalid signal {wish.signal!a}; choose from {', '.join(_SIGNALS)}")
-    job = next((j for j in await slurm.jobs() if str(j.id) == wish.target and j.state == "RUNNING"), None)
+async def _signal(slurm: Slurm, request: SlurmRequest) -> Change:
+    if (name := request.signal.upper().removeprefix("SIG")) not in _SIGNALS:
+        raise Refused("bad-request", f"invalid signal {request.signal!a}; choose from {', '.join(_SIGNALS)}")
+    job = next((j for j in await slurm.jobs() if str(j.id) == request.target and j.state == "RUNNING"), None)
     if job is None:
-        raise Refused("unknown-job", f"no running job {wish.target}: see `gridctl slurm jobs`")
+        raise Refused("unknown-job", f"no running job {request.target}: see `gridctl slurm jobs`")
     text = (
         f"job {job.id} ({job.name}, user {job.user}): SIG{name} to all tasks, which end unless they handle it"
     )

@@ -18,34 +18,34 @@ class Breaker:
 
     def __init__(self, limits: BreakerLimits) -> None:
         self.limits = limits
-        self._made: deque[tuple[float, WatchedNode]] = deque(maxlen=_KEPT_MAX)
+        self._evictions: deque[tuple[float, WatchedNode]] = deque(maxlen=_KEPT_MAX)
         self._waiting: set[str] = set()
 
     def forget(self, node: str) -> None:
         """Remove a node from the waiting set: it was released, or is healthy again."""
         self._waiting.discard(node)
 
-    def refuses(self, t_unix_s: float, facts: WatchedNode, nodes: int) -> tuple[str, str] | None:
+    def check_eviction(self, t_unix_s: float, facts: WatchedNode, nodes: int) -> tuple[str, str] | None:
         """Return the rule and the reason to hold back an eviction, or count it and return None."""
         limits = self.limits
-        hour = {n.name for at, n in self._made if abs(t_unix_s - at) <= limits.fleet_window_s}
+        recent_nodes = {n.name for at, n in self._evictions if abs(t_unix_s - at) <= limits.fleet_window_s}
         cap = max(limits.fleet_nodes, int(limits.fleet_share * nodes))
         others = len(self._waiting - {facts.name})
-        if facts.name not in hour and (len(hour) >= cap or others >= cap):
+        if facts.name not in recent_nodes and (len(recent_nodes) >= cap or others >= cap):
             self._waiting.add(facts.name)
-            within = f"{plural(len(hour), 'eviction')} within {limits.fleet_window_s:.0f} s"
+            within = f"{plural(len(recent_nodes), 'eviction')} within {limits.fleet_window_s:.0f} s"
             why = f"{within} and {plural(others, 'node')} waiting (limit {cap})"
             return "cap.fleet", why
         for what in ("nvlink_domain", "rack"):
             group = getattr(facts, what)
             near = {
                 n.name
-                for at, n in self._made
+                for at, n in self._evictions
                 if getattr(n, what) == group and abs(t_unix_s - at) <= limits.group_window_s
             } - {facts.name}
             if group and len(near) >= limits.group_nodes:
                 self._waiting.add(facts.name)
                 return f"cap.{what}", f"recently evicted from {what} {group}: {', '.join(sorted(near))}"
         self._waiting.discard(facts.name)
-        self._made.append((t_unix_s, facts))
+        self._evictions.append((t_unix_s, facts))
         return None

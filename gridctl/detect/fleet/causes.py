@@ -21,9 +21,9 @@ _LAYER = "cause"
 #: kind -> the node attributes to group by, in order of preference
 _PLACES = {_HEAT: ("cooling_zone", "rack"), _BRAKE: ("rack", "cooling_zone")}
 _KEPT_MAX = 4096
-_WEIGHS = SEVERITIES.index("warning")
+_WARNING_INDEX = SEVERITIES.index("warning")
 
-Told = tuple[str, Finding | Cleared]  #: (node, or "" for a place; finding)
+NodeFinding = tuple[str, Finding | Cleared]  #: (node, or "" for a place; finding)
 
 
 class Causes:
@@ -33,7 +33,7 @@ class Causes:
         self._limits = limits
         self._window_s = fate.window_s
         self._nodes = nodes
-        self._warm: dict[str, dict[str, None]] = {_HEAT: {}, _BRAKE: {}}  #: kind -> nodes that have it
+        self._affected: dict[str, dict[str, None]] = {_HEAT: {}, _BRAKE: {}}  #: kind -> nodes that have it
         #: reported (kind, place) -> its nodes at that time
         self._places: dict[tuple[str, str], set[str]] = {}
         self._ports: deque[tuple[float, str, str, str]] = deque(maxlen=_KEPT_MAX)
@@ -43,25 +43,25 @@ class Causes:
 
     def feed(self, found: Finding, facts: WatchedNode) -> Iterator[Finding]:
         """Process a node's new finding, and yield any shared cause that it reveals."""
-        if found.kind in self._warm and found.layer != _LAYER:
-            self._warm[found.kind][facts.name] = None
+        if found.kind in self._affected and found.layer != _LAYER:
+            self._affected[found.kind][facts.name] = None
         elif port := rail(found.device):
             yield from self._rail(found, facts, port)
-        elif found.layer == "kernel" and SEVERITIES.index(found.severity) >= _WEIGHS and facts.driver:
+        elif found.layer == "kernel" and SEVERITIES.index(found.severity) >= _WARNING_INDEX and facts.driver:
             yield from self._driver(found, facts)
 
-    def tick(self, now_s: float) -> Iterator[Told]:
+    def tick(self, now_s: float) -> Iterator[NodeFinding]:
         """Attribute thermal throttling and power brakes to a place, a node or a device."""
-        for kind, names in self._warm.items():
-            devices = {name: self._having(name, kind) for name in sorted(names)}
+        for kind, names in self._affected.items():
+            devices = {name: self._findings_of_kind(name, kind) for name in sorted(names)}
             yield from self._shared_places(now_s, kind, {n: found for n, found in devices.items() if found})
             for name, found in devices.items():
                 if name in self._nodes:
-                    yield from self._of_node(now_s, kind, name, found)
+                    yield from self._attribute_on_node(now_s, kind, name, found)
                 if not found:
                     del names[name]
 
-    def _having(self, name: str, kind: str) -> list[Finding]:
+    def _findings_of_kind(self, name: str, kind: str) -> list[Finding]:
         if name not in self._nodes:
             return []
         findings = self._nodes[name].findings
@@ -75,7 +75,7 @@ class Causes:
         facts = self._nodes[name].facts
         return next((f"{what} {place}" for what in _PLACES[kind] if (place := getattr(facts, what))), "")
 
-    def _shared_places(self, now_s: float, kind: str, devices: dict[str, list[Finding]]) -> Iterator[Told]:
+    def _shared_places(self, now_s: float, kind: str, devices: dict[str, list[Finding]]) -> Iterator[NodeFinding]:
         places: dict[str, set[str]] = {}
         for name in devices:
             if place := self._place(kind, name):
@@ -88,7 +88,7 @@ class Causes:
         for key in [key for key in self._places if key[0] == kind and key[1] not in places]:
             del self._places[key]
 
-    def _of_node(self, now_s: float, kind: str, name: str, found: list[Finding]) -> Iterator[Told]:
+    def _attribute_on_node(self, now_s: float, kind: str, name: str, found: list[Finding]) -> Iterator[NodeFinding]:
         node = self._nodes[name]
         reported = [
             f for (_, found_kind, layer), f in node.findings.items() if found_kind == kind and layer == _LAYER
@@ -104,15 +104,15 @@ class Causes:
             several = f"{len(devices)} of {node.facts.gpus or 'its'} GPUs at once"
             why = f"{several}: a shared cause, not a GPU defect"
             yield name, _cause(now_s, name, kind, why, "cause.node")
-        alone = len(devices) == 1 and not reported and self._alone(kind, name)
+        alone = len(devices) == 1 and not reported and self._is_only_affected_node(kind, name)
         if alone and now_s - found[0].t_unix_s >= self._limits.alone_s:
             alone_for = f"only {devices[0]} affected for {self._limits.alone_s:.0f} s"
             why = f"{alone_for}, although its neighbours have the same cooling and power"
             yield name, _cause(now_s, name, kind, why, "cause.device", devices[0])
 
-    def _alone(self, kind: str, name: str) -> bool:
+    def _is_only_affected_node(self, kind: str, name: str) -> bool:
         place = self._place(kind, name)
-        others = (other for other in self._warm[kind] if other != name and other in self._nodes)
+        others = (other for other in self._affected[kind] if other != name and other in self._nodes)
         return not place or not any(self._place(kind, other) == place for other in others)
 
     def _rail(self, found: Finding, facts: WatchedNode, port: str) -> Iterator[Finding]:
@@ -139,21 +139,21 @@ class Causes:
         seen.append((found.t_unix_s, facts.name, facts.driver))
         while seen and found.t_unix_s - seen[0][0] > self._limits.driver_window_s:
             seen.popleft()
-        having = {name: driver for _, name, driver in seen}
-        if (found.kind, facts.driver) in self._blamed or len(having) < self._limits.nodes:
+        driver_by_node = {name: driver for _, name, driver in seen}
+        if (found.kind, facts.driver) in self._blamed or len(driver_by_node) < self._limits.nodes:
             return
-        if set(having.values()) != {facts.driver}:
+        if set(driver_by_node.values()) != {facts.driver}:
             return
         known = [node.facts.driver for node in self._nodes.values() if node.facts.driver]
         share = known.count(facts.driver) / len(known)
-        if share ** len(having) > self._limits.driver_chance:
+        if share ** len(driver_by_node) > self._limits.driver_chance:
             return
         self._blamed[found.kind, facts.driver] = None
         if len(self._blamed) > _KEPT_MAX:
             del self._blamed[next(iter(self._blamed))]
         why = (
-            f"{len(having)} nodes within a day, all with driver {facts.driver}, which {share:.0%} of the"
-            f" fleet runs ({', '.join(sorted(having)[:16])})"
+            f"{len(driver_by_node)} nodes within a day, all with driver {facts.driver}, which {share:.0%} of the"
+            f" fleet runs ({', '.join(sorted(driver_by_node)[:16])})"
         )
         yield _shared(found, "rollback_driver", "driver", why, "shared-fate.driver", "node")
 

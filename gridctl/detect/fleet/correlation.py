@@ -15,7 +15,7 @@ def rail(device: str) -> str:
     return device.removeprefix("nic:").partition("/")[0] if device.startswith("nic:") else ""
 
 
-class Fate:
+class SharedFateTracker:
     """Remember which kinds of finding were recently seen on which nodes of a group."""
 
     def __init__(self, limits: SharedFate, jobs: Mapping[str, set[str]]) -> None:
@@ -42,7 +42,7 @@ class Fate:
         while len(self._recent) > _KINDS_MAX:
             del self._recent[next(iter(self._recent))]
 
-    def sharers(
+    def largest_group(
         self, t_unix_s: float, facts: WatchedNode, kind: str, device: str = "node"
     ) -> tuple[str, list[str]]:
         """Return the group with the most nodes that had this kind within the window, and their names."""
@@ -56,7 +56,7 @@ class Fate:
 
     def shared(self, t_unix_s: float, facts: WatchedNode, kind: str, device: str = "node") -> str:
         """Return why a finding is not specific to the node; "" if it may be."""
-        group, nodes = self.sharers(t_unix_s, facts, kind, device)
+        group, nodes = self.largest_group(t_unix_s, facts, kind, device)
         if len(nodes) < self._limits.nodes:
             return ""
         return f"seen on {len(nodes)} nodes of {group} within {self._limits.window_s:.0f} s"

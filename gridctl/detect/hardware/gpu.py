@@ -49,16 +49,16 @@ class Device:
             self._last[metric] = value
             if row.change == "rise":
                 if last is not None and value > last:
-                    yield self._by_row(t_unix_s, row, f"{metric} went from {last:g} to {value:g}")
+                    yield self._finding_for_row(t_unix_s, row, f"{metric} went from {last:g} to {value:g}")
             elif value and not last:
-                yield self._by_row(t_unix_s, row, f"{metric} is {value:g}")
+                yield self._finding_for_row(t_unix_s, row, f"{metric} is {value:g}")
             elif last and not value:
                 yield Cleared(row.kind)
         yield from self._recovery_action(t_unix_s, number(values.get("recovery_action")))
         yield from self._corrected(t_unix_s, values)
 
-    def _by_row(self, t_unix_s: float, row: DeviceRow, seen: str) -> Finding:
-        return self._make(
+    def _finding_for_row(self, t_unix_s: float, row: DeviceRow, seen: str) -> Finding:
+        return self._make_finding(
             t_unix_s,
             row.kind,
             row.severity,
@@ -80,7 +80,7 @@ class Device:
             return
         row = self._policy.recovery.get(int(value))
         name = row.name if row else "an unknown action"
-        yield self._make(
+        yield self._make_finding(
             t_unix_s,
             "recovery_action_pending",
             row.severity if row else "warning",
@@ -101,7 +101,7 @@ class Device:
             yield Cleared("ecc_corrected_rate")
         elif level:
             critical = level == "critical"
-            yield self._make(
+            yield self._make_finding(
                 t_unix_s,
                 "ecc_corrected_rate",
                 "critical" if critical else "warning",
@@ -114,7 +114,7 @@ class Device:
                 fault="node",
             )
 
-    def _make(
+    def _make_finding(
         self,
         t_unix_s: float,
         kind: str,

@@ -16,14 +16,14 @@ from gridagent.signals.nvidia import Event, KernelParser, Xid, burst_key
 from gridctl.detect.hardware.gpu import Cleared
 from gridctl.detect.verdict import weight
 from gridctl.model.findings import Finding, Suppressed, raw_lines, worse
-from gridctl.rules.classify import mean
+from gridctl.rules.classify import classify_event
 from gridctl.rules.tables import DetectPolicy
 
 #: GPUs whose last finding is remembered. Far more than a node has; bounded as addresses come from log text.
 _HEADS_MAX = 256
 _TEXT_CHARS_MAX = 200
 
-Told = Finding | Suppressed | Cleared
+LogResult = Finding | Suppressed | Cleared
 
 
 class KernelLog:
@@ -37,21 +37,21 @@ class KernelLog:
         self._bursts = Bursts(policy.thresholds.chain.burst_gap_s)
         self._heads: dict[str, tuple[float, Finding]] = {}  #: PCI address -> start of the chain, first cause
 
-    def follow(self, policy: DetectPolicy) -> None:
+    def set_policy(self, policy: DetectPolicy) -> None:
         """Switch to a new policy's Xid rules; keep the known repeats and chains."""
         self._policy = policy
 
     def feed(self, t_unix_s: float, line: str) -> Iterator[Finding | Suppressed]:
         """Process one line. A repeat within a burst yields nothing."""
-        for event in (*self._parser.feed(line), *_of_amd(line)):
+        for event in (*self._parser.feed(line), *_amd_events(line)):
             if self._bursts.add(_key(event), t_unix_s):
                 found = self._finding(t_unix_s, event, line)
                 if found is not None:
-                    yield self._in_chain(found)
+                    yield self._apply_chain(found)
 
     def _finding(self, t_unix_s: float, event: Event | AmdEvent, line: str) -> Finding | None:
         """Return the finding for one event in isolation; None if the driver needs no action."""
-        meaning = mean(self._policy, event)
+        meaning = classify_event(self._policy, event)
         if meaning is None or meaning.advice == 0:
             return None
         text = (
@@ -76,7 +76,7 @@ class KernelLog:
             pci=event.pci,
         )
 
-    def _in_chain(self, found: Finding) -> Finding | Suppressed:
+    def _apply_chain(self, found: Finding) -> Finding | Suppressed:
         """Return the finding, an update of the chain's first cause, or the reason for suppressing it."""
         if found.fault == "app" or found.severity == "info":
             return suppressed(found, "application errors and info events never move a job")
@@ -85,7 +85,7 @@ class KernelLog:
         begin_unix_s, head = self._heads.get(found.pci, (float("-inf"), found))
         if found.t_unix_s - begin_unix_s <= self._policy.thresholds.chain.window_s:
             if found.xid == 154:
-                found = _advised(head, found)
+                found = _merge_advice(head, found)
                 self._heads[found.pci] = (begin_unix_s, found)
                 return found
             if weight(found) <= weight(head):
@@ -98,7 +98,7 @@ class KernelLog:
         return found
 
 
-def _of_amd(line: str) -> Iterator[AmdEvent]:
+def _amd_events(line: str) -> Iterator[AmdEvent]:
     """Yield the amdgpu events in a kernel line; a substring test skips most lines."""
     if ("amdgpu" in line or "[drm]" in line) and (record := unwrap(line)).kernel:
         yield from filter(None, map(amd_event, record.message.split("\n")))
@@ -123,7 +123,7 @@ def suppressed(found: Finding, because: str, rule: str = "") -> Suppressed:
     )
 
 
-def told_late(found: Told, late_s: float, *, decisive: bool) -> Told:
+def mark_late(found: LogResult, late_s: float, *, decisive: bool) -> LogResult:
     """Mark a finding whose line arrived `late_s` late. Unless `decisive`, it alone no longer moves a job."""
     if isinstance(found, Cleared):
         return found
@@ -134,7 +134,7 @@ def told_late(found: Told, late_s: float, *, decisive: bool) -> Told:
     return msgspec.structs.replace(found, why=why, preempt_job=False, when="after_job")
 
 
-def _advised(head: Finding, advice: Finding) -> Finding:
+def _merge_advice(head: Finding, advice: Finding) -> Finding:
     """Merge the driver's advice into the first cause; more evidence never lowers severity or urgency."""
     takes_action = advice.preempt_job and "replace" not in head.action
     return msgspec.structs.replace(

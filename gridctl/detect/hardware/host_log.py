@@ -15,7 +15,7 @@ from gridagent.signals.lines import unwrap
 from gridagent.signals.nvlink import switch_error
 from gridagent.signals.pcie import PcieLine, pcie_line
 from gridctl.detect.hardware.gpu import Cleared
-from gridctl.detect.hardware.gpu_log import Told, suppressed
+from gridctl.detect.hardware.gpu_log import LogResult, suppressed
 from gridctl.model.findings import Finding, Suppressed, raw_lines
 from gridctl.rules.classify import GPU_DRIVERS, QUERIES, host_rule, switch_rule
 from gridctl.rules.hardware import Rule, hardware
@@ -42,9 +42,9 @@ _TIMES_MAX = 64
 _TEXT_CHARS_MAX = 200
 _NAMESPACE = re.compile(r"^(nvme[0-9]+)n[0-9]+(?:p[0-9]+)?$")
 #: Events that are attributed to an adapter; all others are attributed to the node.
-_OF_ADAPTERS = ("slot_power", "nic_dead", "nic_back")
+_ADAPTER_EVENTS = ("slot_power", "nic_dead", "nic_back")
 #: Ignored here: port states are sampled, and evaluated over time.
-_OF_PORTS = ("port_down", "port_up", "cable")
+_PORT_EVENTS = ("port_down", "port_up", "cable")
 
 
 class HostLog:
@@ -66,26 +66,26 @@ class HostLog:
         self._sources: dict[str, str] = {}  #: port -> the device whose error it last reported
         self._links: dict[str, tuple[float, str]] = {}  #: address -> its last uncorrected error
 
-    def feed(self, t_unix_s: float, line: str) -> Iterator[Told]:
+    def feed(self, t_unix_s: float, line: str) -> Iterator[LogResult]:
         """Process one line."""
-        for found in self._told(t_unix_s, line):
+        for found in self._parse_line(t_unix_s, line):
             yield (
                 found if isinstance(found, Cleared) else msgspec.structs.replace(found, raw=raw_lines([line]))
             )
 
-    def _told(self, t_unix_s: float, line: str) -> Iterator[Told]:
+    def _parse_line(self, t_unix_s: float, line: str) -> Iterator[LogResult]:
         if not any(word in line for word in _WORDS) or not (record := unwrap(line)).kernel:
             return
         for message in record.message.split("\n"):
             if error := switch_error(message):
                 if name := switch_rule(error):
-                    yield self._by(t_unix_s, name, message, self._device_of(error.pci), error.pci)
+                    yield self._finding_for_rule(t_unix_s, name, message, self._device_of(error.pci), error.pci)
             elif event := host_event(message):
                 yield from self._host(t_unix_s, event, message)
             elif pcie := pcie_line(message):
                 yield from self._pcie(t_unix_s, pcie, message)
 
-    def after_its_link(self, found: Finding | Suppressed) -> Finding | Suppressed:
+    def attribute_to_link(self, found: Finding | Suppressed) -> Finding | Suppressed:
         """Attribute a GPU that fell off the bus to its PCIe link, if the link failed just before."""
         if not isinstance(found, Finding) or found.kind != "gpu_lost" or found.rule.endswith("+site"):
             return found
@@ -103,24 +103,24 @@ class HostLog:
                 )
         return found
 
-    def _host(self, t_unix_s: float, event: HostEvent, message: str) -> Iterator[Told]:
+    def _host(self, t_unix_s: float, event: HostEvent, message: str) -> Iterator[LogResult]:
         if event.says in ("hot", "cool"):
             yield from self._heat(t_unix_s, event, message)
             return
-        if event.says in _OF_PORTS or (event.says == "hung" and event.unit not in QUERIES):
+        if event.says in _PORT_EVENTS or (event.says == "hung" and event.unit not in QUERIES):
             return  # any other hung task could be waiting for anything
         if event.says == "files_back":
             yield Cleared(hardware().rules["files.away"].kind, "node", _layer("files.away"))
             return
         unit = _NAMESPACE.sub(r"\1", event.unit) if event.says.startswith("drive_") else event.unit
-        lines, count = self._counted(t_unix_s, (event.says, unit), event.count)
+        lines, count = self._count_errors(t_unix_s, (event.says, unit), event.count)
         overflow = event.mark == "OVERFLOW"
         event_type = "oom_cgroup" if event.says == "oom" and event.mark else event.says
         if name := host_rule(event_type, lines=lines, count=count, overflow=overflow):
-            pci = unit if event_type in _OF_ADAPTERS else ""
-            yield self._by(t_unix_s, name, message, self._device_of(pci), pci)
+            pci = unit if event_type in _ADAPTER_EVENTS else ""
+            yield self._finding_for_rule(t_unix_s, name, message, self._device_of(pci), pci)
 
-    def _counted(self, t_unix_s: float, key: tuple[str, str], count: int) -> tuple[int, int]:
+    def _count_errors(self, t_unix_s: float, key: tuple[str, str], count: int) -> tuple[int, int]:
         """Add one line with `count` errors, and return the unit's lines and errors within a day."""
         if key not in self._units and len(self._units) >= _UNITS_MAX:
             return 1, count
@@ -130,23 +130,23 @@ class HostLog:
             seen.popleft()
         return len(seen), sum(number for _, number in seen)
 
-    def _heat(self, t_unix_s: float, event: HostEvent, message: str) -> Iterator[Told]:
+    def _heat(self, t_unix_s: float, event: HostEvent, message: str) -> Iterator[LogResult]:
         if event.says == "hot":
             if len(self._hot) < _UNITS_MAX:
                 self._hot[event.mark, event.unit] = None
-            yield self._by(t_unix_s, "cpu.hot", message, "node")
+            yield self._finding_for_rule(t_unix_s, "cpu.hot", message, "node")
         elif self._hot.pop((event.mark, event.unit), self) is None and not self._hot:
             yield Cleared(hardware().rules["cpu.hot"].kind, "node", _layer("cpu.hot"))
 
-    def _pcie(self, t_unix_s: float, told: PcieLine, message: str) -> Iterator[Told]:
-        pci = self._meant(told)
+    def _pcie(self, t_unix_s: float, parsed: PcieLine, message: str) -> Iterator[LogResult]:
+        pci = self._source_device(parsed)
         device = self._device_of(pci)
-        gpu = told.driver in GPU_DRIVERS or device.startswith("gpu:")
-        if told.severity in ("nonfatal", "fatal") and len(self._links) < _UNITS_MAX:
+        gpu = parsed.driver in GPU_DRIVERS or device.startswith("gpu:")
+        if parsed.severity in ("nonfatal", "fatal") and len(self._links) < _UNITS_MAX:
             self._links[pci] = (t_unix_s, raw_lines([message])[0])
-        if not (name := _pcie_rule(told, gpu)):
+        if not (name := _pcie_rule(parsed, gpu)):
             return
-        found = self._by(t_unix_s, name, message, device, pci)
+        found = self._finding_for_rule(t_unix_s, name, message, device, pci)
         lost = [known for known in self._findings.values() if known.kind == "gpu_lost"]
         if isinstance(found, Finding) and any(
             0 <= t_unix_s - known.t_unix_s <= self._window_s for known in lost
@@ -154,17 +154,17 @@ class HostLog:
             found = suppressed(found, "a consequence of a GPU falling off the bus", rule="chain.gpu_lost")
         yield found
 
-    def _meant(self, told: PcieLine) -> str:
+    def _source_device(self, parsed: PcieLine) -> str:
         """Return the device that a line is about; for a port's report or its outcome, the error's source."""
-        if told.says == "report":
-            if told.source != told.pci and len(self._sources) < _UNITS_MAX:
-                self._sources[told.pci] = told.source
-            return told.source
-        if told.says in ("failed", "recovered"):
-            return self._sources.get(told.pci, told.pci)
-        return told.pci
+        if parsed.says == "report":
+            if parsed.source != parsed.pci and len(self._sources) < _UNITS_MAX:
+                self._sources[parsed.pci] = parsed.source
+            return parsed.source
+        if parsed.says in ("failed", "recovered"):
+            return self._sources.get(parsed.pci, parsed.pci)
+        return parsed.pci
 
-    def _by(
+    def _finding_for_rule(
         self, t_unix_s: float, name: str, message: str, device: str, pci: str = ""
     ) -> Finding | Suppressed:
         row: Rule = hardware().rules[name]
@@ -193,16 +193,16 @@ def _layer(name: str) -> str:
     return _LAYERS.get(begin, begin)
 
 
-def _pcie_rule(told: PcieLine, gpu: bool) -> str:
+def _pcie_rule(parsed: PcieLine, gpu: bool) -> str:
     """Return the rule for a line in isolation; "" if it only adds to another line."""
-    if told.severity == "corrected":
+    if parsed.severity == "corrected":
         return "pcie.corrected"
-    if told.says in ("recovered", "detail"):
+    if parsed.says in ("recovered", "detail"):
         return ""
-    broken = told.says in ("failed", "unrecoverable")
-    if gpu and (broken or told.severity == "fatal"):
+    broken = parsed.says in ("failed", "unrecoverable")
+    if gpu and (broken or parsed.severity == "fatal"):
         return "pcie.uncorrected_gpu"
     if broken:
         return "pcie.uncorrected_failed"
     # Most devices recover from a lost transaction; a failed recovery is logged, and counters track the rest.
-    return "pcie.uncorrected" if gpu or told.severity == "fatal" else ""
+    return "pcie.uncorrected" if gpu or parsed.severity == "fatal" else ""

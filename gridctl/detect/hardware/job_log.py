@@ -7,21 +7,21 @@ a job and is not a second layer: at most it makes its node suspect. Ranks that t
 from collections.abc import Iterator
 
 from gridctl.detect.hardware.gpu_log import suppressed
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 from gridctl.model.findings import Finding, Suppressed, raw_lines
 
 #: Faults of the node on which the line was printed.
-_OF_THE_NODE = ("node", "fabric")
+_NODE_FAULTS = ("node", "fabric")
 #: Slurm drains the node for these, although it does not know the cause.
 _DRAINED_FOR = ("kill_task_failed",)
 
 
-def printed(t_unix_s: float, node: str, line: str) -> Iterator[Finding | Suppressed]:
+def program_findings(t_unix_s: float, node: str, line: str) -> Iterator[Finding | Suppressed]:
     """Yield the findings for one line."""
-    from gridctl.diagnose import OF_PROGRAMS  # 40 ms to import, and most fleets send no such line
+    from gridctl.diagnose import PROGRAM_LAYERS  # 40 ms to import, and most fleets send no such line
 
-    materials = [Material(node, line)]
-    for result in (diagnosis for layer in OF_PROGRAMS for diagnosis in layer(materials)):
+    inputs = [InputText(node, line)]
+    for result in (diagnosis for layer in PROGRAM_LAYERS for diagnosis in layer(inputs)):
         found = Finding(
             t_unix_s=t_unix_s,
             node=node,
@@ -36,7 +36,7 @@ def printed(t_unix_s: float, node: str, line: str) -> Iterator[Finding | Suppres
             layer="program",
             fault=result.fault,
         )
-        if result.fault in _OF_THE_NODE or result.kind in _DRAINED_FOR:
+        if result.fault in _NODE_FAULTS or result.kind in _DRAINED_FOR:
             yield found
         else:
             yield suppressed(found, "this program output does not point to a fault of this node")

@@ -20,7 +20,7 @@ class Memory:
         self._node = node
         self._samples: list[tuple[float, float]] = []
         self._total_mib = 0.0  #: as reported, else the most that was ever free
-        self._said = False
+        self._warned = False
 
     def feed(self, t_unix_s: float, values: Mapping[str, object]) -> Iterator[Finding | Cleared]:
         """Process one sample of the node."""
@@ -32,30 +32,30 @@ class Memory:
             return
         third = limits.samples // 3
         plenty = free_mib > limits.share * self._total_mib
-        if plenty and not self._said:
+        if plenty and not self._warned:
             return
         (early_s, early), (_, middle), (late_s, late) = (
-            _middle(self._samples[part * third : (part + 1) * third]) for part in range(3)
+            _medians(self._samples[part * third : (part + 1) * third]) for part in range(3)
         )
         falls = early > middle > late and late_s > early_s
-        if self._said:
+        if self._warned:
             if not falls:
-                self._said = False
+                self._warned = False
                 yield Cleared("host_oom", "node", _LAYER)
             return
         if not falls:
             return
         left_s = late * (late_s - early_s) / (early - late)
         if left_s <= limits.left_s:
-            self._said = True
+            self._warned = True
             yield self._finding(t_unix_s, free_mib, left_s)
 
-    def passes(self, t_unix_s: float, told: object) -> bool:
+    def try_skip(self, t_unix_s: float, value: object) -> bool:
         """Record the free memory if it is ample and no warning is active; return False if `feed` must run."""
-        free_mib = number(told)
+        free_mib = number(value)
         if free_mib is None:
             return True
-        if self._said or free_mib <= self._limits.share * max(self._total_mib, free_mib):
+        if self._warned or free_mib <= self._limits.share * max(self._total_mib, free_mib):
             return False
         self._keep(t_unix_s, free_mib)
         return True
@@ -86,6 +86,6 @@ class Memory:
         )
 
 
-def _middle(samples: list[tuple[float, float]]) -> tuple[float, float]:
+def _medians(samples: list[tuple[float, float]]) -> tuple[float, float]:
     times, values = zip(*samples, strict=True)
     return sorted(times)[len(times) // 2], sorted(values)[len(values) // 2]

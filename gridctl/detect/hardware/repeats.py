@@ -24,7 +24,7 @@ class RepeatFaults:
     def __init__(self) -> None:
         self._seen_unix_s: dict[tuple[str, str, str], float] = {}  #: by address, kind and boot
 
-    def weighed(self, found: Finding, boot: str) -> Finding:
+    def escalate(self, found: Finding, boot: str) -> Finding:
         """Escalate the action if earlier boots had the same fault. A site override is left as it is."""
         if found.kind not in _RULES or not found.pci or found.rule.endswith("+site"):
             return found

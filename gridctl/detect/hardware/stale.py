@@ -33,7 +33,7 @@ class Stale:
         """Record a repair: lines from before `t_s` are stale."""
         self._since_s = t_s
 
-    def before(self, t_s: float, line: str) -> str:
+    def stale_reason(self, t_s: float, line: str) -> str:
         """Return why a line is stale; "" if it is current or has no timestamp."""
         record = unwrap(line)
         for kind in ("uptime_s", "t_unix_s", "year_s"):
@@ -41,7 +41,7 @@ class Stale:
             if stamp is None:
                 continue
             beyond = kind == "uptime_s" and stamp > t_s - self._boot_s + BOOT_MAX_S
-            if beyond and not self._went_on(t_s, stamp):
+            if beyond and not self._clock_kept_running(t_s, stamp):
                 return f"its timestamp ({stamp:.0f} s since boot) is from an earlier boot"
             ahead_s = stamp - t_s
             known_s = self._now.get(kind)
@@ -52,7 +52,7 @@ class Stale:
                 return f"it is {known_s - ahead_s:.0f} s old, from before the last reboot or repair"
         return ""
 
-    def _went_on(self, t_s: float, stamp: float) -> bool:
+    def _clock_kept_running(self, t_s: float, stamp: float) -> bool:
         """Return whether the stamp is of this boot, by a clock that kept running (container, kexec)."""
         if self._uptime_ahead_s is None:
             return False

@@ -30,7 +30,7 @@ class Levels:
         self._name = name
         #: by row: the last samples (32 at most) as bits, the newest lowest
         self._history = array("I", [0]) * len(rows)
-        self._said = 0  #: active rows, as bits
+        self._active_rows = 0  #: active rows, as bits
         self._last = array("d", [nan]) * len(rows)  #: by row; NaN until a value is read
         self._at_s: dict[int, float] = {}  #: `rate` row -> when its counter was last read
         self._rises = _NO_RISES
@@ -47,26 +47,26 @@ class Levels:
             if value is None:
                 continue
             if row.test == "rises":
-                holds, ended = self._rising(index, row, t_unix_s, value)
+                holds, ended = self._check_rises(index, row, t_unix_s, value)
             elif row.test == "rate":
                 holds, ended = self._rate(index, row, t_unix_s, value)
             else:
-                holds, ended = self._staying(index, row, values, value)
+                holds, ended = self._check_level(index, row, values, value)
             bit = 1 << index
-            if holds and not self._said & bit:
-                self._said |= bit
+            if holds and not self._active_rows & bit:
+                self._active_rows |= bit
                 yield self._finding(t_unix_s, row, value)
-            elif ended and self._said & bit:
-                self._said &= ~bit
-                if not self._still(row):
+            elif ended and self._active_rows & bit:
+                self._active_rows &= ~bit
+                if not self._raised_by_other_row(row):
                     yield Cleared(row.kind, self._name, row.layer)
 
-    def _still(self, gone: LevelRow) -> bool:
+    def _raised_by_other_row(self, gone: LevelRow) -> bool:
         """Return whether another active row raises the same finding as `gone`."""
-        active = [row for index, row in enumerate(self._rows) if self._said >> index & 1]
+        active = [row for index, row in enumerate(self._rows) if self._active_rows >> index & 1]
         return any((row.kind, row.layer) == (gone.kind, gone.layer) for row in active)
 
-    def _staying(
+    def _check_level(
         self, index: int, row: LevelRow, values: Mapping[str, object], value: float
     ) -> tuple[bool, bool]:
         if row.test == "at_least":
@@ -84,9 +84,9 @@ class Levels:
         else:
             limit = number(values.get(f"{row.metric}_max"))
             hit = limit is not None and 0 < value < limit
-        return self._counted(index, row, hit)
+        return self._record_hit(index, row, hit)
 
-    def _counted(self, index: int, row: LevelRow, hit: bool) -> tuple[bool, bool]:
+    def _record_hit(self, index: int, row: LevelRow, hit: bool) -> tuple[bool, bool]:
         history = (self._history[index] << 1 | hit) & ((1 << row.of) - 1)
         self.changed |= history != self._history[index]
         self._history[index] = history
@@ -98,15 +98,15 @@ class Levels:
         self.changed |= value != last
         if last_s is None or value < last or t_unix_s <= last_s:
             return False, False
-        return self._counted(index, row, value - last >= row.value * (t_unix_s - last_s))
+        return self._record_hit(index, row, value - last >= row.value * (t_unix_s - last_s))
 
-    def passed_over(self, t_unix_s: float, form: Any) -> None:
+    def note_skipped(self, t_unix_s: float, form: Any) -> None:
         """Advance the read time of the `rate` counters for an equal sample that was skipped."""
         for index, at_s in self._at_s.items():
             if t_unix_s > at_s and number(getattr(form, self._rows[index].metric)) is not None:
                 self._at_s[index] = t_unix_s
 
-    def _rising(self, index: int, row: LevelRow, t_unix_s: float, value: float) -> tuple[bool, bool]:
+    def _check_rises(self, index: int, row: LevelRow, t_unix_s: float, value: float) -> tuple[bool, bool]:
         last, value = self._last[index], value // row.value
         self._last[index] = value
         rises = self._rises.get(index)

@@ -18,7 +18,7 @@ RANK_SILENT = "rank_silent"
 KINDS = (RANK_DIED, RANK_SILENT)
 RULE = "job.stands"
 #: Outcomes of a stalled job.
-GOES_ON = "the job is training again"
+RESUMED = "the job is training again"
 ENDED = "the processes of that job run have exited"
 REPLACED = "all ranks from this node have a process again; the job is stalled waiting for other ranks"
 #: Rank states in which the process may be alive.
@@ -39,7 +39,7 @@ class Death(msgspec.Struct, frozen=True, kw_only=True):
     told: dict[str, Finding] = {}  #: session -> reported finding, for every rank that died in this run
 
 
-class Standing:
+class StalledJobs:
     """Report each rank death once, and decide on a new process unless a rank died in the same step before.
 
     If a rank dies again in the step that it was recovered for, the job itself is the cause (a bad batch,
@@ -49,38 +49,38 @@ class Standing:
     def __init__(self, deaths: Mapping[str, Death] | None = None) -> None:
         """`deaths`: job -> state saved by an earlier instance, see `death`."""
         self._deaths = dict(deaths or {})
-        self._recalled = set(self._deaths)  #: restored jobs of whose run no rank has been seen yet
+        self._restored = set(self._deaths)  #: restored jobs of whose run no rank has been seen yet
         self._waiting: list[Finding] = []
-        self._fates: dict[str, str] = {}  #: job -> outcome
-        self._standing: set[str] = set()  #: stalled jobs
+        self._outcomes: dict[str, str] = {}  #: job -> outcome
+        self._stalled: set[str] = set()  #: stalled jobs
         self._seen: set[str] | None = None  #: all existing jobs; None if some may be missing
 
-    def look(
-        self, jobs: Iterable[Job], now_unix_s: float, *, heard: bool = True, covered: Collection[str] = ()
+    def update(
+        self, jobs: Iterable[Job], now_unix_s: float, *, all_reported: bool = True, covered: Collection[str] = ()
     ) -> list[Finding | Decision]:
-        """Process the current state of all jobs, and update what `fate` and `findings` return.
+        """Process the current state of all jobs, and update what `outcome` and `findings` return.
 
         Args:
             heard: Every node has reported, so a job that no node reports does not exist.
             covered: Jobs whose missing ranks all have standbys; for these, silence is enough to decide.
         """
         known = {job.name: job for job in jobs}
-        self._waiting, self._fates, self._seen = [], {}, set(known) if heard else None
-        self._standing = {job.name for job in known.values() if job.state == "standing"}
-        if heard:
-            self._recalled.clear()
-        for name in self._deaths.keys() - known.keys() - self._recalled:
+        self._waiting, self._outcomes, self._seen = [], {}, set(known) if all_reported else None
+        self._stalled = {job.name for job in known.values() if job.state == "standing"}
+        if all_reported:
+            self._restored.clear()
+        for name in self._deaths.keys() - known.keys() - self._restored:
             del self._deaths[name]
-            self._fates[name] = ENDED
+            self._outcomes[name] = ENDED
         return [
-            output for job in known.values() for output in self._look(job, now_unix_s, job.name in covered)
+            output for job in known.values() for output in self._update_job(job, now_unix_s, job.name in covered)
         ]
 
     def death(self, job: str) -> Death:
         """Return the job's last death, to restore later; omit findings, which a stall reports again."""
         return msgspec.structs.replace(self._deaths[job], told={})
 
-    def stands(self, decision: Decision) -> bool:
+    def is_pending(self, decision: Decision) -> bool:
         """Return whether the decision still has to be carried out."""
         return any((found.job, found.node) == (decision.job, decision.node) for found in self._waiting)
 
@@ -94,16 +94,16 @@ class Standing:
         waits = any(found.job == job for found in self._waiting)
         return [_killed_before(death.step)] if death and death.again and waits else []
 
-    def fate(self, job: str, node: str) -> str:
+    def outcome(self, job: str, node: str) -> str:
         """Return the outcome of a job that was stalled by ranks on `node`; "" if still so, or unknown."""
         if self._seen is not None and job not in self._seen:
             return ENDED
         waits = any((found.job, found.node) == (job, node) for found in self._waiting)
-        replaced = REPLACED if job in self._standing and not waits else ""
-        return self._fates.get(job, replaced)
+        replaced = REPLACED if job in self._stalled and not waits else ""
+        return self._outcomes.get(job, replaced)
 
-    def _look(self, job: Job, now_unix_s: float, covered: bool) -> Iterator[Finding | Decision]:
-        before = self._of_this_run(job)
+    def _update_job(self, job: Job, now_unix_s: float, covered: bool) -> Iterator[Finding | Decision]:
+        before = self._death_in_current_run(job)
         if job.state != "standing":
             return
         reported = dict(before.told) if before else {}
@@ -112,8 +112,8 @@ class Standing:
         fresh = [rank for rank in dead if not _has_died(reported.get(rank.session))]
         newly_silent = [rank for rank in silent if rank.session not in reported]
         again = before is not None and before.step == job.step and (before.again or before.epoch < job.epoch)
-        found = {rank.session: _found(job, rank, now_unix_s, again) for rank in fresh}
-        found |= {rank.session: _silent(job, rank, now_unix_s) for rank in newly_silent}
+        found = {rank.session: _death_finding(job, rank, now_unix_s, again) for rank in fresh}
+        found |= {rank.session: _silence_finding(job, rank, now_unix_s) for rank in newly_silent}
         reported |= found
         if fresh:
             before = Death(epoch=job.epoch, step=job.step, again=again, told=reported, others=_alive(job))
@@ -124,30 +124,30 @@ class Standing:
             self._deaths[job.name] = before
         self._waiting += [reported[rank.session] for rank in dead]
         self._waiting += [
-            _silent(job, rank, now_unix_s) if _has_died(reported[rank.session]) else reported[rank.session]
+            _silence_finding(job, rank, now_unix_s) if _has_died(reported[rank.session]) else reported[rank.session]
             for rank in silent
         ]
         yield from found.values()
         fresh += newly_silent * covered
         if not again:
             for node in sorted({rank.node for rank in fresh}):
-                yield _decided(job, [rank for rank in fresh if rank.node == node], now_unix_s)
+                yield _swap_decision(job, [rank for rank in fresh if rank.node == node], now_unix_s)
 
-    def _of_this_run(self, job: Job) -> Death | None:
+    def _death_in_current_run(self, job: Job) -> Death | None:
         """Return the last death in the job's current run, and record the job's outcome."""
         alive, sessions = _alive(job), {rank.session for rank in job.ranks}
         death = self._deaths.get(job.name)
         if death and death.others & sessions:
-            self._recalled.discard(job.name)
-        elif job.name in self._recalled:  # its ranks may be on nodes that have not reported yet
+            self._restored.discard(job.name)
+        elif job.name in self._restored:  # its ranks may be on nodes that have not reported yet
             death = None
         over = not death.others & alive if death else self._seen is not None and not alive
         if over:
-            self._fates[job.name] = ENDED
+            self._outcomes[job.name] = ENDED
         elif job.state == "training":
-            self._fates[job.name] = GOES_ON
+            self._outcomes[job.name] = RESUMED
         if death is None or not death.others & sessions:
-            if job.name not in self._recalled:
+            if job.name not in self._restored:
                 self._deaths.pop(job.name, None)
             return None
         # A process that was given up for its silence and has come back did not die.
@@ -166,7 +166,7 @@ def _has_died(told: Finding | None) -> bool:
     return told is not None and told.kind == RANK_DIED
 
 
-def _silent(job: Job, rank: Rank, now_unix_s: float) -> Finding:
+def _silence_finding(job: Job, rank: Rank, now_unix_s: float) -> Finding:
     why = [
         f"{rank.node} is not responding (or has only just reconnected), which does not mean that it failed."
         f" {job.name} is stalled at step {job.step}, waiting for rank {rank.rank} on that node. The other"
@@ -174,7 +174,7 @@ def _silent(job: Job, rank: Rank, now_unix_s: float) -> Finding:
         f"check its agent (`gridctl doctor`); if you know that {rank.node} is dead: gridctl swap plan"
         f" {rank.node} --assume-dead",
     ]
-    found = _found(job, rank, now_unix_s, again=False)
+    found = _death_finding(job, rank, now_unix_s, again=False)
     return msgspec.structs.replace(found, kind=RANK_SILENT, why=why, fault="monitor")
 
 
@@ -182,7 +182,7 @@ def _killed_before(step: int) -> str:
     return f"a process already died at step {step}: check the job's own log first"
 
 
-def _found(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Finding:
+def _death_finding(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Finding:
     waiting = ", ".join(str(other.rank) for other in job.ranks if other.state == "standing")
     why = [
         f"the process of rank {rank.rank} of {job.name} has exited; stalled at step {job.step}: ranks"
@@ -203,15 +203,15 @@ def _found(job: Job, rank: Rank, now_unix_s: float, again: bool) -> Finding:
         layer="progress",
         fault="app" if again else "unknown",
         job=job.name,
-        whose=_whose([rank]),
+        whose=_session_ids([rank]),
     )
 
 
-def _whose(ranks: Iterable[Rank]) -> str:
+def _session_ids(ranks: Iterable[Rank]) -> str:
     return " ".join(sorted(f"{rank.session}@{rank.epoch}" for rank in ranks))
 
 
-def _decided(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
+def _swap_decision(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
     ranks = ", ".join(str(rank.rank) for rank in dead)
     return Decision(
         t_unix_s=now_unix_s,
@@ -226,5 +226,5 @@ def _decided(job: Job, dead: list[Rank], now_unix_s: float) -> Decision:
         decision="swap_now",
         rules=[RULE],
         job=job.name,
-        whose=_whose(dead),
+        whose=_session_ids(dead),
     )

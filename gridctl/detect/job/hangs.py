@@ -9,16 +9,16 @@ from typing import Any
 
 from gridagent.signals.values import number
 from gridctl.detect.hardware.gpu_log import suppressed
-from gridctl.detect.liveness.heartbeat import Rhythm
+from gridctl.detect.liveness.heartbeat import PhiAccrualDetector
 from gridctl.model.findings import Finding, Suppressed
 from gridctl.rules.tables import Heartbeat, Progress
 
 _JOBS_MAX = 1024
 _RANKS_MAX = 1 << 18
 #: A rank with this many consecutive finite losses is assumed to include the loss in every report.
-_TELLS = 2
+_FINITE_LOSSES_MIN = 2
 #: Longest delay between the end of a step and its report: agents send steps in batches.
-_TOLD_WITHIN_S = 5.0
+_REPORT_DELAY_MAX_S = 5.0
 
 #: Whether the job still runs on one of these nodes.
 Runs = Callable[[str, set[str]], bool]
@@ -43,7 +43,7 @@ class _Job:
     )
 
     def __init__(self) -> None:
-        self.rhythm = Rhythm()
+        self.rhythm = PhiAccrualDetector()
         self.t_s = 0.0
         self.step = float("-inf")
         self.nodes: set[str] = set()
@@ -82,7 +82,7 @@ class Jobs:
             job = self._jobs[name] = _Job()
         job.nodes.add(node)
         rank = v.get("rank")
-        if self._loses(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
+        if self._is_first_nonfinite(job, rank if isinstance(rank, int) else node, number(v.get("loss"))):
             steps = self._limits.nan_steps
             why = f"the loss of {name} was not finite for {steps} steps, up to step {step:.0f}"
             yield _finding(t_s, "numerical_corruption", "run_ab_test", "unknown", why, "progress.no-number")
@@ -96,20 +96,20 @@ class Jobs:
         job.rhythm.beat(t_s, self._rhythm)
         job.t_s, job.step, job.hangs, job.unexplained = t_s, step, False, False
 
-    def _loses(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
+    def _is_first_nonfinite(self, job: _Job, rank: Hashable, loss: float | None) -> bool:
         """Return whether this is the first rank whose loss has become non-finite.
 
         An unreported loss looks the same, so only ranks that reported a loss at every step count.
         """
         run = job.runs.get(rank, 0)
         if loss is not None:
-            if run < _TELLS and (rank in job.runs or len(job.runs) < _RANKS_MAX):
-                job.runs[rank] = _TELLS if run < 0 and rank not in job.lost else max(run, 0) + 1
+            if run < _FINITE_LOSSES_MIN and (rank in job.runs or len(job.runs) < _RANKS_MAX):
+                job.runs[rank] = _FINITE_LOSSES_MIN if run < 0 and rank not in job.lost else max(run, 0) + 1
                 job.lost.discard(rank)
             return False
         if not run:
             return False
-        job.runs[rank] = 0 if 0 < run < _TELLS else min(run, 0) - 1
+        job.runs[rank] = 0 if 0 < run < _FINITE_LOSSES_MIN else min(run, 0) - 1
         if -job.runs[rank] != self._limits.nan_steps:
             return False
         job.lost.add(rank)
@@ -121,28 +121,28 @@ class Jobs:
             if job.t_s >= from_s:
                 job.t_s = now_s
 
-    def going_on(self, names: Iterable[str], node: str, missed_s: float, now_s: float) -> str:
+    def progressing_job(self, names: Iterable[str], node: str, missed_s: float, now_s: float) -> str:
         """Return a job that has made steps since probes of `node` began to fail, and still does; or ""."""
         for name in names:
             job = self._jobs.get(name)
-            if job and node in job.nodes and job.t_s > missed_s + _TOLD_WITHIN_S:
-                still_s = now_s - job.t_s
-                if still_s < _TOLD_WITHIN_S or not job.rhythm.overdue(still_s, self._rhythm):
+            if job and node in job.nodes and job.t_s > missed_s + _REPORT_DELAY_MAX_S:
+                stalled_s = now_s - job.t_s
+                if stalled_s < _REPORT_DELAY_MAX_S or not job.rhythm.overdue(stalled_s, self._rhythm):
                     return name
         return ""
 
-    def hanging(
-        self, names: Iterable[str], node: str, heard_s: float, now_s: float, busy: Busy
+    def hung_job(
+        self, names: Iterable[str], node: str, last_seen_s: float, now_s: float, busy: Busy
     ) -> tuple[str, float]:
         """Return a job that has hung since `node` last reported, and the time of its last step; or ""."""
         for name in names:
             if (job := self._jobs.get(name)) is None or node not in job.nodes:
                 continue
-            still_s = now_s - job.t_s
-            if still_s < self._limits.gone_min_s or not self._too_long(job, still_s):
+            stalled_s = now_s - job.t_s
+            if stalled_s < self._limits.gone_min_s or not self._too_long(job, stalled_s):
                 continue
-            hung_before = job.rhythm.silent(heard_s - job.t_s, self._rhythm)
-            if not hung_before and busy(job.nodes - {node}, job.t_s + still_s / 2):
+            hung_before = job.rhythm.silent(last_seen_s - job.t_s, self._rhythm)
+            if not hung_before and busy(job.nodes - {node}, job.t_s + stalled_s / 2):
                 return name, job.t_s
         return "", 0.0
 
@@ -161,12 +161,12 @@ class Jobs:
             job.unexplained = not explanation
             yield suppressed(found, explanation, rule="progress.explained") if explanation else found
 
-    def _too_long(self, job: _Job, still_s: float) -> bool:
+    def _too_long(self, job: _Job, stalled_s: float) -> bool:
         """Return whether neither the job's step intervals nor its earlier pauses explain so long a stall."""
-        if not job.rhythm.known(self._rhythm) or not job.rhythm.silent(still_s, self._rhythm):
+        if not job.rhythm.known(self._rhythm) or not job.rhythm.silent(stalled_s, self._rhythm):
             return False
         limits = self._limits
-        return job.pauses < limits.pauses_min or still_s > job.pause_s * limits.pause_longer
+        return job.pauses < limits.pauses_min or stalled_s > job.pause_s * limits.pause_longer
 
 
 def _finding(t_s: float, kind: str, action: str, fault: str, why: str, rule: str) -> Finding:

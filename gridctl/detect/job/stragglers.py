@@ -23,7 +23,7 @@ _OPEN_MAX = 4
 _MAD = 1.4826
 _SPREAD_MIN_SHARE = 0.02
 #: Share by which a rank's accumulated lead or lag decays with every step.
-_FORGET = 1 / 10
+_DECAY = 1 / 10
 
 
 class _Report(msgspec.Struct, frozen=True, gc=False):
@@ -51,7 +51,7 @@ class _Rank:
         self.node = ""
         self.behind_s = 0.0  #: decaying sum of the time by which its steps exceeded the median
         self.history = 0  #: one bit per recent step, set if it lagged; the newest is lowest
-        self.said = False
+        self.reported = False
 
 
 class _Job:
@@ -69,7 +69,7 @@ class _Job:
         self.spike = False
 
 
-Told = tuple[str, Finding | Cleared]  #: (node, or "" for the job; finding)
+NodeFinding = tuple[str, Finding | Cleared]  #: (node, or "" for the job; finding)
 
 
 class Steps:
@@ -80,7 +80,7 @@ class Steps:
         self._spike = spike
         self._jobs: dict[str, _Job] = {}
 
-    def feed(self, t_s: float, node: str, v: Mapping[str, Any]) -> Iterator[Told]:
+    def feed(self, t_s: float, node: str, v: Mapping[str, Any]) -> Iterator[NodeFinding]:
         """Process one progress report of a rank."""
         name, step, rank = v.get("job"), number(v.get("step")), number(v.get("rank"))
         if not isinstance(name, str) or step is None or rank is None:
@@ -115,10 +115,10 @@ class Steps:
         if job is not None:
             job.steady = 0
 
-    def _begin(self, job: _Job, step: float) -> Iterator[Told]:
+    def _begin(self, job: _Job, step: float) -> Iterator[NodeFinding]:
         """Reset a job that restarts, possibly on other nodes and from an earlier step."""
         for node in sorted({rank.node for rank in job.ranks.values() if rank.said}):
-            yield node, _ended("straggler")
+            yield node, _cleared("straggler")
         job.ranks.clear()
         job.open.clear()
         job.closed, job.steady = float("-inf"), 0
@@ -128,7 +128,7 @@ class Steps:
         job.band.extend(kept)
         job.high = 0
 
-    def _close(self, t_s: float, name: str, job: _Job, step: float) -> Iterator[Told]:
+    def _close(self, t_s: float, name: str, job: _Job, step: float) -> Iterator[NodeFinding]:
         reports = job.open.pop(step)
         job.closed = step
         job.steady += 1
@@ -138,7 +138,7 @@ class Steps:
         took = {rank: report.step_s for rank, report in reports.items()}
         yield from self._lag(t_s, name, job, {rank: s for rank, s in took.items() if s is not None})
 
-    def _lag(self, t_s: float, name: str, job: _Job, took: dict[int, float]) -> Iterator[Told]:
+    def _lag(self, t_s: float, name: str, job: _Job, took: dict[int, float]) -> Iterator[NodeFinding]:
         limits = self._straggler
         if len(took) < limits.ranks_min:
             return
@@ -147,12 +147,12 @@ class Steps:
         job.paces.append(middle_s)
         if job.steady <= limits.start_steps:
             for settling in job.ranks.values():
-                settling.behind_s, settling.history = 0.0, settling.history if settling.said else 0
+                settling.behind_s, settling.history = 0.0, settling.history if settling.reported else 0
             return
         least_s = max(limits.min_s, limits.share * pace_s)
         for rank, step_s in took.items():
             member = job.ranks[rank]
-            behind_s = member.behind_s * (1 - _FORGET) + step_s - middle_s
+            behind_s = member.behind_s * (1 - _DECAY) + step_s - middle_s
             member.behind_s = max(-2 * least_s, min(behind_s, 2 * least_s))
         if middle_s > limits.special_step * pace_s:
             return  # all ranks are slow: an evaluation or a checkpoint
@@ -172,28 +172,28 @@ class Steps:
 
     def _stragglers(
         self, t_s: float, name: str, job: _Job, took: dict[int, float], lagging: set[int], middle_s: float
-    ) -> Iterator[Told]:
+    ) -> Iterator[NodeFinding]:
         limits = self._straggler
         ended: set[str] = set()
         for rank in sorted(took):
             member = job.ranks[rank]
             member.history = (member.history << 1 | (rank in lagging)) & ((1 << limits.of) - 1)
-            if not member.said and member.history.bit_count() >= limits.samples:
-                first = not any(other.said and other.node == member.node for other in job.ranks.values())
-                member.said = True
+            if not member.reported and member.history.bit_count() >= limits.samples:
+                first = not any(other.reported and other.node == member.node for other in job.ranks.values())
+                member.reported = True
                 if first:
                     last = f"its last step took {took[rank]:.3g} s, the median is {middle_s:.3g} s"
                     often = f"{limits.samples} of {limits.of} steps"
                     why = f"rank {rank} of {name} lags behind the others in {often}: {last}"
-                    yield member.node, _lags(t_s, member.node, why)
-            elif member.said and not member.history:
-                member.said = False
+                    yield member.node, _straggler_finding(t_s, member.node, why)
+            elif member.reported and not member.history:
+                member.reported = False
                 ended.add(member.node)
-        still = {member.node for member in job.ranks.values() if member.said}
+        still = {member.node for member in job.ranks.values() if member.reported}
         for node in sorted(ended - still):
-            yield node, _ended("straggler")
+            yield node, _cleared("straggler")
 
-    def _loss(self, t_s: float, name: str, job: _Job, step: float, loss: float) -> Iterator[Told]:
+    def _loss(self, t_s: float, name: str, job: _Job, step: float, loss: float) -> Iterator[NodeFinding]:
         limits = self._spike
         high, middle = False, loss
         if len(job.band) >= limits.band_min:
@@ -208,16 +208,16 @@ class Steps:
         if high and not job.spike and recent.bit_count() >= limits.samples:
             job.spike = True
             why = f"the loss of {name} is {loss:.4g} at step {step:.0f}, up from {middle:.4g}"
-            yield "", _spikes(t_s, why, limits)
+            yield "", _spike_finding(t_s, why, limits)
         elif job.spike and not recent:
             job.spike = False
 
 
-def _ended(kind: str) -> Cleared:
+def _cleared(kind: str) -> Cleared:
     return Cleared(kind, "node", "progress")
 
 
-def _lags(t_s: float, node: str, why: str) -> Finding:
+def _straggler_finding(t_s: float, node: str, why: str) -> Finding:
     return Finding(
         t_unix_s=t_s,
         node=node,
@@ -233,7 +233,7 @@ def _lags(t_s: float, node: str, why: str) -> Finding:
     )
 
 
-def _spikes(t_s: float, why: str, limits: LossSpike) -> Finding:
+def _spike_finding(t_s: float, why: str, limits: LossSpike) -> Finding:
     return Finding(
         t_unix_s=t_s,
         node="",

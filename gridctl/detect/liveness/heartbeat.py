@@ -6,12 +6,12 @@ from gridctl.model.findings import Finding
 from gridctl.rules.tables import Heartbeat
 
 #: Weight of the newest interval: roughly the last twenty matter.
-_NEWEST = 0.1
+_NEWEST_WEIGHT = 0.1
 _OBSERVERS_MAX = 64
 _SPREAD_MIN_S = 0.1
 
 
-class Rhythm:
+class PhiAccrualDetector:
     """A phi-accrual failure detector: how unlikely a silence is, given the node's past intervals.
 
     After Hayashibara et al., "The phi accrual failure detector" (2004). Intervals are modelled as normally
@@ -40,7 +40,7 @@ class Rhythm:
         if interval_s == math.inf:
             return
         self._count += 1
-        weight = max(_NEWEST, 1 / self._count)
+        weight = max(_NEWEST_WEIGHT, 1 / self._count)
         if self._count > 1:
             self._spread_s += weight * (abs(above_s) - self._spread_s)
         self._mean_s += weight * above_s
@@ -50,7 +50,7 @@ class Rhythm:
         for index in range(times):
             before = (self._mean_s, self._spread_s)
             self.beat(first_s + index * every_s, limits)
-            if index and self._count * _NEWEST >= 1 and before == (self._mean_s, self._spread_s):
+            if index and self._count * _NEWEST_WEIGHT >= 1 and before == (self._mean_s, self._spread_s):
                 self._last_s = first_s + (times - 1) * every_s
                 return
 
@@ -90,9 +90,9 @@ class Observers:
         self.answered_s = -math.inf
         self.missed_s = -math.inf  #: the first of those misses
 
-    def probe(self, observer: str, answered: bool, now_s: float, heard_s: float = -math.inf) -> None:
-        """Record one probe of the node, whose last record arrived at `heard_s`."""
-        if answered or self.missed_s < heard_s:
+    def probe(self, observer: str, answered: bool, now_s: float, last_seen_s: float = -math.inf) -> None:
+        """Record one probe of the node, whose last record arrived at `last_seen_s`."""
+        if answered or self.missed_s < last_seen_s:
             self._misses.clear()
         if answered:
             self.answered_s = now_s
@@ -101,14 +101,14 @@ class Observers:
                 self.missed_s = now_s
             self._misses[observer] = self._misses.get(observer, 0) + 1
 
-    def failing(self, misses: int, heard_s: float = -math.inf) -> list[str]:
-        """Return the sorted observers with at least `misses` consecutive misses since `heard_s`."""
-        if self.missed_s < heard_s:
+    def failing(self, misses: int, last_seen_s: float = -math.inf) -> list[str]:
+        """Return the sorted observers with at least `misses` consecutive misses since `last_seen_s`."""
+        if self.missed_s < last_seen_s:
             return []
         return sorted(name for name, count in self._misses.items() if count >= misses)
 
 
-def gone(t_unix_s: float, node: str, why: str, rule: str) -> Finding:
+def unreachable_finding(t_unix_s: float, node: str, why: str, rule: str) -> Finding:
     """Return the finding for a silent node of which a second signal shows that it is really down."""
     return Finding(
         t_unix_s=t_unix_s,
@@ -126,7 +126,7 @@ def gone(t_unix_s: float, node: str, why: str, rule: str) -> Finding:
     )
 
 
-def unheard(t_unix_s: float, node: str, why: str) -> Finding:
+def silence_finding(t_unix_s: float, node: str, why: str) -> Finding:
     """Return the finding for a node that has been silent long enough to notify an operator."""
     return Finding(
         t_unix_s=t_unix_s,

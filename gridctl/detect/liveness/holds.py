@@ -19,7 +19,7 @@ class Holds(dict[str, str]):
         self._limits = limits
         self._announced_unix_s = float("-inf")  #: the last planned reboot
 
-    def noted(self, t_unix_s: float, action: str) -> bool:
+    def apply_note(self, t_unix_s: float, action: str) -> bool:
         """Process a note. Return whether it ends a hold, which declares the node healthy."""
         if action in _HOLDING:
             owner, reason = _HOLDING[action]
@@ -34,13 +34,13 @@ class Holds(dict[str, str]):
         if self.pop("reboot", None):
             self["settling"] = "coming up after a planned reboot"
 
-    def excuses(self, silent_s: float) -> bool:
+    def excuses_silence(self, silent_s: float) -> bool:
         """Return whether a hold excuses this silence: a reboot up to `planned_s`, others without limit."""
         return bool(self.keys() - {"reboot", "settling"}) or (
             bool(self) and silent_s < self._limits.planned_s
         )
 
-    def speaks(self, t_unix_s: float, boot_unix_s: float, *, trains: bool) -> None:
+    def expire(self, t_unix_s: float, boot_unix_s: float, *, trains: bool) -> None:
         """Expire holds when a record arrives from the boot that began at `boot_unix_s`.
 
         `settling` ends once the node trains or the grace period is over. `reboot` ends if the planned

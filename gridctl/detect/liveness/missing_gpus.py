@@ -12,7 +12,7 @@ _LAYER = "presence"
 _LONGER = 3.0
 
 
-class Absent:
+class MissingGpus:
     """Track when each GPU of one node was last sampled, by the reader's clock."""
 
     __slots__ = ("_first_unix_s", "_limits", "_longest_s", "_node", "_pauses", "_said", "seen_unix_s")
@@ -24,13 +24,13 @@ class Absent:
         self._first_unix_s: float | None = None  #: time of the first check
         self._pauses: dict[str, float] = {}  #: GPU -> gap at the last check
         self._longest_s = 0.0  #: longest gap that has ended
-        self._said: dict[str, str] = {}  #: device -> kind
+        self._reported: dict[str, str] = {}  #: device -> kind
 
-    def silence(self, now_unix_s: float) -> None:
+    def reset_gaps(self, now_unix_s: float) -> None:
         """Reset the gaps: while the whole node is silent, missing GPU samples mean nothing."""
         self.seen_unix_s = dict.fromkeys(self.seen_unix_s, now_unix_s)
 
-    def look(self, now_unix_s: float, gpus: int) -> Iterator[Finding | Cleared]:
+    def check(self, now_unix_s: float, gpus: int) -> Iterator[Finding | Cleared]:
         """Check a reporting node for missing GPUs. `gpus`: the expected number, or 0 if unknown."""
         if not self.seen_unix_s:
             return
@@ -44,10 +44,10 @@ class Absent:
         now = dict.fromkeys(["node"] if len(gone) == len(pauses) > 1 else gone, "missing_data")
         if len(pauses) < gpus and now_unix_s - self._first_unix_s >= self._limits.absent_s:
             now.setdefault("node", "gpu_count_mismatch")
-        for device in [device for device, kind in self._said.items() if now.get(device) != kind]:
-            yield Cleared(self._said.pop(device), device, _LAYER)
-        for device in [device for device in now if device not in self._said]:
-            self._said[device] = now[device]
+        for device in [device for device, kind in self._reported.items() if now.get(device) != kind]:
+            yield Cleared(self._reported.pop(device), device, _LAYER)
+        for device in [device for device in now if device not in self._reported]:
+            self._reported[device] = now[device]
             few = f"samples cover {plural(len(pauses), 'GPU')}, but the node has {gpus}"
             why = (
                 f"no sample of {' or '.join(gone)} for {limit_s:.0f} s while the node reports: state unknown"

@@ -5,14 +5,14 @@ All times are by the reader's clock.
 
 import math
 
-from gridctl.detect.liveness.heartbeat import Observers, Rhythm
+from gridctl.detect.liveness.heartbeat import Observers, PhiAccrualDetector
 from gridctl.rules.tables import Heartbeat
 
 #: For a node without heartbeats, records closer together than this count as one beat.
 _TOGETHER_S = 1.0
 
 
-class Pulse:
+class NodeLiveness:
     """The liveness of one node. Intervals are those of its heartbeats or, without any, of all its records."""
 
     __slots__ = (
@@ -30,15 +30,15 @@ class Pulse:
         self.beats = False  #: it has sent a heartbeat
         self.observers = Observers()
         self._limits = limits
-        self._rhythm = Rhythm()
+        self._rhythm = PhiAccrualDetector()
         self.busy_unix_s = -math.inf  #: when a GPU was last seen in use
         self._busy_from_unix_s: dict[str, float] = {}  #: GPU -> start of its current run of busy samples
 
     @property
-    def heard(self) -> bool:
+    def has_reported(self) -> bool:
         return self.heard_unix_s > -math.inf
 
-    def hear(self, now_unix_s: float) -> None:
+    def mark_seen(self, now_unix_s: float) -> None:
         """Note that a record has arrived from the node."""
         if now_unix_s > self.heard_unix_s:
             if not self.beats and now_unix_s - self.heard_unix_s >= _TOGETHER_S:
@@ -48,7 +48,7 @@ class Pulse:
     def beat(self, first_unix_s: float, every_s: float = 0.0, times: int = 1) -> None:
         """Record a heartbeat, or several evenly spaced ones."""
         if not self.beats:
-            self.beats, self._rhythm = True, Rhythm()
+            self.beats, self._rhythm = True, PhiAccrualDetector()
         self._rhythm.beats(first_unix_s, every_s, times, self._limits)
 
     def probed(self, observer: str, answered: bool, now_unix_s: float) -> None:
@@ -57,12 +57,12 @@ class Pulse:
 
     def overdue(self, now_unix_s: float) -> bool:
         """Return whether a record is overdue, which happens long before `silent_s` reports a silence."""
-        return self.heard and self._rhythm.overdue(now_unix_s - self.heard_unix_s, self._limits)
+        return self.has_reported and self._rhythm.overdue(now_unix_s - self.heard_unix_s, self._limits)
 
     def silent_s(self, now_unix_s: float) -> float:
         """Return the length of the silence; 0 if it is not too long, or the node has never reported."""
         silent_s = now_unix_s - self.heard_unix_s
-        if self.heard and (self._rhythm.silent(silent_s, self._limits) or self.missed_by(now_unix_s)):
+        if self.has_reported and (self._rhythm.silent(silent_s, self._limits) or self.missed_by(now_unix_s)):
             return silent_s
         return 0.0
 

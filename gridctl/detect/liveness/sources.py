@@ -36,7 +36,7 @@ class Sources:
         device = match[0] if (match := _DEVICE.search(line[:_TEXT_CHARS_MAX])) else "node"
         matched = [row for row in rows if line.startswith(row.says)]
         ended = [] if matched else [row for row in rows if row.ends and line.endswith(row.ends)]
-        yield from self._take(t_unix_s, matched, ended, device, source, line)
+        yield from self._apply(t_unix_s, matched, ended, device, source, line)
 
     def note(self, t_unix_s: float, v: Mapping[str, object]) -> Iterator[Finding | Suppressed | Cleared]:
         """Process a source's note about its own state."""
@@ -46,7 +46,7 @@ class Sources:
         rows = [row for row in self._rows if row.record == "note" and row.from_ in ("*", source)]
         matched = [row for row in rows if row.says == state]
         ended = [row for row in rows if row.ends == state]
-        yield from self._take(t_unix_s, matched, ended, "node", source, str(v.get("text", "")))
+        yield from self._apply(t_unix_s, matched, ended, "node", source, str(v.get("text", "")))
 
     def sample(self, device: str, values: Mapping[str, object]) -> Iterator[Cleared]:
         """Clear driver findings when a GPU returns a value, which shows that the driver responds."""
@@ -55,22 +55,22 @@ class Sources:
                 if layer == "driver":
                     yield from self._end((kind, place, layer))
 
-    def _take(
+    def _apply(
         self,
         t_unix_s: float,
-        said: list[SourceRow],
+        matched_rows: list[SourceRow],
         ended: list[SourceRow],
         device: str,
         source: str,
         text: str,
     ) -> Iterator[Finding | Suppressed | Cleared]:
-        keys = {(row.kind, device, _layer(row, source)): row for row in said}
+        keys = {(row.kind, device, _layer(row, source)): row for row in matched_rows}
         for key, row in keys.items():
             if key not in self._seen and len(self._seen) >= _PLACES_MAX:
                 continue
             times = self._seen.setdefault(key, deque(maxlen=_COUNT_MAX))
             times.append(t_unix_s)
-            reached = [row for row in said if _count(times, t_unix_s, row.window_s) >= row.count]
+            reached = [row for row in matched_rows if _count(times, t_unix_s, row.window_s) >= row.count]
             if reached:
                 yield self._finding(t_unix_s, reached[-1], device, source, text)
             if not row.ends:

@@ -13,8 +13,8 @@ import msgspec
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, log_lines, rows_in_order
 from gridctl.diagnose.input.text import sought_form
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 _POWER = (
     "power_w",
@@ -134,11 +134,11 @@ class Job(msgspec.Struct):
                 continue
             value, rank = row.values[key], row.text("rank")
             word = value.strip().lower() if isinstance(value, str) else ""
-            gone = self._gone(f"{rank} {name}", value)
+            gone = self._nulls_mean_nan(f"{rank} {name}", value)
             if word in _NOT_FINITE or gone or (isinstance(value, float) and not math.isfinite(value)):
-                self.no_number(rank or "-", f"{name} is {value}", row.text("step"))
+                self.record_nonfinite(rank or "-", f"{name} is {value}", row.text("step"))
 
-    def _gone(self, key: str, value: object) -> bool:
+    def _nulls_mean_nan(self, key: str, value: object) -> bool:
         """Return whether repeated nulls follow a number. Strict JSON has no NaN, so they stand for it."""
         if value is not None:
             if len(self.nulls) < 65_536:
@@ -147,7 +147,7 @@ class Job(msgspec.Struct):
             self.nulls[key] += 1
         return self.nulls.get(key, 0) >= limits().hang["nulls"]
 
-    def no_number(self, rank: str, what: str, step: str) -> None:
+    def record_nonfinite(self, rank: str, what: str, step: str) -> None:
         """Record a non-finite loss or gradient norm."""
         if len(self.bad) < 4096:
             self.bad.setdefault(rank, what)
@@ -158,46 +158,46 @@ class Job(msgspec.Struct):
         return 0.0 if self.last_s is None or self.moved_s is None else self.last_s - self.moved_s
 
 
-def progress(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def progress(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose the telemetry of training jobs."""
     jobs: dict[str, Job] = {}
-    for row in rows_in_order(materials, "step iter"):
+    for row in rows_in_order(inputs, "step iter"):
         has_loss = any(name.replace("_", "") in row.values for name in _LOSSES)
         if row.get("step") is None or (row.time_s() is None and not has_loss):
             continue
         name = row.text("job")
         if name in jobs or len(jobs) < _JOBS_MAX:
             jobs.setdefault(name, Job(name)).feed(row)
-    for material in materials:
+    for material in inputs:
         _log(jobs, material)
     healthy = []
     for job in jobs.values():
-        found = [diagnosis for diagnosis in (_no_number(job), _hang(job)) if diagnosis is not None]
+        found = [diagnosis for diagnosis in (_nonfinite_diagnosis(job), _hang(job)) if diagnosis is not None]
         yield from found
         if not found and job.readings > 2 and job.longest_s > 0:
             healthy.append(job)
     if healthy and len(healthy) == len(jobs):
         what = f"job {healthy[0].job or '-'} advanced to step {healthy[0].step:g}"
-        yield rule_says("progress.well", [what], event_count=0)
+        yield diagnosis_for_rule("progress.well", [what], event_count=0)
 
 
-def _log(jobs: dict[str, Job], material: Material) -> None:
+def _log(jobs: dict[str, Job], material: InputText) -> None:
     """Find non-finite values in a training log: "iteration 1200 | lm loss: NAN | grad norm: 0.2"."""
     for line in log_lines(material, *_LOSS_WORDS, form=_LOSS_FORM):
         begin = line[:2000].lower()
         if ("loss" in begin or "norm" in begin) and (match := _LOG_LOSS.search(line[:2000])):
             step, rank = _LOG_STEP.search(line[:2000]), _LOG_RANK.search(line[:200])
             what = f"{match['name']} is {match['value']}"
-            jobs.setdefault("", Job("")).no_number(rank[1] if rank else "-", what, step[1] if step else "")
+            jobs.setdefault("", Job("")).record_nonfinite(rank[1] if rank else "-", what, step[1] if step else "")
 
 
-def _no_number(job: Job) -> Diagnosis | None:
+def _nonfinite_diagnosis(job: Job) -> Diagnosis | None:
     if not job.bad:
         return None
     ranks = sorted(job.bad)
     what = f"{job.bad[ranks[0]]} at step {job.bad_at or 'unknown'}, on {plural(len(ranks), 'rank')}"
     events = [{"rank": rank, "seen": seen} for rank, seen in sorted(job.bad.items())]
-    return rule_says("progress.no-number", [what], events=events)
+    return diagnosis_for_rule("progress.no-number", [what], events=events)
 
 
 def _hang(job: Job) -> Diagnosis | None:
@@ -218,8 +218,8 @@ def _hang(job: Job) -> Diagnosis | None:
     if not fell and still_s < limit["alone_s"]:
         return None
     what = [f"job {job.job or '-'} has been stuck at step {job.step:g} for {still_s:g} s"]
-    util = _known(util_pct)
-    what.append(f"power went from {_known(before_w)} to {_known(now_w)} W, utilisation {util} %")
+    util = _format_value(util_pct)
+    what.append(f"power went from {_format_value(before_w)} to {_format_value(now_w)} W, utilisation {util} %")
     counted = f"hardware errors reported: {job.errors:g}" if job.counted else "hardware errors: unknown"
     what += [counted, f"all ran {job.versions}"] if job.versions else [counted]
     event = {
@@ -229,8 +229,8 @@ def _hang(job: Job) -> Diagnosis | None:
         "power_fell": fell,
         "suspect": job.versions,
     }
-    return rule_says("progress.hang-errors" if job.errors else "progress.silent-hang", what, events=[event])
+    return diagnosis_for_rule("progress.hang-errors" if job.errors else "progress.silent-hang", what, events=[event])
 
 
-def _known(value: float | None) -> str:
+def _format_value(value: float | None) -> str:
     return "unknown" if value is None else f"{value:.0f}"

@@ -6,14 +6,14 @@ from collections.abc import Iterator, Sequence
 from gridagent.plural import plural
 from gridctl.diagnose.adhoc.resume import DIGESTS, LOADED, SAVED
 from gridctl.diagnose.input.fields import Row, leaves, rows_of, words_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import diagnosis_for_rule
 
 #: What is equal on all replicas. RNG state and optimizer shards differ by rank.
 _REPLICATED = set("param params parameter parameters weight weights model master buffer buffers".split())
 _CHECKS = DIGESTS - {"state", "offset", "counter"}
 #: What differs by rank.
-_OWN = set(
+_PER_RANK = set(
     "rng random seed philox generator optim optimizer adam data loader sampler shard offset counter".split()
 )
 _RANK_NAME = re.compile(r"(?:(?:dp|rank|replica|gpu)[_ -]?)?([0-9]{1,7})", re.IGNORECASE)
@@ -25,13 +25,13 @@ _KEYS_MAX = 1_000_000
 _Values = dict[tuple[str, ...], dict[str, list[str]]]
 
 
-def replicas(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def replicas(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Compare parameter digests across ranks."""
     values: _Values = {}
-    for material in materials:
+    for material in inputs:
         for row in rows_of(material, _ROOTS):
             _row(values, row)
-    yield from _judged(values)
+    yield from _diagnose(values)
 
 
 def _row(values: _Values, row: Row) -> None:
@@ -42,7 +42,7 @@ def _row(values: _Values, row: Row) -> None:
     place = [row.text("step"), *(row.text(name) for name in _PLACES)]
     for path, value in leaves(row.record):
         words = {word for name in path for word in words_of(name)}
-        if not words & _CHECKS or words & (SAVED | LOADED | _OWN) or value is None:
+        if not words & _CHECKS or words & (SAVED | LOADED | _PER_RANK) or value is None:
             continue
         confidence = (
             "replica" if replica and words & _REPLICATED else "rank" if words & _REPLICATED else "guess"
@@ -61,7 +61,7 @@ def _add(values: _Values, key: tuple[str, ...], value: object, rank: str) -> Non
         values.setdefault(key, {}).setdefault(str(value)[:128].strip().lower(), []).append(rank)
 
 
-def _judged(values: _Values) -> Iterator[Diagnosis]:
+def _diagnose(values: _Values) -> Iterator[Diagnosis]:
     compared = equal = 0
     for key, by_value in values.items():
         ranks = sum(len(members) for members in by_value.values())
@@ -78,13 +78,13 @@ def _judged(values: _Values) -> Iterator[Diagnosis]:
         minority = sorted(others, key=lambda rank: (len(rank), rank)) if clear else []
         named = ", ".join(minority[:16]) or "none: no value has a majority"
         what = f"step {key[0] or 'unknown'}, {key[-2]}: {len(by_value)} values on {ranks} replicas"
-        event = {"minority_ranks": [_whole(rank) for rank in minority[:1024]], "suspect": "param_sync"}
-        yield rule_says("resume.replicas-differ", [what, f"minority: {named}"], events=[event])
+        event = {"minority_ranks": [_int_or_text(rank) for rank in minority[:1024]], "suspect": "param_sync"}
+        yield diagnosis_for_rule("resume.replicas-differ", [what, f"minority: {named}"], events=[event])
         return
     if compared:
         rule = "resume.replicas-same" if equal else "resume.replicas-unclear"
-        yield rule_says(rule, [f"{plural(compared, 'value')} compared across replicas"], event_count=0)
+        yield diagnosis_for_rule(rule, [f"{plural(compared, 'value')} compared across replicas"], event_count=0)
 
 
-def _whole(rank: str) -> int | str:
+def _int_or_text(rank: str) -> int | str:
     return int(rank) if rank.isdecimal() and len(rank) < 10 else rank

@@ -14,8 +14,8 @@ import msgspec
 from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import Row, key_of, leaves, rows_of, words_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 SAVED = set(
     "saved save before source src expected checkpoint ckpt old sent captured reference ref original orig "
@@ -74,16 +74,16 @@ class _Pairs(msgspec.Struct):
     curve: tuple[str, str, float, float] | None = None  #: where they first differ: step, what, the two values
 
 
-def resume(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def resume(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Verify a run after a resume or a handover."""
     pairs, waiting = _Pairs(), _Open()
-    for material in materials:
+    for material in inputs:
         for row in rows_of(material, _ROOTS):
             _row(pairs, row, waiting)
     for (_, _, stem), (side, _) in waiting.items():
         pairs.alone[stem] = "loaded" if side == "saved" else "saved"
     pairs.unknown |= {stem: side for stem, side in pairs.alone.items() if stem in pairs.both}
-    yield from _compared(pairs)
+    yield from _diagnose(pairs)
 
 
 def side_of(words: Sequence[str]) -> str:
@@ -125,11 +125,11 @@ def _row(pairs: _Pairs, row: Row, waiting: _Open) -> None:
             _curve(pairs, "" if around else step, stem, values)
         elif len(values) == 2:
             stem, _, of_rank = stem.partition(" #")
-            for number_of, (saved, loaded) in enumerate(_each(values)):
+            for number_of, (saved, loaded) in enumerate(_value_pairs(values)):
                 _pair(pairs, of_rank or rank or str(number_of or ""), stem, saved, loaded)
 
 
-def _each(values: Mapping[str, object]) -> list[tuple[object, object]]:
+def _value_pairs(values: Mapping[str, object]) -> list[tuple[object, object]]:
     """Return the (saved, loaded) pairs: one, or one per rank if both sides are lists."""
     saved, loaded = values["saved"], values["loaded"]
     if isinstance(saved, list) and isinstance(loaded, list) and len(saved) == len(loaded):
@@ -193,7 +193,7 @@ def suspect_of(stem: str) -> str:
     return next((name for name, known in _SUSPECTS if words & known), "unknown")
 
 
-def _compared(pairs: _Pairs) -> Iterator[Diagnosis]:
+def _diagnose(pairs: _Pairs) -> Iterator[Diagnosis]:
     suspects = list(dict.fromkeys(suspect_of(stem) for stem in pairs.bad))
     jump = pairs.loss is not None and pairs.loss[1] > pairs.loss[0] * limits().resume["loss_ratio_max"]
     event: dict[str, Any] = {"suspect": suspects or ["unknown"], "ranks_bad": len(pairs.bad_ranks)}
@@ -208,14 +208,14 @@ def _compared(pairs: _Pairs) -> Iterator[Diagnosis]:
             what.insert(1, f"{', '.join(pairs.unset)} is not set")
             event["env_key"] = pairs.unset
         ranks = f"{len(pairs.bad_ranks)} ranks differ" if pairs.bad_ranks - {""} else "the two sides differ"
-        yield rule_says("resume.differs", [ranks, *what], events=[event])
+        yield diagnosis_for_rule("resume.differs", [ranks, *what], events=[event])
     elif pairs.curve is not None:
-        yield rule_says("resume.curve-differs", what, events=[event])
+        yield diagnosis_for_rule("resume.curve-differs", what, events=[event])
     elif jump:
-        yield rule_says("resume.loss-jumped", what, events=[event])
+        yield diagnosis_for_rule("resume.loss-jumped", what, events=[event])
     elif pairs.unknown:
         missing = [f"{stem}: the {side} side is missing" for stem, side in pairs.unknown.items()]
-        yield rule_says("resume.unknown", missing, event_count=0)
+        yield diagnosis_for_rule("resume.unknown", missing, event_count=0)
     elif pairs.compared or pairs.curve_same:
         same = pairs.compared + pairs.curve_same
-        yield rule_says("resume.same", [f"{plural(same, 'value')} equal on both sides"], event_count=0)
+        yield diagnosis_for_rule("resume.same", [f"{plural(same, 'value')} equal on both sides"], event_count=0)

@@ -6,8 +6,8 @@ from typing import Any
 
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import field, key_of, objects_of, words_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import diagnosis_for_rule
 
 _QUARANTINE = set(
     "quarantine quarantined blocklist blacklist denylist rma returned banned lemons excluded faulty "
@@ -30,18 +30,18 @@ _NAMES_MAX = 1_000_000
 _DEPTH_MAX = 12
 
 
-def spares(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def spares(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Compare candidate machines with the quarantine list."""
     quarantined: dict[str, str] = {}
     offered: dict[str, str] = {}
     has_candidate = has_list = has_entries = False
-    for material, document in objects_of(materials, _ROOTS):
+    for material, document in objects_of(inputs, _ROOTS):
         file = set(words_of(material.name[-200:].rpartition("/")[2]))
         role = _role(document)
         for name, part in _parts(document, role, file):
             for entry in part if isinstance(part, list) else (part,):
                 known = quarantined if name == "quarantine" else offered
-                _merge(known, dict(_identities([entry], 0)), _named(entry))
+                _merge(known, dict(_identities([entry], 0)), _describe(entry))
             if name == "quarantine":
                 has_list, has_entries = True, has_entries or bool(part)
             else:
@@ -50,13 +50,13 @@ def spares(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         yield _verdict(quarantined, offered)
     elif has_candidate and has_list:
         side = "quarantine list" if offered else "candidate"
-        yield rule_says("spare.no-identity", [f"the {side} has no serial number, UUID or tag"], event_count=0)
+        yield diagnosis_for_rule("spare.no-identity", [f"the {side} has no serial number, UUID or tag"], event_count=0)
 
 
-def _merge(known: dict[str, str], ids: Mapping[str, str], of: str) -> None:
+def _merge(known: dict[str, str], ids: Mapping[str, str], description: str) -> None:
     for identity in ids:
         if len(known) < _NAMES_MAX:
-            known.setdefault(identity, of)
+            known.setdefault(identity, description)
 
 
 def _role(document: Mapping[str, object]) -> str:
@@ -90,24 +90,24 @@ def _identities(part: object, depth: int) -> Iterator[tuple[str, str]]:
         for key, value in part.items():
             named = _IDENTITY.search(key_of(str(key)))
             if _NUMBER.fullmatch(str(key)):
-                yield _spelled(str(key)), ""
+                yield _normalize_id(str(key)), ""
             for member in value if isinstance(value, list) else (value,):
                 if isinstance(member, dict | list):
                     yield from _identities(member, depth + 1)
-                elif named and (identity := _spelled(member)):
+                elif named and (identity := _normalize_id(member)):
                     yield identity, str(key)
-    elif identity := _spelled(part):  # a bare list of numbers
+    elif identity := _normalize_id(part):  # a bare list of numbers
         yield identity, ""
 
 
-def _spelled(value: object) -> str:
+def _normalize_id(value: object) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int):
         return ""
     text = str(value)[:200].strip().lower()
     return "" if _EMPTY.fullmatch(text) else text.removeprefix("gpu-") if _NUMBER.fullmatch(text) else text
 
 
-def _named(entry: object) -> str:
+def _describe(entry: object) -> str:
     """Return an entry's host name and the reason for its quarantine, as text."""
     if not isinstance(entry, dict):
         return ""
@@ -116,17 +116,17 @@ def _named(entry: object) -> str:
     return " ".join(str(part)[:100] for part in (host, reason and f"({reason})") if part)
 
 
-def _verdict(sent_away: Mapping[str, str], offered: Mapping[str, str]) -> Diagnosis:
-    same = sorted(set(sent_away) & set(offered))
+def _verdict(listed: Mapping[str, str], offered: Mapping[str, str]) -> Diagnosis:
+    same = sorted(set(listed) & set(offered))
     if same:
         events: list[dict[str, Any]] = [
-            {"serial": serial, "node": offered[serial], "was": sent_away[serial]} for serial in same
+            {"serial": serial, "node": offered[serial], "was": listed[serial]} for serial in same
         ]
         what = [
-            f"{serial} of {offered[serial] or 'the candidate'} was {sent_away[serial] or 'quarantined'}"
+            f"{serial} of {offered[serial] or 'the candidate'} was {listed[serial] or 'quarantined'}"
             for serial in same
         ]
-        return rule_says("spare.quarantined", what, events=events)
-    return rule_says(
+        return diagnosis_for_rule("spare.quarantined", what, events=events)
+    return diagnosis_for_rule(
         "spare.not-listed", [f"{plural(len(offered), 'ID')} checked, none listed"], event_count=0
     )

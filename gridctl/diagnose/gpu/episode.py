@@ -132,11 +132,11 @@ class History:
         if cause.kind == "gpu_lost":
             self.losses += 1
         if MEMORY_XIDS.intersection(incident.chain):
-            _put(self.memory_boots, boot)
+            _add_boot(self.memory_boots, boot)
         if cause.xid == 13 and len(incident.units) <= hardware().limit("repeat", "units_max"):
             self._note_units(incident)
         if cause.xid == 31 and incident.pid is not None:
-            _last(self.fault_jobs, incident.pid, incident.begin)
+            _record_job(self.fault_jobs, incident.pid, incident.begin)
         if cause.xid == 74:
             for link in {detail.get("link") for detail in incident.details}:
                 if isinstance(link, int) and len(self.link_failures) < _SOME:
@@ -147,32 +147,32 @@ class History:
             if unit in self.unit_counts or len(self.unit_counts) < _SOME:
                 self.unit_counts[unit] = self.unit_counts.get(unit, 0) + 1
                 if incident.pid is not None:
-                    _last(self.unit_jobs.setdefault(unit, {}), incident.pid, incident.begin)
+                    _record_job(self.unit_jobs.setdefault(unit, {}), incident.pid, incident.begin)
 
 
-def raise_cause(incident: Incident, told: Meaning) -> None:
+def raise_cause(incident: Incident, meaning: Meaning) -> None:
     """Update an incident's cause with a new event: a worse one replaces it, another may make it decisive."""
     cause = incident.cause
-    if outweighs(told, cause):
-        incident.cause = told
-    elif told.preempt and not cause.preempt:
-        incident.cause = _decisive(cause, told)
-    elif cause.xid is None and told.xid is not None and cause.kind == told.kind:
-        incident.cause = told
+    if outweighs(meaning, cause):
+        incident.cause = meaning
+    elif meaning.preempt and not cause.preempt:
+        incident.cause = _decisive(cause, meaning)
+    elif cause.xid is None and meaning.xid is not None and cause.kind == meaning.kind:
+        incident.cause = meaning
 
 
-def _decisive(cause: Meaning, told: Meaning) -> Meaning:
-    rule = f"{cause.rule}+{told.rule}"
-    return msgspec.structs.replace(cause, action=told.action, preempt=True, when=told.when, rule=rule)
+def _decisive(cause: Meaning, meaning: Meaning) -> Meaning:
+    rule = f"{cause.rule}+{meaning.rule}"
+    return msgspec.structs.replace(cause, action=meaning.action, preempt=True, when=meaning.when, rule=rule)
 
 
-def outweighs(told: Meaning, cause: Meaning) -> bool:
+def outweighs(meaning: Meaning, cause: Meaning) -> bool:
     """Return whether an event is too severe to be a consequence of `cause`. On a tie the first wins."""
-    if cause.advice is not None and told.advice is None:
+    if cause.advice is not None and meaning.advice is None:
         return True  # recovery advice alone is never a cause
-    severities = SEVERITIES.index(told.severity), SEVERITIES.index(cause.severity)
+    severities = SEVERITIES.index(meaning.severity), SEVERITIES.index(cause.severity)
     if severities[0] == severities[1] and cause.severity == "info":
-        return cause.action == "none" and told.action != "none"
+        return cause.action == "none" and meaning.action != "none"
     return severities[0] > severities[1]
 
 
@@ -186,11 +186,11 @@ def _detail(event: Xid) -> dict[str, object] | None:
     return None
 
 
-def _put(boots: set[int], boot: int) -> None:
+def _add_boot(boots: set[int], boot: int) -> None:
     if len(boots) < _SOME:
         boots.add(boot)
 
 
-def _last(jobs: dict[int, When], pid: int, when: When) -> None:
+def _record_job(jobs: dict[int, When], pid: int, when: When) -> None:
     if len(jobs) < _SOME or pid in jobs:
         jobs[pid] = when

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from gridagent.signals.nvidia import Event, GpuLost, Identity, Xid
 from gridctl.diagnose.gpu.episode import Group, History, Incident, raise_cause
 from gridctl.diagnose.input.timestamps import When
-from gridctl.rules.classify import Meaning, mean, with_advice
+from gridctl.rules.classify import Meaning, classify_event, with_advice
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 
@@ -32,9 +32,9 @@ class _Node:
         self.groups: dict[tuple[str, str, str], Group] = {}  #: by GPU, kind and action
         self.histories: dict[str, History] = {}
 
-    def history(self, pci: str, room: bool) -> History:
+    def history(self, pci: str, has_capacity: bool) -> History:
         """Return a GPU's history; a throwaway one if there is no room to store another."""
-        if pci not in self.histories and (len(self.histories) >= _GROUPS_MAX or not room):
+        if pci not in self.histories and (len(self.histories) >= _GROUPS_MAX or not has_capacity):
             return History()
         return self.histories.setdefault(pci, History())
 
@@ -53,7 +53,7 @@ class Incidents:
         self._lasting = frozenset(hardware().words("incident", "lasting_kinds"))
         self._nodes: dict[str, _Node] = {}
         self._size = 0  #: of all nodes
-        self.said: dict[int, list[tuple[str, When]]] = {}  #: Xid -> GPUs and times
+        self.logged_xids: dict[int, list[tuple[str, When]]] = {}  #: Xid -> GPUs and times
         self.historic = 0  #: incidents of earlier boots, or resolved
         self.historic_evidence: list[str] = []
 
@@ -79,13 +79,13 @@ class Incidents:
         cause: Meaning | None,
     ) -> None:
         if isinstance(event, Identity):
-            node.history(event.pci, self._room).uuid = event.uuid
+            node.history(event.pci, self._has_capacity).uuid = event.uuid
             return
-        meaning = cause or mean(self._policy, event)
+        meaning = cause or classify_event(self._policy, event)
         if meaning is None:
             return
         if isinstance(event, Xid):
-            self._say(event, when)
+            self._record_xid(event, when)
         if meaning.advice is not None:
             self._advise(node, host, event, meaning, when, message, lines)
             return
@@ -118,7 +118,7 @@ class Incidents:
         """Return the histories of a node's GPUs."""
         return self._nodes[host].histories if host in self._nodes else {}
 
-    def lost_lately(self, host: str, pci: str, when: When) -> bool:
+    def recently_lost(self, host: str, pci: str, when: When) -> bool:
         """Return whether this GPU (any on the node, if `pci` is "") has just fallen off the bus."""
         node = self._nodes.get(host)
         return node is not None and any(
@@ -127,15 +127,15 @@ class Incidents:
             if not pci or key[0][:-2] == pci[:-2]
         )
 
-    def was_said(self, pci: str, xid: int, when: When, window_s: float) -> bool:
+    def was_logged(self, pci: str, xid: int, when: When, window_s: float) -> bool:
         """Return whether the log has this Xid near `when`, on this GPU or one without a known address."""
         return any(
             (not pci or not device or pci == device)
             and (when.after_s(t) is None or (when.within(window_s, t) and t.within(window_s, when)))
-            for device, t in self.said.get(xid, ())
+            for device, t in self.logged_xids.get(xid, ())
         )
 
-    def befallen(self, host: str, pci: str) -> bool:
+    def has_hardware_incident(self, host: str, pci: str) -> bool:
         """Return whether this GPU has an incident that is not an application's fault."""
         node = self._nodes.get(host) or _Node()
         cases = [incident.cause for key, incident in node.open.items() if key[0] == pci]
@@ -143,7 +143,7 @@ class Incidents:
         return any(cause.fault != "app" for cause in cases)
 
     @property
-    def _room(self) -> bool:
+    def _has_capacity(self) -> bool:
         return self._size < _ALL_MAX
 
     def _node(self, host: str) -> _Node | None:
@@ -151,54 +151,54 @@ class Incidents:
             return None
         return self._nodes.setdefault(host, _Node())
 
-    def _say(self, event: Xid, when: When) -> None:
-        times = self.said.setdefault(event.xid, []) if len(self.said) < _XIDS_MAX else []
+    def _record_xid(self, event: Xid, when: When) -> None:
+        times = self.logged_xids.setdefault(event.xid, []) if len(self.logged_xids) < _XIDS_MAX else []
         if len(times) < _SOME and (not times or times[-1] != (event.pci, when)):
             times.append((event.pci, when))
 
     def _incident(
-        self, node: _Node, host: str, pci: str, told: Meaning, when: When, pid: int | None
+        self, node: _Node, host: str, pci: str, event_meaning: Meaning, when: When, pid: int | None
     ) -> Incident:
         """Return the open incident that this event continues, or a new one."""
-        key = (pci, pid if told.fault == "app" else None)
+        key = (pci, pid if event_meaning.fault == "app" else None)
         for candidate in dict.fromkeys(((pci, None), key)):
             incident = node.open.get(candidate)
-            if incident is not None and self._goes_on(incident, told, when):
-                raise_cause(incident, told)
+            if incident is not None and self._continues(incident, event_meaning, when):
+                raise_cause(incident, event_meaning)
                 return incident
         if key in node.open:
             self._fold(node, host, key)
-        if len(node.open) >= _OPEN_MAX or (node.open and not self._room):
+        if len(node.open) >= _OPEN_MAX or (node.open and not self._has_capacity):
             self._fold(node, host, next(iter(node.open)))
-        node.open[key] = Incident(told, when, pid)
+        node.open[key] = Incident(event_meaning, when, pid)
         return node.open[key]
 
-    def _goes_on(self, incident: Incident, told: Meaning, when: When) -> bool:
+    def _continues(self, incident: Incident, event_meaning: Meaning, when: When) -> bool:
         if when.within(self._window_s, incident.last):
             return True
-        if told.kind == "gpu_lost":  # a GPU that falls off the bus again was back in between
-            return told.kind == incident.cause.kind and when.within(self._again_s, incident.last)
-        return told.kind == incident.cause.kind and told.kind in self._lasting
+        if event_meaning.kind == "gpu_lost":  # a GPU that falls off the bus again was back in between
+            return event_meaning.kind == incident.cause.kind and when.within(self._again_s, incident.last)
+        return event_meaning.kind == incident.cause.kind and event_meaning.kind in self._lasting
 
     def _advise(
-        self, node: _Node, host: str, event: Event, told: Meaning, when: When, message: str, lines: int
+        self, node: _Node, host: str, event: Event, event_meaning: Meaning, when: When, message: str, lines: int
     ) -> None:
         """Apply the driver's recovery advice. "No action needed" resolves the earlier incidents."""
-        if told.advice == 0:
+        if event_meaning.advice == 0:
             self._close(node, host, lambda pci: pci == event.pci)
             for key in [key for key in node.groups if key[0] == event.pci]:
                 if "replace" not in node.groups[key].head.cause.action:
                     self._retire(node, key)
             return
-        incident = self._advised(node, event.pci, when)
+        incident = self._incident_for_advice(node, event.pci, when)
         if incident is None:
-            incident = self._incident(node, host, event.pci, told, when, None)
-        incident.advice = told.advice or 0
+            incident = self._incident(node, host, event.pci, event_meaning, when, None)
+        incident.advice = event_meaning.advice or 0
         if incident.cause.advice is not None:
-            incident.cause = told
+            incident.cause = event_meaning
         incident.add(event, when, lines, message)
 
-    def _advised(self, node: _Node, pci: str, when: When) -> Incident | None:
+    def _incident_for_advice(self, node: _Node, pci: str, when: When) -> Incident | None:
         """Return the incident that advice belongs to: a hardware one, else that of the failed program."""
         near = [
             incident
@@ -216,14 +216,14 @@ class Incidents:
     def _fold(self, node: _Node, host: str, key: tuple[str, int | None]) -> None:
         """Close an incident."""
         incident = node.open.pop(key)
-        node.history(key[0], self._room).note(incident, node.boot)
+        node.history(key[0], self._has_capacity).note(incident, node.boot)
         if incident.cause.advice is None:
             incident.cause = with_advice(self._policy, incident.cause, incident.advice)
         cause = incident.cause
         group_key = (key[0], cause.kind, cause.action)
         group = node.groups.get(group_key)
         if group is None:
-            if len(node.groups) >= _GROUPS_MAX or (node.groups and not self._room):
+            if len(node.groups) >= _GROUPS_MAX or (node.groups and not self._has_capacity):
                 return
             group = node.groups[group_key] = Group(host, key[0], incident)
         group.fold(incident, lasting=cause.kind in self._lasting)

@@ -11,7 +11,7 @@ from gridagent.signals.lines import KernelLine, unwrap
 from gridagent.signals.values import number
 from gridctl.diagnose.gpu.gauges import Gpu
 from gridctl.diagnose.input.fields import key_of
-from gridctl.diagnose.input.prefilter import Test, form_of, holding, like
+from gridctl.diagnose.input.prefilter import Test, form_of, containing, like
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.hardware import hardware
@@ -51,8 +51,8 @@ _RACKS = ("GB200", "GB300", "NVL72", "NVL36", "VR200")
 _MULTI_NODE = re.compile(rf"\b(?:{'|'.join(_RACKS)})\b")
 _WORDS = ("fabricmanager", "fabric manager", "state=", "state =", "IMEX", "Active: ", _NOTHING)
 #: Prefilter tests for the lines that this module reads.
-TELLING: tuple[Test, ...] = (
-    *map(holding, (*_WORDS, *_RACKS, "Link 0: ")),
+PREFILTER_TESTS: tuple[Test, ...] = (
+    *map(containing, (*_WORDS, *_RACKS, "Link 0: ")),
     like(rf"\n[^\S\n]*+(?:{'|'.join(map(form_of, _STATES))})[^\S\n]*+\n"),
 )
 
@@ -78,7 +78,7 @@ class Fabric:
         self._service = "fabricmanager" in command and "systemctl" in command
         self._gpu = ""
 
-    def look(self, text: str) -> None:
+    def scan(self, text: str) -> None:
         """Scan the upcoming text for the keywords that `feed` needs, and for a multi-node rack's name."""
         self._words = [word for word in _WORDS if word in text]
         if not self.multi_node and any(word in text for word in _RACKS):
@@ -87,7 +87,7 @@ class Fabric:
     def feed(self, line: str) -> bool:
         """Process one line; return False if it is not about the fabric."""
         if self._service and line.strip() in _STATES:
-            self._say("up" if line.strip() == "active" else "down", f"nvidia-fabricmanager is {line.strip()}")
+            self._set_manager_state("up" if line.strip() == "active" else "down", f"nvidia-fabricmanager is {line.strip()}")
             return True
         if line.startswith("GPU ") and (match := _GPU.match(line)):
             self._gpu = match["index"]
@@ -101,20 +101,20 @@ class Fabric:
             if len(links) < _LINKS_MAX:
                 links[int(link["link"])] = link["state"].endswith("GB/s")
             return True
-        return any(word in line for word in self._words) and self._worded(line[:1000])
+        return any(word in line for word in self._words) and self._parse_keyword_line(line[:1000])
 
-    def _worded(self, line: str) -> bool:
+    def _parse_keyword_line(self, line: str) -> bool:
         if match := _PLAIN.match(line):
             if len(self.states) < _LINKS_MAX:
                 self.states[int(match["index"])] = (match["state"], match["status"])
         elif _NOTHING in line and unwrap(line).program in _MANAGERS:
-            self._say("nothing", line)
+            self._set_manager_state("nothing", line)
         elif (imex := _IMEX.match(line)) and int(imex["status"]) < 0:
             self.imex = [*self.imex, clean(line)][:_FEW]
         elif self._service and (active := _ACTIVE.match(line)):
-            self._say("up" if active["state"] == "active" else "down", line)
+            self._set_manager_state("up" if active["state"] == "active" else "down", line)
         elif state := _IS.match(line):
-            self._say("up" if state["state"] in ("active", "running") else "down", line)
+            self._set_manager_state("up" if state["state"] in ("active", "running") else "down", line)
         elif not self._system(unwrap(line), line):
             return False
         return True
@@ -125,10 +125,10 @@ class Fabric:
             return False
         started = _START.match(record.message)
         if started and started["word"].lower() == "started":
-            self._say("up", line)
+            self._set_manager_state("up", line)
         elif started or _SERVICE.match(record.message):
             if self.manager != "nothing":
-                self._say("down", line)
+                self._set_manager_state("down", line)
         elif "nvidia-fabricmanager.service" in record.message[:80]:
             self._service = True
         else:
@@ -145,7 +145,7 @@ class Fabric:
             self.topology.append(dict(document))
         manager = next((v for k, v in keys.items() if "fabricmanager" in k and isinstance(v, str)), None)
         if manager is not None:
-            self._say(
+            self._set_manager_state(
                 "up" if manager.lower() in ("active", "running", "ok") else "down",
                 f"fabric manager: {manager}",
             )
@@ -157,13 +157,13 @@ class Fabric:
 
     def findings(self, gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
         """Yield the diagnoses, also using the registration state in the samples of `gpus`."""
-        states = [_State(gpu.index, gpu.pci, *_told(gpu)) for gpu in gpus if "fabric_state" in gpu.last]
+        states = [_State(gpu.index, gpu.pci, *_state_and_status(gpu)) for gpu in gpus if "fabric_state" in gpu.last]
         states += [_State(index, "", *pair) for index, pair in self.states.items()]
-        known = [state for state in states if state.means != "unknown"]
+        known = [state for state in states if state.outcome != "unknown"]
         multi_node = self.multi_node or any(_clustered(gpu) for gpu in gpus)
         if self.manager in ("down", "nothing"):
             yield self._manager(states, known)
-        elif states and (bad := [state for state in states if state.means != "ok"]):
+        elif states and (bad := [state for state in states if state.outcome != "ok"]):
             yield _registration(bad, known)
         if self.imex:
             yield rule("imex.down" if multi_node else "imex.not_applicable", self.imex)
@@ -183,7 +183,7 @@ class Fabric:
             return rule("fabric.nothing_to_do" if known else "fabric.not_applicable", self.evidence)
         if states and not known:
             return rule("fabric.not_applicable", [*self.evidence, "no GPU reports a fabric"])
-        bad = [state for state in states if state.means != "ok"]
+        bad = [state for state in states if state.outcome != "ok"]
         seen = [*self.evidence, *(state.text for state in bad)]
         return rule("fabric.manager_down", seen, events=[state.event for state in bad])
 
@@ -223,7 +223,7 @@ class Fabric:
             ]
             yield rule("fabric.link_errors", seen, count=len(bad), events=events)
 
-    def _say(self, manager: str, line: str) -> None:
+    def _set_manager_state(self, manager: str, line: str) -> None:
         if manager != self.manager:
             self.evidence = []
         self.manager = manager
@@ -237,20 +237,20 @@ class _State:
     def __init__(self, index: int | None, pci: str, state: str, status: str) -> None:
         words = key_of(state), key_of(status)
         if words[1] == "success" and words[0] in ("completed", "na", ""):
-            self.means = "ok"
+            self.outcome = "ok"
         elif words[0] == "completed":
-            self.means = "failed" if words[1] not in ("na", "") else "unknown"
+            self.outcome = "failed" if words[1] not in ("na", "") else "unknown"
         elif words[0] in ("inprogress", "notstarted"):
-            self.means = "not_ready"
+            self.outcome = "not_ready"
         else:
-            self.means = "unknown" if words[0] in ("na", "notsupported", "") else "failed"
+            self.outcome = "unknown" if words[0] in ("na", "notsupported", "") else "failed"
         self.pci = pci
         name = f"GPU {index}" if index is not None else f"GPU {pci}"
         self.text = f"{name}: state {state or '-'}, status {status or '-'}"
-        self.event: dict[str, object] = {"index": index, "pci": pci or None, "registration": self.means}
+        self.event: dict[str, object] = {"index": index, "pci": pci or None, "registration": self.outcome}
 
 
-def _told(gpu: Gpu) -> tuple[str, str]:
+def _state_and_status(gpu: Gpu) -> tuple[str, str]:
     return str(gpu.last.get("fabric_state", ""))[:60], str(gpu.last.get("fabric_status", ""))[:60]
 
 
@@ -263,7 +263,7 @@ def _clustered(gpu: Gpu) -> bool:
 def _registration(bad: list[_State], known: list[_State]) -> Diagnosis:
     if not known:
         return rule("fabric.not_applicable", [bad[0].text])
-    failed = [state for state in bad if state.means == "failed"] or [s for s in bad if s.means == "unknown"]
+    failed = [state for state in bad if state.outcome == "failed"] or [s for s in bad if s.outcome == "unknown"]
     name = "fabric.registration" if failed else "fabric.not_ready"
     head = (failed or bad)[0]
     return rule(

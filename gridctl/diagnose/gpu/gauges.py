@@ -28,7 +28,7 @@ _UNREADABLE = (
     ("not found", "not_supported"),
 )
 #: Text fields, whose valid values may look like an unreadable one.
-_WORDED = ("fabric_state", "fabric_status", "fabric_cluster", "product")
+_TEXT_METRICS = ("fabric_state", "fabric_status", "fabric_cluster", "product")
 
 
 def unreadable(value: object) -> str | None:
@@ -41,12 +41,12 @@ def unreadable(value: object) -> str | None:
         for words, why in _UNREADABLE:
             if words in text:
                 return why
-    if number(value) is None and _plain(value) is not None:
+    if number(value) is None and _as_float(value) is not None:
         return "blank"
     return None
 
 
-def _plain(value: object) -> float | None:
+def _as_float(value: object) -> float | None:
     try:
         return float(value) if isinstance(value, str | int | float) and not isinstance(value, bool) else None
     except (ValueError, OverflowError):
@@ -78,7 +78,7 @@ class Gpu:
         self.index = sample.index if sample.index is not None else self.index
         self.pci = sample.pci or self.pci
         for metric, value in sample.values.items():
-            why = unreadable(value) if metric not in _WORDED else None
+            why = unreadable(value) if metric not in _TEXT_METRICS else None
             if why is None:
                 self.unreadable.pop(metric, None)
             else:

@@ -9,7 +9,7 @@ from gridctl.diagnose.gpu.gauges import HEAT, POWER_BRAKE, Gpu
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.model.findings import worse
 from gridctl.rules.classify import Meaning, by_rule
-from gridctl.rules.diagnosis import rule, say
+from gridctl.rules.diagnosis import rule, build_diagnosis
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy, RecoveryRow
 
@@ -27,7 +27,7 @@ def findings(gpus: Sequence[Gpu], policy: DetectPolicy, advised: Iterable[str]) 
     yield from _values(gpus)
 
 
-def quiet(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
+def all_clear(gpus: Sequence[Gpu]) -> Iterator[Diagnosis]:
     """Yield the diagnoses for samples without any finding."""
     yield rule("smi.healthy", [f"{plural(len(gpus), 'GPU')} checked"], count=0)
     if unknown := sorted({why for gpu in gpus for why in gpu.unreadable.values()}):
@@ -41,7 +41,7 @@ def _event(gpu: Gpu) -> dict[str, object]:
     return event | ({"node": gpu.host} if gpu.host else {})
 
 
-def _said(name: str, gpus: list[Gpu], seen: list[str], more: list[dict[str, object]]) -> Diagnosis:
+def _gpu_diagnosis(name: str, gpus: list[Gpu], seen: list[str], more: list[dict[str, object]]) -> Diagnosis:
     events = [_event(gpu) | extra for gpu, extra in zip(gpus, more, strict=True)]
     return rule(name, seen, pci=gpus[0].pci, count=len(gpus), events=events)
 
@@ -52,7 +52,7 @@ def _recovery(gpus: list[Gpu], policy: DetectPolicy) -> Iterator[Diagnosis]:
     if not requested:
         return
     meanings = [
-        (gpu, _recovery_means(value or 0, policy.recovery.get(value or 0))) for gpu, value in requested
+        (gpu, _recovery_meaning(value or 0, policy.recovery.get(value or 0))) for gpu, value in requested
     ]
     seen = [f"{gpu.label}: {means.meaning}" for gpu, means in meanings]
     events = [_event(gpu) | {"action": means.action, "asks": means.meaning} for gpu, means in meanings]
@@ -61,10 +61,10 @@ def _recovery(gpus: list[Gpu], policy: DetectPolicy) -> Iterator[Diagnosis]:
         several = by_rule(hardware().rules["recovery.several"])
         preempts = any(means.preempt for _, means in meanings)
         head = msgspec.structs.replace(several, preempt=preempts, when="now" if preempts else "after_job")
-    yield say(head, seen, pci=meanings[0][0].pci, count=len(meanings), events=events)
+    yield build_diagnosis(head, seen, pci=meanings[0][0].pci, count=len(meanings), events=events)
 
 
-def _recovery_means(value: int, row: RecoveryRow | None) -> Meaning:
+def _recovery_meaning(value: int, row: RecoveryRow | None) -> Meaning:
     base = by_rule(hardware().rules["recovery.several"])
     if row is None:
         unknown = f"the driver requests an unknown recovery action ({value})"
@@ -86,15 +86,15 @@ def _recovery_means(value: int, row: RecoveryRow | None) -> Meaning:
 def _memory(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for metric, name in (("remap_failed", "smi.remap_failed"), ("remap_pending", "smi.remap_pending")):
         if hit := [gpu for gpu in gpus if gpu.flag(metric)]:
-            yield _said(name, hit, [f"{gpu.label}: {metric} is set" for gpu in hit], [{} for _ in hit])
+            yield _gpu_diagnosis(name, hit, [f"{gpu.label}: {metric} is set" for gpu in hit], [{} for _ in hit])
     if hit := [gpu for gpu in gpus if _retired(gpu) >= hardware().limit("memory", "retired_pages")]:
         seen = [f"{gpu.label}: {_retired(gpu):g} retired pages" for gpu in hit]
-        yield _said("smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit])
+        yield _gpu_diagnosis("smi.retired_pages", hit, seen, [{"retired_pages": _retired(gpu)} for gpu in hit])
     if hit := [gpu for gpu in gpus if gpu.flag("retired_pending")]:
         seen = [f"{gpu.label}: a page will be retired at the next reset" for gpu in hit]
-        yield _said("smi.remap_pending", hit, seen, [{} for _ in hit])
+        yield _gpu_diagnosis("smi.remap_pending", hit, seen, [{} for _ in hit])
     if hit := [gpu for gpu in gpus if gpu.flag("sram_threshold") or gpu.number("ecc_sram_ue_total")]:
-        yield _said("smi.sram", hit, [f"{gpu.label}: SRAM errors" for gpu in hit], [{} for _ in hit])
+        yield _gpu_diagnosis("smi.sram", hit, [f"{gpu.label}: SRAM errors" for gpu in hit], [{} for _ in hit])
     counted = [gpu for gpu in gpus if gpu.number("ecc_dbe_total") and not gpu.recovery]
     for name, known in (("smi.uncorrected", False), ("smi.uncorrected_known", True)):
         if hit := [gpu for gpu in counted if (gpu.recovery is not None) == known]:
@@ -103,7 +103,7 @@ def _memory(gpus: list[Gpu]) -> Iterator[Diagnosis]:
                 f"{gpu.label}: {count:g} uncorrected errors" for gpu, count in zip(hit, counts, strict=True)
             ]
             more: list[dict[str, object]] = [{"uncorrected": count} for count in counts]
-            yield _said(name, hit, seen, more)
+            yield _gpu_diagnosis(name, hit, seen, more)
 
 
 def _retired(gpu: Gpu) -> float:
@@ -112,13 +112,13 @@ def _retired(gpu: Gpu) -> float:
 
 
 def _links(gpus: list[Gpu]) -> Iterator[Diagnosis]:
-    if hit := [gpu for gpu in gpus if _fabric_ill(gpu)]:
-        seen = [f"{gpu.label}: {', '.join(_fabric_ill(gpu))}" for gpu in hit]
-        yield _said("fabric.degraded", hit, seen, [{} for _ in hit])
+    if hit := [gpu for gpu in gpus if _fabric_problems(gpu)]:
+        seen = [f"{gpu.label}: {', '.join(_fabric_problems(gpu))}" for gpu in hit]
+        yield _gpu_diagnosis("fabric.degraded", hit, seen, [{} for _ in hit])
     yield from _pcie(gpus)
 
 
-def _fabric_ill(gpu: Gpu) -> list[str]:
+def _fabric_problems(gpu: Gpu) -> list[str]:
     """Return the problems in a GPU's fabric health fields."""
     problems = []
     if "degraded" in str(gpu.last.get("fabric_bandwidth", "")).lower():
@@ -138,14 +138,14 @@ def _pcie(gpus: list[Gpu]) -> Iterator[Diagnosis]:
             most = f"(max {gpu.number('pcie_gen_max') or 0:g} x{gpu.number('pcie_width_max') or 0:g})"
             seen.append(f"{gpu.label}: PCIe {gen or 0:g} x{width or 0:g} {most}")
             more.append({"gen": gen, "width": width})
-        yield _said("smi.pcie_downgrade", hit, seen, more)
+        yield _gpu_diagnosis("smi.pcie_downgrade", hit, seen, more)
 
 
 def _rates(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     for level, name in (("critical", "smi.ecc_rate"), ("watch", "smi.ecc_rate_watch")):
         if hit := [gpu for gpu in gpus if gpu.level == level]:
             seen = [f"{gpu.label}: {gpu.rate_per_s:.0f} corrected errors/s under load" for gpu in hit]
-            yield _said(name, hit, seen, [{"rate_per_s": round(gpu.rate_per_s)} for gpu in hit])
+            yield _gpu_diagnosis(name, hit, seen, [{"rate_per_s": round(gpu.rate_per_s)} for gpu in hit])
 
 
 def _clocks(gpus: list[Gpu]) -> Iterator[Diagnosis]:
@@ -156,20 +156,20 @@ def _clocks(gpus: list[Gpu]) -> Iterator[Diagnosis]:
         if hit := lasting or once:
             seen = [f"{gpu.label}: {plural(gpu.most_polls[reason], 'poll')} in a row" for gpu in hit]
             more: list[dict[str, object]] = [{"consecutive_polls": gpu.most_polls[reason]} for gpu in hit]
-            yield _said(name if lasting else f"{name}_once", hit, seen, more)
+            yield _gpu_diagnosis(name if lasting else f"{name}_once", hit, seen, more)
 
 
 def _values(gpus: list[Gpu]) -> Iterator[Diagnosis]:
     """Report the GPUs with unreadable values, grouped by the reason."""
     why_of = {gpu.name: _worst(gpu) for gpu in gpus}
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "lost"]:
-        yield _said("smi.lost", hit, [f"{gpu.label}: GPU is lost" for gpu in hit], [{} for _ in hit])
+        yield _gpu_diagnosis("smi.lost", hit, [f"{gpu.label}: GPU is lost" for gpu in hit], [{} for _ in hit])
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "unknown_error"]:
         seen = [f"{gpu.label}: {_names(gpu, 'unknown_error')}" for gpu in hit]
-        yield _said("smi.values_bad", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
+        yield _gpu_diagnosis("smi.values_bad", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
     if hit := [gpu for gpu in gpus if why_of[gpu.name] == "blank"]:
         seen = [f"{gpu.label}: {_names(gpu, 'blank')}" for gpu in hit]
-        yield _said("dcgm.blank", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
+        yield _gpu_diagnosis("dcgm.blank", hit, seen, [{"unreadable": dict(gpu.unreadable)} for gpu in hit])
     answers = {why for why in why_of.values() if why in ("lost", "requires_reset", "unknown_error")}
     if len(answers) > 1:
         yield _values_mixed([gpu for gpu in gpus if why_of[gpu.name] in answers])
@@ -184,7 +184,7 @@ def _values_mixed(gpus: list[Gpu]) -> Diagnosis:
     events = [_event(gpu) | {"why": _worst(gpu), "action": actions.get(_worst(gpu) or "")} for gpu in gpus]
     meaning = by_rule(hardware().rules["smi.values_mixed"])
     meaning = msgspec.structs.replace(meaning, preempt=True, severity=worse(meaning.severity, "critical"))
-    return say(
+    return build_diagnosis(
         meaning,
         [f"{gpu.label}: {_worst(gpu)}" for gpu in gpus],
         pci=gpus[0].pci,

@@ -13,7 +13,7 @@ from gridagent.signals.lines import unwrap
 from gridagent.signals.nvidia import canonical_pci
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import key_of
-from gridctl.diagnose.input.prefilter import Test, form_of, holding, like
+from gridctl.diagnose.input.prefilter import Test, form_of, containing, like
 
 _SPELLINGS = """
 t: t ts t_s time timestamp time_s unix_s t_unix_s epoch
@@ -125,16 +125,16 @@ _NAME_FORMS = {form_of(name) for name in NAMES}
 _SIGNS_MAX = 100
 
 
-def may_head(forms: str) -> bool:
+def may_be_header(forms: str) -> bool:
     """Return whether one of the forms may be a table header, which has at least two known names."""
     return any(
-        separator in form and sum(map(_may_name, form.split(separator))) > 1
+        separator in form and sum(map(_may_be_name, form.split(separator))) > 1
         for form in forms.split("\n")
         for separator in ",;\t"
     )
 
 
-def _may_name(cell: str) -> bool:
+def _may_be_name(cell: str) -> bool:
     """Return whether a cell's form may be a known name. A form may hide a truncation or a unit."""
     key = key_of(cell)
     known = form_of(key) in _NAME_FORMS or (
@@ -143,12 +143,12 @@ def _may_name(cell: str) -> bool:
     return known or cell.count("[") > 1 or len(cell) - len(key) > _SIGNS_MAX
 
 
-#: Prefilter tests for the lines that begin something read here; the first is for `exported`.
-TELLING: tuple[Test, ...] = (
+#: Prefilter tests for the lines that begin something read here; the first is for `parse_exporter_line`.
+PREFILTER_TESTS: tuple[Test, ...] = (
     like(r"\n[A-Za-z_:]*\{"),
-    holding("\n#Entity"),
-    holding("\nGPU "),
-    may_head,
+    containing("\n#Entity"),
+    containing("\nGPU "),
+    may_be_header,
 )
 
 
@@ -207,7 +207,7 @@ class Table:
 
     def __init__(self) -> None:
         self._metrics: list[str | None] = []
-        self._parted_by = ","
+        self._separator = ","
 
     @property
     def open(self) -> bool:
@@ -223,11 +223,11 @@ class Table:
 
     def feed(self, line: str) -> Sample | None:
         """Return the sample in a row; None for a header, or a line that is not a row of this table."""
-        cells = _cells(line, self._parted_by)
+        cells = _cells(line, self._separator)
         if len(cells) != len(self._metrics) or metric_of(cells[0]):
             separator = max(",;\t", key=line.count)
             if metrics := _heading(_cells(line, separator)):
-                self._metrics, self._parted_by = metrics, separator
+                self._metrics, self._separator = metrics, separator
             return None
         return sample_of((metric, cell) for metric, cell in zip(self._metrics, cells, strict=True) if metric)
 
@@ -245,8 +245,8 @@ def _heading(cells: list[str]) -> list[str | None]:
     return metrics if known & IDENTITIES and known - IDENTITIES else []
 
 
-def _cells(line: str, parted_by: str) -> list[str]:
-    return [cell.strip().strip('"') for cell in line.split(parted_by, _CELLS_MAX)]
+def _cells(line: str, delimiter: str) -> list[str]:
+    return [cell.strip().strip('"') for cell in line.split(delimiter, _CELLS_MAX)]
 
 
 class Columns:
@@ -309,7 +309,7 @@ class Sections:
         return sample_of(named) if named else None
 
 
-def exported(line: str) -> Sample | None:
+def parse_exporter_line(line: str) -> Sample | None:
     """Return the sample in a line of the Prometheus text format, or None."""
     match = _PROM.match(line)
     counted = match is not None and match["name"] == "DCGM_EXP_XID_ERRORS_COUNT"

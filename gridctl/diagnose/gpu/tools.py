@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 
 from gridagent.signals.nvidia import canonical_pci
-from gridctl.diagnose.input.prefilter import Test, holding, like
+from gridctl.diagnose.input.prefilter import Test, containing, like
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.rules.diagnosis import rule
 from gridctl.rules.rulings import clean
@@ -13,7 +13,7 @@ _HANDLE = re.compile(
     r"Unable to determine the device handle for (?:GPU|gpu) ?"
     r"(?P<pci>[0-9A-Fa-f:.]{4,20}): {1,2}(?P<why>.{1,200})"
 )
-_WHOLE = (
+_NODE_ERRORS = (
     (
         re.compile(r"NVIDIA-SMI has failed because it couldn't communicate with the NVIDIA driver"),
         "smi.no_driver",
@@ -46,9 +46,9 @@ _WORDS = (
     "GPU ",
 )
 #: Prefilter tests for the lines that this module reads.
-TELLING: tuple[Test, ...] = (
-    *(holding(f"\n{word}") for word in _WORDS),
-    *map(holding, ("NVIDIA", "LnkSta:")),
+PREFILTER_TESTS: tuple[Test, ...] = (
+    *(containing(f"\n{word}") for word in _WORDS),
+    *map(containing, ("NVIDIA", "LnkSta:")),
     like(r"\n::?\. "),  # a PCI address without its digits
 )
 _FEW = 64
@@ -60,7 +60,7 @@ class Tools:
     def __init__(self) -> None:
         self.lost: dict[str, str] = {}  #: address, canonical if possible -> the line
         self.no_handle: dict[str, str] = {}
-        self.whole: dict[str, str] = {}  #: rule -> the line
+        self.node_errors: dict[str, str] = {}  #: rule -> the line
         self.errors: dict[str, str] = {}
         self.listed: set[str] = set()  #: GPUs that the driver lists
         self.slots: dict[str, str] = {}  #: GPUs that the bus lists -> revision
@@ -81,9 +81,9 @@ class Tools:
             if len(lines) < _FEW:
                 lines[pci] = clean(line)
             return True
-        for pattern, name in _WHOLE:
+        for pattern, name in _NODE_ERRORS:
             if pattern.match(line):
-                self.whole.setdefault(name, clean(line))
+                self.node_errors.setdefault(name, clean(line))
                 return True
         if row := _ROW.match(line):
             self._row = canonical_pci(row["pci"])
@@ -118,25 +118,25 @@ class Tools:
             incidents: Addresses of the GPUs that already have a decisive diagnosis.
         """
         if self.lost and not any(incidents.get(pci) for pci in self.lost):
-            yield self._of_gpus("smi.lost", self.lost)
+            yield self._gpu_diagnosis("smi.lost", self.lost)
         if self.no_handle and not explained and not any(incidents.get(pci) for pci in self.no_handle):
-            yield self._of_gpus("smi.no_handle", self.no_handle)
+            yield self._gpu_diagnosis("smi.no_handle", self.no_handle)
         gone = {pci: "PCI reads return all ones (rev ff)" for pci, rev in self.slots.items() if rev == "ff"}
         if gone and not any(incidents.get(pci) for pci in gone):
-            yield self._of_gpus("smi.rev_ff", gone)
+            yield self._gpu_diagnosis("smi.rev_ff", gone)
         elif self.listed and len(self.listed) < len(self.slots) and not explained and not incidents:
             seen = f"the bus lists {len(self.slots)} GPUs, the driver {len(self.listed)}"
             yield rule(
                 "smi.gpus_missing", [seen], events=[{"seen": len(self.listed), "want": len(self.slots)}]
             )
         if self.narrow:
-            yield self._of_gpus("smi.pcie_downgrade", self.narrow)
-        for name, line in self.whole.items():
+            yield self._gpu_diagnosis("smi.pcie_downgrade", self.narrow)
+        for name, line in self.node_errors.items():
             yield rule(name, [line])
         if self.errors:
-            yield self._of_gpus("smi.values_bad", self.errors)
+            yield self._gpu_diagnosis("smi.values_bad", self.errors)
 
     @staticmethod
-    def _of_gpus(name: str, lines: Mapping[str, str]) -> Diagnosis:
+    def _gpu_diagnosis(name: str, lines: Mapping[str, str]) -> Diagnosis:
         events: list[dict[str, object]] = [{"pci": pci or None} for pci in lines]
         return rule(name, lines.values(), pci=next(iter(lines)), count=len(lines), events=events)

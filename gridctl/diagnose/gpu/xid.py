@@ -12,7 +12,7 @@ from gridctl.diagnose.input.timestamps import clusters
 from gridctl.model.diagnosis import Diagnosis
 from gridctl.model.findings import SEVERITIES, worse
 from gridctl.rules.classify import NVLINK5, Meaning, base_rule, by_rule
-from gridctl.rules.diagnosis import address, rule, say
+from gridctl.rules.diagnosis import address, rule, build_diagnosis
 from gridctl.rules.hardware import hardware
 
 _JOB_GAP_S = 60.0
@@ -33,7 +33,7 @@ def findings(incidents: Incidents, past: Mapping[str, Past], window_s: float) ->
     judged = [item for group in incidents.groups() for item in _judge(group, incidents, past)]
     merged: dict[tuple[str, ...], list[Judged]] = {}
     for item in judged:
-        merged.setdefault(_together(item), []).append(item)
+        merged.setdefault(_merge_key(item), []).append(item)
     for several in merged.values():
         yield _finding(several, window_s)
     if mixed := _mixed(judged, window_s):
@@ -117,12 +117,12 @@ def _suspect_gpu(group: Group, history: History, incidents: Incidents) -> bool:
     return len(near) >= limit("repeat", "gpu_jobs")
 
 
-def _together(one: Judged) -> tuple[str, ...]:
+def _merge_key(entry: Judged) -> tuple[str, ...]:
     """Return the merge key: the same kind and action on one node, or on any node for application faults."""
-    meaning = one.told
+    meaning = entry.told
     if meaning.kind == "nvlink_error":
-        return (one.group.host, meaning.kind)
-    return ("" if meaning.fault == "app" else one.group.host, meaning.kind, meaning.action)
+        return (entry.group.host, meaning.kind)
+    return ("" if meaning.fault == "app" else entry.group.host, meaning.kind, meaning.action)
 
 
 def _finding(several: list[Judged], window_s: float) -> Diagnosis:
@@ -137,7 +137,7 @@ def _finding(several: list[Judged], window_s: float) -> Diagnosis:
         count = clusters(times, window_s)
     elif len(hosts) > 1 and head.told.fault == "app":
         count = clusters(times, _JOB_GAP_S)  # the same error on many nodes at once is one job that ended
-    return say(
+    return build_diagnosis(
         head.told,
         head.group.head.evidence,
         pci=head.group.pci,
@@ -147,14 +147,14 @@ def _finding(several: list[Judged], window_s: float) -> Diagnosis:
     )
 
 
-def _origin(one: Judged) -> int:
-    number = one.told.xid
-    return int(one.told.kind != "nvlink_error" or number not in NVLINK5 or number in _ORIGINS)
+def _origin(entry: Judged) -> int:
+    number = entry.told.xid
+    return int(entry.told.kind != "nvlink_error" or number not in NVLINK5 or number in _ORIGINS)
 
 
 def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
     """Return a summary diagnosis for GPUs that need different actions; None if all need the same."""
-    eligible = [item for item in judged if item.told.action != "none" and not _echo(item, judged, window_s)]
+    eligible = [item for item in judged if item.told.action != "none" and not _is_consequence(item, judged, window_s)]
     devices = {
         (item.group.host, "nvlink" if item.told.kind == "nvlink_error" else item.group.pci)
         for item in eligible
@@ -165,48 +165,48 @@ def _mixed(judged: list[Judged], window_s: float) -> Diagnosis | None:
     severity = max((item.told.severity for item in eligible), key=SEVERITIES.index)
     name = "xid.mixed" if len({host for host, _ in devices}) == 1 else "xid.mixed_nodes"
     meaning = msgspec.structs.replace(by_rule(hardware().rules[name], head.told.xid), severity=severity)
-    return say(
+    return build_diagnosis(
         meaning,
         [item.group.head.evidence[0] for item in eligible if item.group.head.evidence],
         pci=head.group.pci,
         count=sum(item.count for item in eligible),
         lines=sum(item.group.lines for item in eligible),
-        events=[_answer(item) for item in eligible],
+        events=[_summary_event(item) for item in eligible],
     )
 
 
-def _echo(one: Judged, judged: list[Judged], window_s: float) -> bool:
+def _is_consequence(entry: Judged, judged: list[Judged], window_s: float) -> bool:
     """Return whether an application failed just after a GPU of its node did, and so needs no action."""
-    if one.told.fault != "app":
+    if entry.told.fault != "app":
         return False
     begins = [
         begin
         for other in judged
-        if other.told.fault != "app" and other.group.host == one.group.host
+        if other.told.fault != "app" and other.group.host == entry.group.host
         for begin in other.group.begins
     ]
     return any(
         app_begin.after_s(begin) is not None
         and app_begin.within(window_s, begin)
         and begin.after_s(app_begin) == 0.0
-        for app_begin in one.group.begins[:1]
+        for app_begin in entry.group.begins[:1]
         for begin in begins
     )
 
 
-def _answer(one: Judged) -> dict[str, object]:
-    meaning = one.told
-    answer: dict[str, object] = {"pci": address(one.group.pci), "xid": meaning.xid, "kind": meaning.kind}
-    answer |= {
+def _summary_event(entry: Judged) -> dict[str, object]:
+    meaning = entry.told
+    summary: dict[str, object] = {"pci": address(entry.group.pci), "xid": meaning.xid, "kind": meaning.kind}
+    summary |= {
         "action": meaning.action,
         "fault": meaning.fault,
         "preempt_job": meaning.preempt,
         "when": meaning.when,
     }
-    return answer | ({"node": one.group.host} if one.group.host else {})
+    return summary | ({"node": entry.group.host} if entry.group.host else {})
 
 
-def quiet(incidents: Incidents, lines: int) -> Diagnosis:
+def all_clear(incidents: Incidents, lines: int) -> Diagnosis:
     """Return the diagnosis for kernel logs without any finding."""
     if incidents.historic:
         return rule("log.historic", incidents.historic_evidence, count=0)

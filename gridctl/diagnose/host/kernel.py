@@ -15,7 +15,7 @@ from gridctl.diagnose.host.machine import Machine
 from gridctl.diagnose.host.pcie import Pcie
 from gridctl.diagnose.input.timestamps import When
 from gridctl.model.diagnosis import Diagnosis
-from gridctl.rules.classify import by_rule, by_site, mean
+from gridctl.rules.classify import by_rule, by_site, classify_event
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import DetectPolicy
 
@@ -28,7 +28,7 @@ WORDS = (
     "ut of memory", "nvme", ", dev ", "filesystem", "forced readonly", "amdgpu", "[drm] VRAM",
     "Linux version", "-- Boot ", "-- Reboot ", "messages lost", "imjournal", "imuxsock",
 )  # fmt: skip
-_KEEPERS = ("systemd-journald", "rsyslogd")
+_LOG_DAEMONS = ("systemd-journald", "rsyslogd")
 _HOSTS_MAX = 4096
 _GPUS_MAX = 65_536
 #: Lines of one boot are out of order by less than this.
@@ -64,7 +64,7 @@ class KernelLogs:
             return False
         record = unwrap(line)
         if not record.kernel:
-            if record.program in _KEEPERS and (gap := log_gap(record.message)):
+            if record.program in _LOG_DAEMONS and (gap := log_gap(record.message)):
                 self.machine.take(record.host or host, When.of(record, t_unix_s), gap, record.message)
                 return True
             return False
@@ -93,7 +93,7 @@ class KernelLogs:
                 self.machine.take(host, when, event, message)
         elif pcie := pcie_line(message):
             uncorrected = pcie.severity in ("nonfatal", "fatal") or pcie.says == "unrecoverable"
-            lost = uncorrected and self.incidents.lost_lately(host, "", when)
+            lost = uncorrected and self.incidents.recently_lost(host, "", when)
             self.pcie.take(host, when, pcie, message, lost)
         else:
             return self._driver(host, when, message, record.repeats)
@@ -104,7 +104,7 @@ class KernelLogs:
             if len(self._parsers) >= _HOSTS_MAX:
                 return False
             self._parsers[host] = KernelParser()
-        events = self._parsers[host].take(message)
+        events = self._parsers[host].parse_message(message)
         for event in events:
             self.event(host, when, event, message, repeats)
         return bool(events)
@@ -115,7 +115,7 @@ class KernelLogs:
         if event.pci and len(self.pcie.gpus) < _GPUS_MAX:
             self.pcie.gpus.add(event.pci[:-2])
         if is_lost(event) and (link := self.pcie.failed_before(host, event.pci, when)):
-            meaning = mean(self._policy, event)
+            meaning = classify_event(self._policy, event)
             more = link[0][:120]
             cause = by_rule(hardware().rules["gpu_lost.pcie_first"], meaning.xid if meaning else None, more)
             cause = by_site(self._policy, 79, cause)
@@ -127,7 +127,7 @@ class KernelLogs:
             collector.reboot(host)
         self._parsers.pop(host, None)
 
-    def around(self, suspect: str) -> Iterator[Diagnosis]:
+    def host_diagnoses(self, suspect: str) -> Iterator[Diagnosis]:
         """Yield the switch, AMD, PCIe and host diagnoses. `suspect`: see `Switches.findings`."""
         yield from self.switches.findings(suspect)
         yield from self.amd.findings()

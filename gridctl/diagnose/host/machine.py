@@ -14,10 +14,10 @@ _UNITS_MAX = 1024
 _KNOWN_MAX = 65_536
 _FEW = 3
 #: Recovery event -> the fault that it ends. The fault is still reported, as over.
-_OVER = {"nic_back": "nic_dead", "port_up": "port_down", "files_back": "files_away"}
-_BACK = {begun: over for over, begun in _OVER.items()}
+_FAULT_BY_RECOVERY = {"nic_back": "nic_dead", "port_up": "port_down", "files_back": "files_away"}
+_RECOVERY_BY_FAULT = {begun: over for over, begun in _FAULT_BY_RECOVERY.items()}
 #: Faults that a reboot clears; worn memory and drives stay worn.
-_OF_A_BOOT = ("hung", "lockup", "reset_required", "cable", *_BACK)
+_CLEARED_BY_REBOOT = ("hung", "lockup", "reset_required", "cable", *_RECOVERY_BY_FAULT)
 #: Namespaces and partitions belong to the drive whose name they begin with.
 _PARTITION = re.compile(r"^(nvme[0-9]+)n[0-9]+(?:p[0-9]+)?$")
 
@@ -89,8 +89,8 @@ class Machine:
             return  # any other hung task could be waiting for anything
         if event_type == "oom" and event.mark:
             event_type = "oom_cgroup"
-        if event_type in _OVER:
-            if begun := self._units.get(host, {}).get((_OVER[event_type], event.unit)):
+        if event_type in _FAULT_BY_RECOVERY:
+            if begun := self._units.get(host, {}).get((_FAULT_BY_RECOVERY[event_type], event.unit)):
                 begun.back = True
             return
         unit = _PARTITION.sub(r"\1", event.unit) if event_type.startswith("drive_") else event.unit
@@ -108,7 +108,7 @@ class Machine:
     def reboot(self, host: str) -> None:
         """Forget the faults of a node that a reboot clears."""
         units = self._units.get(host, {})
-        for key in [key for key in units if key[0] in _OF_A_BOOT]:
+        for key in [key for key in units if key[0] in _CLEARED_BY_REBOOT]:
             del units[key]
             self._known -= 1
 
@@ -135,13 +135,13 @@ class Machine:
                     heat.evidence,
                     count=heat.episodes,
                     lines=heat.lines,
-                    events=[_placed(host, event)],
+                    events=[_with_node(host, event)],
                 )
         found: dict[tuple[str, str], list[tuple[str, _Unit]]] = {}
         for host, units in self._units.items():
             for (event_type, name), unit in units.items():
                 known = event_type == "drive_error" and ("drive_lost", name) in units
-                last_type = _BACK[event_type] if unit.back else event_type
+                last_type = _RECOVERY_BY_FAULT[event_type] if unit.back else event_type
                 rule_name = host_rule(last_type, lines=unit.lines, count=unit.count, overflow=unit.overflow)
                 if rule_name and not known:
                     found.setdefault((host, rule_name), []).append((name, unit))
@@ -157,7 +157,7 @@ def _finding(host: str, name: str, units: list[tuple[str, _Unit]]) -> Diagnosis:
         event[what] = unit.most if what == "watts" else unit.count
         if unit.overflow:
             event["overflow"] = True
-        events.append(_placed(host, event))
+        events.append(_with_node(host, event))
     pci = units[0][0] if name.startswith("nic.") else None
     single = name in ("query.hung", "driver.reset_required", "fabric.out_of_sync")
     return rule(
@@ -170,5 +170,5 @@ def _finding(host: str, name: str, units: list[tuple[str, _Unit]]) -> Diagnosis:
     )
 
 
-def _placed(host: str, event: dict[str, object]) -> dict[str, object]:
+def _with_node(host: str, event: dict[str, object]) -> dict[str, object]:
     return event | ({"node": host} if host else {})

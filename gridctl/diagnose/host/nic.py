@@ -14,8 +14,8 @@ from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.host.nic_text import read_text
 from gridctl.diagnose.input.fields import Row, key_of, rows_in_order
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 #: Meaning of a counter -> its names without case and punctuation: sysfs, perfquery, ethtool, exporters.
 COUNTERS: dict[str, str] = {
@@ -145,15 +145,15 @@ class Port(msgspec.Struct):
         return list(self.drops if any(_meaning(name) == "downed" for name in self.last) else self.changes)
 
 
-def nic(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def nic(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose port counters and states, given as telemetry or as text."""
     ports: dict[tuple[str, str, str], Port] = {}
-    for row in rows_in_order(materials, _ROOTS):
+    for row in rows_in_order(inputs, _ROOTS):
         _row(ports, row)
-    for material in materials:
+    for material in inputs:
         for place, counters, up in read_text(material):
             _feed(ports, place, None, {n: v for n, v in counters.items() if _meaning(n)}, up)
-    yield from _judged(ports)
+    yield from _diagnose(ports)
 
 
 def _meaning(name: str) -> str | None:
@@ -206,11 +206,11 @@ def _feed(
     port.feed(t_s, counters, up)
 
 
-def _judged(ports: dict[tuple[str, str, str], Port]) -> Iterator[Diagnosis]:
+def _diagnose(ports: dict[tuple[str, str, str], Port]) -> Iterator[Diagnosis]:
     quiet: list[Port] = []
     for port in ports.values():
         diagnosed = False
-        for diagnosis in (_state_says(port, ports), _drops_say(port), _errors_say(port)):
+        for diagnosis in (_diagnose_state(port, ports), _diagnose_drops(port), _diagnose_errors(port)):
             if diagnosis is not None:
                 yield diagnosis
                 diagnosed = True
@@ -222,12 +222,12 @@ def _judged(ports: dict[tuple[str, str, str], Port]) -> Iterator[Diagnosis]:
         what = f"{', '.join(port.name() for port in waiting[:4])} waited for credits"
         more = [f"saturated: {', '.join(names)}"] if names else []
         events = [{"host": p.host, "hca": p.device, "port": p.port, "saturated": names} for p in waiting]
-        yield rule_says("nic.congestion", [what, *more], events=events, event_count=0)
-    single = [port for port in quiet if port.readings == 1 and _counted(port)]
+        yield diagnosis_for_rule("nic.congestion", [what, *more], events=events, event_count=0)
+    single = [port for port in quiet if port.readings == 1 and _has_errors(port)]
     if single:
-        yield rule_says("nic.one-reading", [_standing(single[0])], event_count=0)
+        yield diagnosis_for_rule("nic.one-reading", [_describe_totals(single[0])], event_count=0)
     elif quiet and len(quiet) == len(ports) and not waiting:
-        yield rule_says(
+        yield diagnosis_for_rule(
             "nic.well", [f"{plural(len(quiet), 'port')}, no error counter is rising"], event_count=0
         )
 
@@ -238,31 +238,31 @@ def _congested(port: Port) -> bool:
     return single or port.risen.get("wait", 0) > 0 or port.risen.get("pause", 0) > 0
 
 
-def _counted(port: Port) -> bool:
+def _has_errors(port: Port) -> bool:
     worrying = {"downed", "symbol", "recovery", "receive", "integrity", "overrun", "discards", "cqe"}
     return any(value > 0 and _meaning(name) in worrying for name, value in port.last.items())
 
 
-def _standing(port: Port) -> str:
+def _describe_totals(port: Port) -> str:
     values = ", ".join(f"{name} {value:g}" for name, value in port.last.items() if value)
     return f"{port.name()}: {values} since boot, and no second reading to compare with"
 
 
-def _state_says(port: Port, ports: dict[tuple[str, str, str], Port]) -> Diagnosis | None:
+def _diagnose_state(port: Port, ports: dict[tuple[str, str, str], Port]) -> Diagnosis | None:
     if port.up is not False:
         return None
     event = {"host": port.host, "hca": port.device, "port": port.port}
     if port.was_up:
         since = "" if port.down_since_s is None else f" since {port.down_since_s:g} s"
-        return rule_says("nic.port-down", [f"{port.name()} was up and is down{since}"], events=[event])
+        return diagnosis_for_rule("nic.port-down", [f"{port.name()} was up and is down{since}"], events=[event])
     siblings = [other for other in ports.values() if other.host == port.host and other is not port]
     if port.readings == 1 and len(siblings) >= 3 and all(other.up for other in siblings):
         what = f"{port.name()} is down while the {len(siblings)} other ports of the host are up"
-        return rule_says("nic.port-down-alone", [what], events=[event])
-    return rule_says("nic.port-unused", [f"{port.name()} was never seen up"], events=[event], event_count=0)
+        return diagnosis_for_rule("nic.port-down-alone", [what], events=[event])
+    return diagnosis_for_rule("nic.port-unused", [f"{port.name()} was never seen up"], events=[event], event_count=0)
 
 
-def _drops_say(port: Port) -> Diagnosis | None:
+def _diagnose_drops(port: Port) -> Diagnosis | None:
     flaps = port.flaps()
     count = int(sum(size for _, size in flaps))
     if not count:
@@ -276,12 +276,12 @@ def _drops_say(port: Port) -> Diagnosis | None:
         what = (
             f"{port.name()} went down {count} times, {short:g} of them within {limit['flaps_window_s']:g} s"
         )
-        return rule_says("nic.flaps-often", [what], events=[event])
+        return diagnosis_for_rule("nic.flaps-often", [what], events=[event])
     over = last_s is not None and port.last_s is not None and port.last_s - last_s > limit["flap_sticky_s"]
     rule = "nic.flap-over" if over else "nic.flap"
     sticky_s = limit["flap_sticky_s"]
     what = f"{port.name()} went down {plural(count, 'time')} and came back; flagged for {sticky_s:g} s"
-    return rule_says(rule, [what], events=[{**event, "sticky_for_s": sticky_s}])
+    return diagnosis_for_rule(rule, [what], events=[{**event, "sticky_for_s": sticky_s}])
 
 
 def _most_within(flaps: list[tuple[float | None, float]], window_s: float) -> float:
@@ -297,14 +297,14 @@ def _most_within(flaps: list[tuple[float | None, float]], window_s: float) -> fl
     return most
 
 
-def _errors_say(port: Port) -> Diagnosis | None:
+def _diagnose_errors(port: Port) -> Diagnosis | None:
     """Diagnose error counters by their increase per hour, if the readings have times."""
     event = {"host": port.host, "hca": port.device, "port": port.port}
     if cqe := port.risen.get("cqe", 0.0):
         flushed = port.risen.get("flushed", 0.0)
         what = f"{port.name()}: {cqe:g} completion errors, {flushed:g} of them flushed"
         rule = "nic.cqe-flushed" if flushed >= cqe else "nic.cqe-errors"
-        return rule_says(rule, [what], events=[{**event, "cqe_errors": cqe}])
+        return diagnosis_for_rule(rule, [what], events=[{**event, "cqe_errors": cqe}])
     span_s = (port.last_s or 0.0) - (port.first_s or 0.0)
     if span_s <= 0:
         return None
@@ -314,5 +314,5 @@ def _errors_say(port: Port) -> Diagnosis | None:
         if rise and per_h > limits().nic[f"{meaning}_per_h_max"]:
             what = f"{port.name()}: {meaning} errors rose by {rise:g} in {span_s:g} s ({per_h:.0f} per hour)"
             rule = "nic.errors-act" if meaning in _CABLE else "nic.errors-watch"
-            return rule_says(rule, [what], events=[{**event, "counter": meaning, "rise": rise}])
+            return diagnosis_for_rule(rule, [what], events=[{**event, "counter": meaning, "rise": rise}])
     return None

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 from gridagent.signals.values import number
 from gridctl.diagnose.input.prefilter import form_of
-from gridctl.diagnose.input.text import all_lines, holds, lines_with, sought_form
-from gridctl.model.diagnosis import Material
+from gridctl.diagnose.input.text import all_lines, contains_any, lines_with, sought_form
+from gridctl.model.diagnosis import InputText
 
 Place = tuple[str, str, str]  #: host, device, port
 Reading = tuple[Place, dict[str, float], bool | None]
@@ -68,16 +68,16 @@ _PLACES_MAX = 100_000
 _UP = {"active": True, "armed": True, "up": True, "down": False}
 
 
-def read_text(material: Material) -> Iterator[Reading]:
+def read_text(material: InputText) -> Iterator[Reading]:
     """Yield the port readings in a text; a repeated section is another reading."""
     if any(_begins(line, "") for line in lines_with(material, *_WORDS, form=_HEAD_FORM)):
         yield from _sections(material)
     single = next(lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM), None)
-    if single is not None and holds(material, *_WORDS):
+    if single is not None and contains_any(material, *_WORDS):
         yield from _lines(material)
 
 
-def _sections(material: Material) -> Iterator[Reading]:
+def _sections(material: InputText) -> Iterator[Reading]:
     """Parse tools that print a heading for each port, in input order."""
     place: Place | None = None
     device = ""
@@ -101,7 +101,7 @@ def _sections(material: Material) -> Iterator[Reading]:
         yield place, counters, up
 
 
-def _lines(material: Material) -> Iterator[Reading]:
+def _lines(material: InputText) -> Iterator[Reading]:
     """Parse tools that print a whole counter, or a whole port, on one line."""
     found: dict[Place, tuple[dict[str, float], list[bool]]] = {}
     for line in lines_with(material, *_SINGLE_WORDS, form=_SINGLE_FORM):

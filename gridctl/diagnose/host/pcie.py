@@ -60,7 +60,7 @@ class Pcie:
 
     def take(self, host: str, when: When, line: PcieLine, message: str, after_loss: bool) -> None:
         """Process one line. `after_loss`: a GPU has just fallen off the bus, and this is a consequence."""
-        device = self._device(host, self._meant(host, line))
+        device = self._device(host, self._source_device(host, line))
         device.lines += 1
         if line.pci == device.pci and line.driver != "pcieport":
             device.driver = line.driver
@@ -140,7 +140,7 @@ class Pcie:
                 device.explained = False  # a new error, not the one that was explained
             device.worst_at = when
 
-    def _meant(self, host: str, line: PcieLine) -> str:
+    def _source_device(self, host: str, line: PcieLine) -> str:
         """Return the device that a line is about; for a port's report or its outcome, the error's source."""
         if line.says == "report":
             if len(self._sources) < _DEVICES_MAX:

@@ -9,8 +9,8 @@ from gridagent.plural import plural
 from gridagent.signals.lines import unwrap
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import diagnosis_for_rule
 
 #: drivers/infiniband/hw/mlx5/cq.c, dump_cqe().
 _CQE = re.compile(
@@ -37,10 +37,10 @@ class _Cqe(msgspec.Struct):
     line: str = ""
 
 
-def rdma(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def rdma(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose completion errors in the kernel log."""
     found: dict[tuple[str, str], _Cqe] = {}
-    for material in materials:
+    for material in inputs:
         for line in log_lines(material, *_CQE_WORDS):
             record = unwrap(line)
             match = _CQE.match(record.message) if record.kernel else None
@@ -55,14 +55,14 @@ def rdma(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         )
         events = [{"host": host, "hca": hca, "completions": seen.lines}]
         rule = "nic.cqe-errors" if seen.own else "nic.cqe-flushed"
-        yield rule_says(rule, [what.strip(), seen.line], events=events, raw_lines=seen.lines)
+        yield diagnosis_for_rule(rule, [what.strip(), seen.line], events=events, raw_lines=seen.lines)
 
 
-def slurmstepd(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def slurmstepd(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose tasks that could not be killed, and tasks that were OOM-killed."""
     stuck: dict[str, str] = {}
     killed: dict[str, str] = {}
-    for material in materials:
+    for material in inputs:
         for line in log_lines(material, *_STEPD_WORDS):
             message = bare(line)
             if (match := _STEPD.match(message)) and len(stuck) < _PLACES_MAX:
@@ -72,4 +72,4 @@ def slurmstepd(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     for rule, seen, name in (("slurm.kill-failed", stuck, "node"), ("slurm.job-memory", killed, "step")):
         if seen:
             events = [{name: place} for place in seen]
-            yield rule_says(rule, list(seen.values()), events=events, event_count=len(seen))
+            yield diagnosis_for_rule(rule, list(seen.values()), events=events, event_count=len(seen))

@@ -14,8 +14,8 @@ from functools import lru_cache
 from gridagent.signals.lines import LINE_CHARS_MAX, unwrap
 from gridagent.signals.values import number as as_number
 from gridctl.diagnose.input.json_docs import documents, looks_like_json, sized_documents
-from gridctl.diagnose.input.text import all_lines, holds, lines_of, lines_with
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Material
+from gridctl.diagnose.input.text import all_lines, contains_any, lines_of, lines_with
+from gridctl.model.diagnosis import WHOLE_CHARS_MAX, InputText
 
 #: Meaning -> spellings, the most exact first.
 FIELDS: dict[str, str] = {
@@ -162,7 +162,7 @@ def _unwrapped(value: object) -> object:
     return value
 
 
-def rows_of(material: Material, roots: str = "") -> Iterator[Row]:
+def rows_of(material: InputText, roots: str = "") -> Iterator[Row]:
     """Yield the records of an input: JSON lines, arrays, objects around a list of objects, or CSV.
 
     With `roots`, skip a JSON input that mentions none of them.
@@ -170,13 +170,13 @@ def rows_of(material: Material, roots: str = "") -> Iterator[Row]:
     return (row for row, _ in _sized_rows(material, roots))
 
 
-def rows_in_order(materials: Iterable[Material], roots: str = "") -> Iterator[Row]:
+def rows_in_order(inputs: Iterable[InputText], roots: str = "") -> Iterator[Row]:
     """Yield the records of all inputs, stably sorted by time.
 
     Records without a time come first, in their original order. Records beyond a limit on number or size are
     not sorted.
     """
-    rows = (pair for material in materials for pair in _sized_rows(material, roots))
+    rows = (pair for material in inputs for pair in _sized_rows(material, roots))
     first: list[Row] = []
     chars = 0
     for row, size in rows:
@@ -195,7 +195,7 @@ def rows_in_order(materials: Iterable[Material], roots: str = "") -> Iterator[Ro
     yield from (row for row, _ in rows)
 
 
-def _sized_rows(material: Material, roots: str) -> Iterator[tuple[Row, int]]:
+def _sized_rows(material: InputText, roots: str) -> Iterator[tuple[Row, int]]:
     """Yield each record with a size: the characters of its JSON value or line for the first, else 0."""
     if looks_like_json(material):
         for value, chars in sized_documents(material, roots):
@@ -220,7 +220,7 @@ def _rows(value: object, around: Mapping[str, object], depth: int) -> Iterator[R
             yield Row(value, around)
 
 
-def _csv(material: Material) -> Iterator[tuple[Row, int]]:
+def _csv(material: InputText) -> Iterator[tuple[Row, int]]:
     rest = all_lines(material)
     heading = [cell.strip().strip('"') for cell in next(rest, "").lstrip("#").split(",")]
     if len(heading) < 2 or not all(re.fullmatch(r"[A-Za-z_@][\w .()/%-]{0,60}", cell) for cell in heading):
@@ -231,12 +231,12 @@ def _csv(material: Material) -> Iterator[tuple[Row, int]]:
             yield Row(dict(zip(heading, cells, strict=True))), len(line)
 
 
-def log_lines(material: Material, *words: str, form: str = "") -> Iterator[str]:
+def log_lines(material: InputText, *words: str, form: str = "") -> Iterator[str]:
     """Yield the log lines of an input that contain one of `words`, including those inside JSON records.
 
     `form` as in `lines_with`.
     """
-    if (records := looks_like_json(material)) and holds(material, *words):
+    if (records := looks_like_json(material)) and contains_any(material, *words):
         for row in rows_of(material):
             yield from (line for line in lines_of(row.text("line")) if any(word in line for word in words))
     for line in lines_with(material, *words, form=form):
@@ -245,10 +245,10 @@ def log_lines(material: Material, *words: str, form: str = "") -> Iterator[str]:
 
 
 def objects_of(
-    materials: Iterable[Material], roots: str = ""
-) -> Iterator[tuple[Material, dict[str, object]]]:
+    inputs: Iterable[InputText], roots: str = ""
+) -> Iterator[tuple[InputText, dict[str, object]]]:
     """Yield each JSON object, also those in arrays, with its input. `roots` as in `rows_of`."""
-    for material in materials:
+    for material in inputs:
         for value in documents(material, roots):
             for item in value if isinstance(value, list) else (value,):
                 if isinstance(item, dict):

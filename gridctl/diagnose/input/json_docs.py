@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 
 from gridagent.plural import plural
 from gridctl.diagnose.input.text import mentions, pieces_of, uncut_lines_of
-from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Diagnosis, Material
-from gridctl.rules.rulings import rule_says
+from gridctl.model.diagnosis import WHOLE_CHARS_MAX, Diagnosis, InputText
+from gridctl.rules.rulings import diagnosis_for_rule
 
 _JSON_BEGIN = re.compile(r"[\ufeff \t]*(?:\{\s*(?:[\"}]|$)|\[\s*(?:[{\[\"\]]|$))")
 _BETWEEN = re.compile("[ \t\r\n,\ufeff]*")
@@ -21,19 +21,19 @@ class TooLarge:
     """Placeholder for a value that is longer than `WHOLE_CHARS_MAX`."""
 
 
-def looks_like_json(material: Material) -> bool:
+def looks_like_json(material: InputText) -> bool:
     """Return whether one of the first lines begins like JSON; other lines may surround it."""
     lines = material.head(_HEAD_CHARS).split("\n")
     return any(_JSON_BEGIN.match(line) for line in lines[:_HEAD_LINES])
 
 
-def documents(material: Material, roots: str = "") -> Iterator[object]:
+def documents(material: InputText, roots: str = "") -> Iterator[object]:
     """Yield the JSON values of an input, skipping other text; with `roots`, only if it mentions one."""
     for value, _ in sized_documents(material, roots):
         yield value
 
 
-def sized_documents(material: Material, roots: str = "") -> Iterator[tuple[object, int]]:
+def sized_documents(material: InputText, roots: str = "") -> Iterator[tuple[object, int]]:
     """Like `documents`, with the length of each value in characters."""
     if looks_like_json(material) and (
         not roots or any(mentions(piece, roots) for piece in material.pieces())
@@ -41,18 +41,18 @@ def sized_documents(material: Material, roots: str = "") -> Iterator[tuple[objec
         yield from (pair for pair in _values(material) if not isinstance(pair[0], TooLarge))
 
 
-def refusals(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def oversized_documents(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Report the JSON documents that were too large to read."""
-    for material in materials:
+    for material in inputs:
         if looks_like_json(material) and material.whole() is None:
             large = sum(isinstance(value, TooLarge) for value, _ in _values(material))
             if large:
                 limit = f"{WHOLE_CHARS_MAX >> 20} Mi characters"
                 what = f"{material.name}: {plural(large, 'JSON document')} of more than {limit}"
-                yield rule_says("reading.too-large", [what], event_count=large)
+                yield diagnosis_for_rule("reading.too-large", [what], event_count=large)
 
 
-def _values(material: Material) -> Iterator[tuple[object, int]]:
+def _values(material: InputText) -> Iterator[tuple[object, int]]:
     first = True
     for number, line in enumerate(uncut_lines_of(material)):
         if not _JSON_BEGIN.match(line):
@@ -83,7 +83,7 @@ def _parsed(text: str) -> object:
     return value
 
 
-def _from_line(material: Material, number: int) -> Iterator[str]:
+def _from_line(material: InputText, number: int) -> Iterator[str]:
     """Yield the pieces of an input from line `number` on."""
     for piece in pieces_of(material):
         count = piece.count("\n")
@@ -118,7 +118,7 @@ def _concatenated(pieces: Iterator[str]) -> Iterator[tuple[object, int]]:
                     yield TooLarge(), len(text) - at
                     return
                 text, at = text[at:], 0
-                more = _as_much(pieces, min(len(text), WHOLE_CHARS_MAX + 1 - len(text)))
+                more = _read_at_least(pieces, min(len(text), WHOLE_CHARS_MAX + 1 - len(text)))
                 if not more:
                     return
                 text += more
@@ -127,7 +127,7 @@ def _concatenated(pieces: Iterator[str]) -> Iterator[tuple[object, int]]:
                 at = end
 
 
-def _as_much(pieces: Iterator[str], chars: int) -> str:
+def _read_at_least(pieces: Iterator[str], chars: int) -> str:
     """Read at least `chars` more characters, if available. Doubling copies a buffer only twice in total."""
     found: list[str] = []
     for piece in pieces:

@@ -22,7 +22,7 @@ def form_of(text: str) -> str:
     return text.encode("utf-8", "surrogatepass").translate(None, _LEFT_OUT).decode("ascii")
 
 
-def holding(word: str) -> Test:
+def containing(word: str) -> Test:
     """Return a test for the forms of lines that contain `word`; a newline in it matches a line boundary."""
     form = form_of(word)
     return lambda forms: form in forms
@@ -38,25 +38,25 @@ class Sieve:
 
     def __init__(self, *readers: Iterable[Test]) -> None:
         self._readers = [tuple(tests) for tests in readers]
-        self._dull: set[str] = set()  #: forms that no test matches
+        self._unmatched: set[str] = set()  #: forms that no test matches
 
     def numbers(self, piece: str) -> list[Sequence[int]]:
         """Return, for each reader, the 0-based numbers of its lines in a piece."""
         forms = form_of(piece).split("\n")
-        if self._dull.issuperset(forms):
+        if self._unmatched.issuperset(forms):
             return [()] * len(self._readers)
-        new = set(forms) - self._dull
-        found = [_telling(tests, new) for tests in self._readers]
-        if len(self._dull) > _KNOWN_MAX:
-            self._dull.clear()
-        self._dull.update(form for form in new.difference(*found) if len(form) <= _FORM_CHARS_MAX)
+        new = set(forms) - self._unmatched
+        found = [_matching_forms(tests, new) for tests in self._readers]
+        if len(self._unmatched) > _KNOWN_MAX:
+            self._unmatched.clear()
+        self._unmatched.update(form for form in new.difference(*found) if len(form) <= _FORM_CHARS_MAX)
         return [
             [number for number, form in enumerate(forms) if form in matched] if matched else ()
             for matched in found
         ]
 
 
-def _telling(tests: Iterable[Test], forms: set[str]) -> set[str]:
+def _matching_forms(tests: Iterable[Test], forms: set[str]) -> set[str]:
     """Return the forms that a test matches. Each test first runs on all forms at once, as most find none."""
     text = "\n".join(("", *forms, ""))
     found: set[str] = set()

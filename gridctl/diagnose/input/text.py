@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from gridagent.signals.lines import LINE_CHARS_MAX
-from gridctl.diagnose.input.prefilter import Test, holding, like
-from gridctl.model.diagnosis import Material
+from gridctl.diagnose.input.prefilter import Test, containing, like
+from gridctl.model.diagnosis import InputText
 
 #: Characters that a `Sifted` input may keep: a base amount plus a share of what was read, up to a maximum.
 #: If more lines match, the rest of the input is read unfiltered.
@@ -24,7 +24,7 @@ SOUGHT: dict[str, Test] = {}
 
 def sought(*words: str) -> tuple[str, ...]:
     """Declare words that a module searches for, and return them."""
-    SOUGHT.update((word, holding(word)) for word in words)
+    SOUGHT.update((word, containing(word)) for word in words)
     return words
 
 
@@ -38,7 +38,7 @@ def sought_form(pattern: str) -> str:
 LISTED = sought_form(r"\n(?:[-l][rwxsStT-]{9}|(?:[^\S\n]*+\S++){0,3}+[^\S\n]*+(?=\n))")
 
 
-class Sifted(Material, frozen=True):
+class Sifted(InputText, frozen=True):
     """An input, with those of its lines that may match a declared search term."""
 
     sought: frozenset[str]
@@ -50,7 +50,7 @@ class Sifting:
     """Collect the lines that may match a search term while an input is being read."""
 
     def __init__(self) -> None:
-        self._telling: list[str] = []
+        self._matches: list[str] = []
         self._read_chars = self._held_chars = self._pieces = 0
         self._full = False
 
@@ -62,15 +62,15 @@ class Sifting:
         self._read_chars += len(piece)
         if numbers:
             lines = piece.split("\n")
-            self._telling.append("\n".join([*(lines[number] for number in numbers), ""]))
-            self._held_chars += len(self._telling[-1])
-            room_chars = min(_HELD_CHARS + _HELD_SHARE * self._read_chars, _HELD_CHARS_MAX)
-            self._full = self._held_chars > room_chars
+            self._matches.append("\n".join([*(lines[number] for number in numbers), ""]))
+            self._held_chars += len(self._matches[-1])
+            limit_chars = min(_HELD_CHARS + _HELD_SHARE * self._read_chars, _HELD_CHARS_MAX)
+            self._full = self._held_chars > limit_chars
 
-    def sifted(self, material: Material) -> Sifted:
+    def sifted(self, material: InputText) -> Sifted:
         """Return the filtered input, once all pieces were passed to `take`."""
         rest = self._pieces if self._full else None
-        return Sifted(material.name, material.text, frozenset(SOUGHT), self._telling, rest)
+        return Sifted(material.name, material.text, frozenset(SOUGHT), self._matches, rest)
 
 
 def lines_of(text: str) -> Iterator[str]:
@@ -83,7 +83,7 @@ def lines_of(text: str) -> Iterator[str]:
         begin = end + 1
 
 
-def pieces_of(material: Material) -> Iterator[str]:
+def pieces_of(material: InputText) -> Iterator[str]:
     """Yield the pieces of an input's text, without a byte order mark."""
     pieces = material.pieces()
     first = next(pieces, "").removeprefix("\ufeff")
@@ -92,7 +92,7 @@ def pieces_of(material: Material) -> Iterator[str]:
     yield from pieces
 
 
-def uncut_lines_of(material: Material) -> Iterator[str]:
+def uncut_lines_of(material: InputText) -> Iterator[str]:
     """Yield the lines of an input at full length."""
     for piece in pieces_of(material):
         yield from lines_of_piece(piece)
@@ -106,7 +106,7 @@ def lines_of_piece(piece: str) -> list[str]:
     return lines
 
 
-def _pieces_with(material: Material, *sought: str) -> Iterator[str]:
+def _pieces_with(material: InputText, *sought: str) -> Iterator[str]:
     """Yield pieces of text that include at least the lines that match one of `sought`."""
     if isinstance(material, Sifted) and sought and material.sought.issuperset(sought):
         yield from material.telling
@@ -116,7 +116,7 @@ def _pieces_with(material: Material, *sought: str) -> Iterator[str]:
         yield from pieces_of(material)
 
 
-def all_lines(material: Material, *forms: str) -> Iterator[str]:
+def all_lines(material: InputText, *forms: str) -> Iterator[str]:
     """Yield the lines of an input, cut to `LINE_CHARS_MAX`.
 
     Given patterns from `sought_form`, lines that match none may be left out.
@@ -126,7 +126,7 @@ def all_lines(material: Material, *forms: str) -> Iterator[str]:
             yield line[:LINE_CHARS_MAX].rstrip("\r")
 
 
-def lines_with(material: Material, *words: str, form: str = "") -> Iterator[str]:
+def lines_with(material: InputText, *words: str, form: str = "") -> Iterator[str]:
     """Yield the lines that contain one of the words; those that do not match `form` may be left out."""
     for piece in _pieces_with(material, *((form,) if form else words)):
         inside = [word for word in words if word in piece]
@@ -140,7 +140,7 @@ def lines_with(material: Material, *words: str, form: str = "") -> Iterator[str]
                         break
 
 
-def holds(material: Material, *words: str) -> bool:
+def contains_any(material: InputText, *words: str) -> bool:
     """Return whether an input contains one of the words."""
     return any(word in piece for piece in _pieces_with(material, *words) for word in words)
 

@@ -15,8 +15,8 @@ from gridagent.plural import plural
 from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import bare, field, key_of, leaves, objects_of, ranks_in, words_of
 from gridctl.diagnose.input.text import all_lines, lines_with, sought
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 _HEX_LINE = re.compile(
     r"\s*(?P<bytes>(?:0x)?[0-9a-fA-F]{2,4}(?:[ ,]{1,2}(?:0x)?[0-9a-fA-F]{2,4}){0,31})"
@@ -89,7 +89,7 @@ _PARTS = {
 }
 _STEP_NAME = re.compile(r"(?:step|iter(?:ation)?|checkpoint|ckpt)[_=-]?([0-9]{1,12})/?$", re.IGNORECASE)
 _STEP_WORDS = {"step", "iteration", "iter", "global"}
-_ASKED = {"requested", "request", "wanted", "asked", "target", "want"}
+_REQUEST_WORDS = {"requested", "request", "wanted", "asked", "target", "want"}
 _ROOTS = (
     "metadata payload model optim loaded manifest state params parameter tensor weights stat expected bad"
 )
@@ -103,32 +103,32 @@ class _Bad(msgspec.Struct):
     seen: int = 0
 
 
-def checkpoint_facts(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def checkpoint_facts(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose dumps, load errors and descriptions of single checkpoints."""
-    for material in materials:
+    for material in inputs:
         yield from _hex(material)
         yield from _load_error(material)
     bad = _Bad()
     previous: dict[str, float] = {}
-    for _, document in objects_of(materials, _ROOTS):
+    for _, document in objects_of(inputs, _ROOTS):
         yield from _steps(document)
         yield from _length(document)
         yield from _ends(document)
-        yield from _since(document)
+        yield from _saved_since_suspect(document)
         if len(previous) < _TENSORS_MAX:
-            previous |= _before(document)
+            previous |= _previous_statistics(document)
         for name, values in _tensors(document):
             _tensor(bad, name, values, previous)
     if bad.what:
         events = [{"tensor": name} for name in bad.names]
-        yield rule_says("checkpoint.tainted", bad.what, events=events)
+        yield diagnosis_for_rule("checkpoint.tainted", bad.what, events=events)
     elif bad.seen:
-        yield rule_says(
+        yield diagnosis_for_rule(
             "checkpoint.sane", [f"{plural(bad.seen, 'tensor')} with sane statistics"], event_count=0
         )
 
 
-def _hex(material: Material) -> Iterator[Diagnosis]:
+def _hex(material: InputText) -> Iterator[Diagnosis]:
     """Check a hex dump of a file: xxd, hexdump -C, od or plain byte pairs."""
     data = _bytes(material)
     if len(data) < 4:
@@ -137,21 +137,21 @@ def _hex(material: Material) -> Iterator[Diagnosis]:
     if data.startswith(_ZIP_BEGIN):
         if _ZIP_END not in data:
             what = [f"{len(data)} bytes with a ZIP header", "zip end record missing"]
-            yield rule_says("checkpoint.truncated", what, events=[event])
+            yield diagnosis_for_rule("checkpoint.truncated", what, events=[event])
         else:
-            yield rule_says(
+            yield diagnosis_for_rule(
                 "checkpoint.whole-zip", [f"{len(data)} bytes of a ZIP with its end record"], event_count=0
             )
     elif len(data) >= 8 and not any(data):
-        yield rule_says("checkpoint.truncated", [f"all {len(data)} bytes are zero"], events=[event])
+        yield diagnosis_for_rule("checkpoint.truncated", [f"all {len(data)} bytes are zero"], events=[event])
     elif len(data) > 9 and data[8:9] == b"{" and int.from_bytes(data[:8], "little") > len(data) - 8:
         what = [
             f"safetensors header needs {int.from_bytes(data[:8], 'little')} bytes, {len(data) - 8} present"
         ]
-        yield rule_says("checkpoint.truncated", what, events=[event])
+        yield diagnosis_for_rule("checkpoint.truncated", what, events=[event])
 
 
-def _bytes(material: Material) -> bytes:
+def _bytes(material: InputText) -> bytes:
     """Return the bytes of a hex dump; b"" if the text has anything else but comments."""
     out = bytearray()
     for line in all_lines(material):
@@ -168,10 +168,10 @@ def _bytes(material: Material) -> bytes:
     return bytes(out)
 
 
-def _load_error(material: Material) -> Iterator[Diagnosis]:
+def _load_error(material: InputText) -> Iterator[Diagnosis]:
     for line in lines_with(material, *_LOAD_WORDS):
         if _LOAD_ERRORS.match(message := bare(line).strip()):
-            yield rule_says("checkpoint.load-failed", [message])
+            yield diagnosis_for_rule("checkpoint.load-failed", [message])
             return
 
 
@@ -185,7 +185,7 @@ def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         step = float(named[1]) if named else number(value)
         if step is None or not (named or words & _STEP_WORDS) or len(path) > 3:
             continue
-        if words & _ASKED:
+        if words & _REQUEST_WORDS:
             requested = step
         elif words & _PARTS:
             parts[".".join(path)] = step
@@ -194,11 +194,11 @@ def _steps(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     what = ", ".join(f"{name} {step:g}" for name, step in parts.items())
     if len(set(parts.values())) > 1 or (requested is not None and requested not in parts.values()):
         more = [] if requested is None else [f"step {requested:g} was requested"]
-        yield rule_says(
+        yield diagnosis_for_rule(
             "checkpoint.inconsistent", [what, *more], events=[{"steps": parts, "requested": requested}]
         )
     else:
-        yield rule_says("checkpoint.one-step", [what], event_count=0)
+        yield diagnosis_for_rule("checkpoint.one-step", [what], event_count=0)
 
 
 def _length(document: Mapping[str, object]) -> Iterator[Diagnosis]:
@@ -206,7 +206,7 @@ def _length(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     expected = number(field(document, "expected_size", "expected_bytes", "size_expected", "manifest_size"))
     name = str(field(document, "file", "path", "name", "checkpoint") or "the file")
     if size is not None and expected is not None and size < expected:
-        yield rule_says("checkpoint.truncated", [f"{name} has {size:g} of {expected:g} bytes"])
+        yield diagnosis_for_rule("checkpoint.truncated", [f"{name} has {size:g} of {expected:g} bytes"])
 
 
 def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
@@ -217,10 +217,10 @@ def _ends(document: Mapping[str, object]) -> Iterator[Diagnosis]:
         begin, end = (re.sub(r"0x|[^0-9a-f]", "", text.lower()[:100_000]) for text in (head, tail))
         if begin.startswith(_ZIP_BEGIN.hex()) and _ZIP_END.hex() not in end:
             name = str(field(document, "file", "path", "name") or "the file")
-            yield rule_says("checkpoint.truncated", [f"{name} has a ZIP header", "zip end record missing"])
+            yield diagnosis_for_rule("checkpoint.truncated", [f"{name} has a ZIP header", "zip end record missing"])
 
 
-def _since(document: Mapping[str, object]) -> Iterator[Diagnosis]:
+def _saved_since_suspect(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     """Report the checkpoints saved from the first suspect step on, which carry the damage."""
     first = number(
         field(document, "first_suspect_step", "suspect_since_step", "first_bad_step", "corrupt_since_step")
@@ -235,7 +235,7 @@ def _since(document: Mapping[str, object]) -> Iterator[Diagnosis]:
     event: dict[str, Any] = {"tainted": tainted, "latest_valid": older[-1] if older else None}
     what = [f"suspect since step {first:g}; saved since then: {tainted[:8]}, before: {older[-1:]}"]
     if tainted:
-        yield rule_says("checkpoint.use-older" if older else "checkpoint.tainted", what, events=[event])
+        yield diagnosis_for_rule("checkpoint.use-older" if older else "checkpoint.tainted", what, events=[event])
 
 
 def _tensors(document: Mapping[str, object]) -> Iterator[tuple[str, Mapping[str, object]]]:
@@ -258,7 +258,7 @@ def _tensors(document: Mapping[str, object]) -> Iterator[tuple[str, Mapping[str,
             yield name, document
 
 
-def _before(document: Mapping[str, object]) -> dict[str, float]:
+def _previous_statistics(document: Mapping[str, object]) -> dict[str, float]:
     """Return the statistics of the previous checkpoint, by tensor."""
     found: dict[str, float] = {}
     for key, values in document.items():

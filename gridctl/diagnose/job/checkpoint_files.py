@@ -14,8 +14,8 @@ from gridagent.signals.values import number
 from gridctl.diagnose.input.fields import field, objects_of, words_of
 from gridctl.diagnose.input.json_docs import looks_like_json
 from gridctl.diagnose.input.text import LISTED, all_lines
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 _HEADING = re.compile(
     r"(?:#+ *|=+ *)?(?:(?P<host>[\w.-]{1,100}):)?(?P<path>[./~\w][^\s:]{0,400}?)/?:? *(?:=+)?"
@@ -44,7 +44,7 @@ _MARKER = re.compile(
     r"\.?_?(?:complete[d]?|success|done|commit(?:ted|_success)?|finished|ready|ok)(?:\.\w{1,8})?",
     re.IGNORECASE,
 )
-_OF = re.compile(r"(?P<at>[0-9]{1,6})-of-(?P<all>[0-9]{1,6})")
+_SHARD_OF_TOTAL = re.compile(r"(?P<at>[0-9]{1,6})-of-(?P<all>[0-9]{1,6})")
 _DIGITS = re.compile(r"[0-9]{1,12}")
 _HOST_WORDS = {"host", "hosts", "node", "nodes", "listing", "listings"}
 _FILES_MAX = 1_000_000
@@ -65,13 +65,13 @@ class Checkpoint(msgspec.Struct):
         return self.marked is True or any(_MARKER.fullmatch(name) for name in self.files)
 
 
-def checkpoint_files(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def checkpoint_files(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose listings and descriptions of checkpoint files."""
     found: dict[str, Checkpoint] = {}
-    for material in materials:
+    for material in inputs:
         if not looks_like_json(material):
             _listing(found, material)
-    for _, document in objects_of(materials, "files shards contents objects host node listing"):
+    for _, document in objects_of(inputs, "files shards contents objects host node listing"):
         named = (value for key, value in document.items() if _HOST_WORDS.intersection(words_of(key)))
         files = next((files for hosts in named if (files := _files_of_hosts(hosts))), None)
         if files:
@@ -84,7 +84,7 @@ def checkpoint_files(materials: Sequence[Material]) -> Iterator[Diagnosis]:
     for checkpoint in spread:
         yield from _shared({"step": checkpoint.step}, checkpoint.by_host)
     if real and not spread:
-        yield _judged(real)
+        yield _diagnose(real)
 
 
 def _is_checkpoint(folder: Checkpoint) -> bool:
@@ -93,7 +93,7 @@ def _is_checkpoint(folder: Checkpoint) -> bool:
     return bool(shards) if folder.step is not None else sum(bool(_DIGITS.search(n)) for n in shards) > 1
 
 
-def _listing(found: dict[str, Checkpoint], material: Material) -> None:
+def _listing(found: dict[str, Checkpoint], material: InputText) -> None:
     """Parse folders and their files: headings, ls -l, ls -lR, find -printf "%s %p", aws s3 ls."""
     folder, host, count = "", "", 0
     for line in all_lines(material, LISTED):
@@ -175,7 +175,7 @@ def _sizes(files: object) -> Iterator[tuple[str, int | None]]:
             yield name.rpartition("/")[2], int(value) if value is not None else None
 
 
-def _judged(checkpoints: list[Checkpoint]) -> Diagnosis:
+def _diagnose(checkpoints: list[Checkpoint]) -> Diagnosis:
     ordered = sorted(checkpoints, key=lambda c: -1 if c.step is None else c.step)
     marks = any(c.complete() for c in ordered)
     sizes: dict[str, int] = {}
@@ -185,21 +185,21 @@ def _judged(checkpoints: list[Checkpoint]) -> Diagnosis:
             sizes[key] = max(sizes.get(key, 0), size or 0)
     faults: dict[str, list[str]] = {}
     usual: set[str] | None = None  # shards that all complete ones so far have
-    for one in ordered:
-        faults[one.name] = _faults(one, marks, usual or set(), sizes)
-        if one.complete():
-            names = {_family(name, one) for name in _shards(one)}
+    for candidate in ordered:
+        faults[candidate.name] = _faults(candidate, marks, usual or set(), sizes)
+        if candidate.complete():
+            names = {_family(name, candidate) for name in _shards(candidate)}
             usual = names if usual is None else usual & names
     valid = [c.name for c in ordered if not faults[c.name]]
     rejected = [c.name for c in ordered if faults[c.name]]
     newest = ordered[-1]
     event: dict[str, Any] = {"latest_valid": valid[-1] if valid else None, "rejected": rejected}
     if not faults[newest.name]:
-        return rule_says("checkpoint.complete", [f"{newest.name} is complete"], events=[event], event_count=0)
+        return diagnosis_for_rule("checkpoint.complete", [f"{newest.name} is complete"], events=[event], event_count=0)
     event["why"] = faults[newest.name][:16]
     what = [f"{newest.name}: {'; '.join(faults[newest.name][:6])}"]
     what.append(f"{valid[-1]} is the newest complete one" if valid else "none of them is complete")
-    return rule_says("checkpoint.incomplete" if valid else "checkpoint.none-complete", what, events=[event])
+    return diagnosis_for_rule("checkpoint.incomplete" if valid else "checkpoint.none-complete", what, events=[event])
 
 
 def _family(name: str, checkpoint: Checkpoint) -> str:
@@ -207,24 +207,24 @@ def _family(name: str, checkpoint: Checkpoint) -> str:
     return _DIGITS.sub(lambda m: "#" if int(m[0]) == checkpoint.step else m[0], name)
 
 
-def _faults(one: Checkpoint, marks: bool, usual: set[str], sizes: dict[str, int]) -> list[str]:
+def _faults(candidate: Checkpoint, marks: bool, usual: set[str], sizes: dict[str, int]) -> list[str]:
     """Return the reasons why a checkpoint must not be loaded; [] if there are none."""
     found = []
-    shards = {name: size for name, size in one.files.items() if _SHARD.search(name)}
+    shards = {name: size for name, size in candidate.files.items() if _SHARD.search(name)}
     found += [f"zero length {name}" for name, size in sorted(shards.items()) if size == 0]
-    found += [f"temporary {name}" for name in sorted(one.files) if _TEMPORARY.search(name)]
+    found += [f"temporary {name}" for name in sorted(candidate.files) if _TEMPORARY.search(name)]
     for name, size in sorted(shards.items()):
-        largest = sizes.get(_family(name, one), 0)
+        largest = sizes.get(_family(name, candidate), 0)
         if size and not _TEMPORARY.search(name) and size < largest * limits().checkpoint["size_share_min"]:
             found.append(f"short {name}: {size} of {largest} bytes")
-    found += _holes(_shards(one))
-    have = {_family(name, one) for name in one.files}
+    found += _holes(_shards(candidate))
+    have = {_family(name, candidate) for name in candidate.files}
     found += [f"missing {name}" for name in sorted(usual - have)]
-    if marks and not one.complete():
+    if marks and not candidate.complete():
         found.append("no marker")
-    if one.marked is False:
+    if candidate.marked is False:
         found.append("marked incomplete")
-    if any(name.endswith(".distcp") for name in one.files) and ".metadata" not in one.files:
+    if any(name.endswith(".distcp") for name in candidate.files) and ".metadata" not in candidate.files:
         found.append("missing .metadata")
     return found[:256]
 
@@ -238,7 +238,7 @@ def _holes(shards: Iterable[str]) -> list[str]:
     series: dict[str, set[int]] = {}
     wanted: dict[str, int] = {}
     for name in shards:
-        if match := _OF.search(name):
+        if match := _SHARD_OF_TOTAL.search(name):
             key = f"{name[: match.start()]}*-of-{match['all']}"
             series.setdefault(key, set()).add(int(match["at"]))
             wanted[key] = int(match["all"])
@@ -289,12 +289,12 @@ def _shared(document: Mapping[str, object], hosts: Mapping[str, set[str]]) -> It
         what = f"{len(shards)} shards on {len(hosts)} hosts" + (
             "" if not no_index else ", .metadata on none of them"
         )
-        yield rule_says("checkpoint.shards-lost", [what, "some are missing from all hosts"], events=[event])
+        yield diagnosis_for_rule("checkpoint.shards-lost", [what, "some are missing from all hosts"], events=[event])
     elif missing and shared is not True:
         what = ", ".join(f"{host} lacks {count}" for host, count in sorted(missing.items())[:8])
-        yield rule_says("checkpoint.not-shared", [f"{len(every)} files in total: {what}"], events=[event])
+        yield diagnosis_for_rule("checkpoint.not-shared", [f"{len(every)} files in total: {what}"], events=[event])
     else:
-        yield rule_says("checkpoint.complete", [f"all {len(hosts)} hosts see all files"], event_count=0)
+        yield diagnosis_for_rule("checkpoint.complete", [f"all {len(hosts)} hosts see all files"], event_count=0)
 
 
 def _ranks(names: Iterable[str]) -> set[str]:

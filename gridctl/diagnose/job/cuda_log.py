@@ -9,15 +9,15 @@ from collections.abc import Iterator, Sequence
 
 from gridctl.diagnose.input.fields import log_lines
 from gridctl.diagnose.input.text import sought
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import clean, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import clean, diagnosis_for_rule
 
 _ERROR = re.compile(
     r"(?:(?:CUDA|Cuda|HIP)(?: runtime| driver| kernel)? (?:error|failure)|Error [0-9]{3}|CUDA_ERROR_\w{1,60})"
     r"[^\n]{0,40}?[: (']{1,3}(?P<what>[A-Za-z][^\n]{0,200})"
 )
 #: Error text -> rule; the first match wins.
-_MEANS = (
+_RULE_BY_TEXT = (
     ("uncorrectable ECC error", "cuda.memory"),
     ("uncorrectable NVLink error", "cuda.nvlink"),
     ("Invalid access of peer GPU memory over nvlink", "cuda.nvlink"),
@@ -34,16 +34,16 @@ _MEANS = (
 _WORDS = sought("CUDA", "Cuda", "HIP error", "Error 802")
 
 
-def cuda_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def cuda_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Yield one diagnosis for each kind of error, however many ranks print it."""
     lines: dict[str, int] = {}
     first: dict[str, str] = {}
-    for material in materials:
+    for material in inputs:
         for line in log_lines(material, *_WORDS):
             match = _ERROR.search(line[:2000])
-            rule = next((rule for words, rule in _MEANS if match and words in match["what"]), "")
+            rule = next((rule for words, rule in _RULE_BY_TEXT if match and words in match["what"]), "")
             if rule:
                 lines[rule] = lines.get(rule, 0) + 1
                 first.setdefault(rule, clean(line))
     for rule, count in lines.items():
-        yield rule_says(rule, [first[rule]], raw_lines=count)
+        yield diagnosis_for_rule(rule, [first[rule]], raw_lines=count)

@@ -12,10 +12,10 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import field, hosts_in, objects_of, ranks_in
-from gridctl.diagnose.input.text import LISTED, all_lines, holds, lines_with, sought
-from gridctl.diagnose.job.torch_log import behind_of, missing_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import rule_says
+from gridctl.diagnose.input.text import LISTED, all_lines, contains_any, lines_with, sought
+from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import diagnosis_for_rule
 
 _CULPRIT = re.compile(
     r"\s*(?:\[[0-9]+\] )?[Cc]ulprit ranks?:? ?(?P<ranks>[\[{(]?[0-9][0-9, .-]{0,400})[\]})]?[;,]? *"
@@ -46,12 +46,12 @@ class Dump(msgspec.Struct):
     members: dict[str, set[int]] = {}
 
 
-def flight_recorder(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def flight_recorder(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose analyser output, JSON dumps and listings of dumps."""
-    for material in materials:
+    for material in inputs:
         yield from _analysis(material)
     dumps: dict[int, Dump] = {}
-    for material, document in objects_of(materials, "rank world_size worldsize"):
+    for material, document in objects_of(inputs, "rank world_size worldsize"):
         if isinstance(document.get("entries"), list) and ("pg_config" in document or "pg_status" in document):
             rank = _rank_of(document, material.name, len(dumps))
             if len(dumps) < _RANKS_MAX:
@@ -59,15 +59,15 @@ def flight_recorder(materials: Sequence[Material]) -> Iterator[Diagnosis]:
         else:
             yield from _described(document)
     if dumps:
-        yield _compared(dumps)
-    elif listed := _listing(materials):
+        yield _compare_dumps(dumps)
+    elif listed := _listing(inputs):
         present, empty, hosts = listed
-        yield from _absent(present - empty, set(missing_of(present)) | empty, hosts, "listing")
+        yield from _absent(present - empty, set(missing_ranks(present)) | empty, hosts, "listing")
 
 
-def _analysis(material: Material) -> Iterator[Diagnosis]:
+def _analysis(material: InputText) -> Iterator[Diagnosis]:
     """Parse the analyser's output: per collective, a culprit and an error type, or missing ranks."""
-    if not holds(material, *_ANALYSIS_WORDS):
+    if not contains_any(material, *_ANALYSIS_WORDS):
         return
     collective = ""
     found: dict[tuple[str, tuple[int, ...]], list[str]] = {}
@@ -94,7 +94,7 @@ def _verdict(error: str, culprits: Sequence[int], lines: list[str]) -> Diagnosis
         rule = "recorder.rank-missing"
     else:
         rule = "recorder.unclear"
-    return rule_says(rule, lines, events=[{"rank": rank, "error_type": error} for rank in culprits])
+    return diagnosis_for_rule(rule, lines, events=[{"rank": rank, "error_type": error} for rank in culprits])
 
 
 def _rank_of(document: Mapping[str, object], name: str, default: int) -> int:
@@ -111,8 +111,8 @@ def _dump(document: Mapping[str, object]) -> Dump:
         groups = document.get(attribute)
         for group, values in groups.items() if isinstance(groups, dict) else ():
             if isinstance(values, dict) and part == "status":
-                dump.enqueued[str(group)] = _whole(field(values, "last_enqueued_collective"))
-                dump.completed[str(group)] = _whole(field(values, "last_completed_collective"))
+                dump.enqueued[str(group)] = _int_or_unknown(field(values, "last_enqueued_collective"))
+                dump.completed[str(group)] = _int_or_unknown(field(values, "last_completed_collective"))
             elif isinstance(values, dict):
                 dump.members[str(group)] = ranks_in(field(values, "ranks"))
     entries = document["entries"]
@@ -121,24 +121,24 @@ def _dump(document: Mapping[str, object]) -> Dump:
         if isinstance(entry, dict) and not entry.get("is_p2p"):
             names = entry.get("pg_name")
             group = str(names[0] if isinstance(names, list) and names else entry.get("pg_id", names))
-            number = _whole(field(entry, "collective_seq_id", "seq_id"))
+            number = _int_or_unknown(field(entry, "collective_seq_id", "seq_id"))
             sizes = f"{entry.get('input_sizes')} {entry.get('input_dtypes')}"
             dump.calls[group, number] = (str(entry.get("profiling_name")), sizes)
     return dump
 
 
-def _whole(value: object) -> int:
+def _int_or_unknown(value: object) -> int:
     return value if isinstance(value, int) and not isinstance(value, bool) else -1
 
 
-def _compared(dumps: dict[int, Dump]) -> Diagnosis:
+def _compare_dumps(dumps: dict[int, Dump]) -> Diagnosis:
     """Compare dumps: first for mismatched calls (a bug in the program), then missing, then lagging ranks."""
     if odd := _odd_call(dumps):
         return odd
     expected: set[int] = set()
     for dump in dumps.values():
         expected |= set().union(*dump.members.values())
-    missing = sorted(expected - set(dumps)) or missing_of(set(dumps))
+    missing = sorted(expected - set(dumps)) or missing_ranks(set(dumps))
     if missing and 2 * len(missing) <= len(expected | set(dumps)):
         return next(iter(_absent(set(dumps), set(missing), {}, "dumps")))
     groups = {group for dump in dumps.values() for group in dump.enqueued}
@@ -149,13 +149,13 @@ def _compared(dumps: dict[int, Dump]) -> Diagnosis:
             for rank, dump in dumps.items()
             if group in dump.enqueued
         }
-        behind |= set(behind_of(counters))
+        behind |= set(lagging_ranks(counters))
     if behind:
         events = [{"rank": rank} for rank in sorted(behind)]
-        return rule_says(
+        return diagnosis_for_rule(
             "recorder.rank-behind", [f"ranks {sorted(behind)[:16]} are behind the others"], events=events
         )
-    return rule_says(
+    return diagnosis_for_rule(
         "recorder.no-suspect", [f"{plural(len(dumps), 'dump')}, no rank is behind, missing or different"]
     )
 
@@ -172,7 +172,7 @@ def _odd_call(dumps: dict[int, Dump]) -> Diagnosis | None:
             what = (
                 f"group {group}, collective {number}: ranks {ranks[:16]} called {name} {sizes}, others differ"
             )
-            return rule_says(
+            return diagnosis_for_rule(
                 "recorder.program-mismatch", [what], events=[{"rank": rank} for rank in ranks[:1024]]
             )
     return None
@@ -226,23 +226,23 @@ def _hosts(value: object) -> dict[int, str]:
     return found
 
 
-def _absent(present: set[int], missing: set[int], hosts: dict[int, str], of: str) -> Iterator[Diagnosis]:
+def _absent(present: set[int], missing: set[int], hosts: dict[int, str], origin: str) -> Iterator[Diagnosis]:
     if not missing:
-        if of == "dumps":
-            yield rule_says("recorder.no-suspect", [f"all {len(present)} ranks wrote their dump"])
+        if origin == "dumps":
+            yield diagnosis_for_rule("recorder.no-suspect", [f"all {len(present)} ranks wrote their dump"])
         return
     rule = "recorder.rank-missing" if 2 * len(missing) <= len(present | missing) else "recorder.many-missing"
     where = {hosts[rank] for rank in missing if rank in hosts}
     events: list[dict[str, Any]] = [{"rank": rank, "host": hosts.get(rank)} for rank in sorted(missing)]
     what = f"{len(present)} ranks wrote their dump, {sorted(missing)[:16]} did not"
-    yield rule_says(rule, [what, *(f"on {host}" for host in sorted(where)[:4])], events=events)
+    yield diagnosis_for_rule(rule, [what, *(f"on {host}" for host in sorted(where)[:4])], events=events)
 
 
-def _listing(materials: Sequence[Material]) -> tuple[set[int], set[int], dict[int, str]] | None:
+def _listing(inputs: Sequence[InputText]) -> tuple[set[int], set[int], dict[int, str]] | None:
     """Return the ranks with a listed dump and those with an empty one; None if no input lists dumps."""
     present: set[int] = set()
     empty: set[int] = set()
-    for material in materials:
+    for material in inputs:
         for line in lines_with(material, "rank", form=LISTED):
             match = _LS_LINE.fullmatch(line) or _LISTED.fullmatch(line)
             named = _DUMP_NAME.fullmatch(match["path"]) if match else None

@@ -16,8 +16,8 @@ import msgspec
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import bare, log_lines
 from gridctl.diagnose.input.text import sought
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import SHOWN_CHARS_MAX, limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import SHOWN_CHARS_MAX, limits, diagnosis_for_rule
 
 _PREFIX = re.compile(
     r"(?P<host>[\w.-]{1,255}):[0-9]{1,10}:[0-9]{1,10}(?: ?\[[^\[\]]{0,60}\]){1,3} "
@@ -69,20 +69,20 @@ class Reports(msgspec.Struct):
     retried: int = 0
 
 
-def nccl(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def nccl(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose NCCL's log lines."""
-    reports = read(materials)
+    reports = read(inputs)
     yield from _ports(reports)
     yield from _peers(reports, {host for (host, _, _), port in reports.ports.items() if port.errors})
     for status, (count, line) in sorted(reports.other.items()):
         what = f"{plural(count, 'completion')} with status {status}"
-        yield rule_says("nccl.completion-error", [what, line], raw_lines=count)
+        yield diagnosis_for_rule("nccl.completion-error", [what, line], raw_lines=count)
 
 
-def read(materials: Sequence[Material]) -> Reports:
+def read(inputs: Sequence[InputText]) -> Reports:
     """Collect all lines that NCCL wrote."""
     reports = Reports()
-    for material in materials:
+    for material in inputs:
         for line in log_lines(material, *_WORDS):
             message = bare(line) if "NCCL " in line else ""
             if match := _PREFIX.match(message):
@@ -139,7 +139,7 @@ def _ports(reports: Reports) -> Iterator[Diagnosis]:
         seen = f"{plural(port.errors, 'port error')} on {host} {hca} port {number}, last state: {port.last}"
         rule = "nccl.nic-fatal" if port.last == _FATAL_EVENT else "nccl.port-error"
         unit = {"host": host, "hca": hca, "port": int(number), "errors": port.errors, "last": port.last}
-        yield rule_says(
+        yield diagnosis_for_rule(
             rule,
             [seen, port.line],
             events=[{**unit, "peers_not_answering": peers.get(host, [])[:64]}],
@@ -161,9 +161,9 @@ def _peers(reports: Reports, explained: set[str]) -> Iterator[Diagnosis]:
     elif reports.closed and not reports.ports and not reports.silent:
         events = [{"reporter": reporter, "peer": peer} for reporter, peer in reports.closed]
         what = f"{plural(len(events), 'pair')} of hosts lost their connection"
-        yield rule_says("nccl.peer-closed", [what, *_first(reports.closed)], events=events)
+        yield diagnosis_for_rule("nccl.peer-closed", [what, *_first(reports.closed)], events=events)
     elif reports.flushed and not (reports.ports or reports.silent or reports.other):
-        yield rule_says("nccl.flushed", [f"{reports.flushed} flushed completions"], raw_lines=reports.flushed)
+        yield diagnosis_for_rule("nccl.flushed", [f"{reports.flushed} flushed completions"], raw_lines=reports.flushed)
 
 
 def _suspects(
@@ -174,13 +174,13 @@ def _suspects(
     if not found or len(found) > limits().fleet["suspects_max"]:
         rule = "nccl.peers-many" if found else "nccl.peer-ambiguous"
         events = [{"reporter": reporter, "peer": peer} for reporter, peer in edges]
-        yield rule_says(rule, [what, *_first(edges)], events=events, raw_lines=raw_lines)
+        yield diagnosis_for_rule(rule, [what, *_first(edges)], events=events, raw_lines=raw_lines)
         return
     for end, others in found.items():
         rule = "nccl.peer-silent" if end in named else "nccl.reporter-alone"
         suspect = named.get(end, end)
         seen = f"{suspect} and {len(others)} others ({', '.join(others[:8])}) cannot reach each other"
-        yield rule_says(
+        yield diagnosis_for_rule(
             rule,
             [seen, what, *_first(edges)],
             events=[{"suspect": suspect, "victims": others[:1024]}],

@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 
 from gridctl.diagnose.input.fields import bare, log_lines
-from gridctl.diagnose.input.text import all_lines, holds, sought
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import SHOWN_CHARS_MAX, rule_says
+from gridctl.diagnose.input.text import all_lines, contains_any, sought
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import SHOWN_CHARS_MAX, diagnosis_for_rule
 
 _RANK_LABEL = re.compile(r"(?:^|\s)\[(?:rank|default)([0-9]{1,7})\]:")
 _HEAD = re.compile(
@@ -78,30 +78,30 @@ class Watch(msgspec.Struct):
     ras_dead: dict[str, str] = {}  #: node of a process that RAS does not reach -> line
 
 
-def torch_log(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def torch_log(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose torch's watchdog lines, together with NCCL's RAS table."""
-    watch = read(materials)
+    watch = read(inputs)
     if watch.mismatch:
         ranks = sorted(watch.mismatch)
-        yield rule_says("torch.mismatch-detected", [watch.mismatch[ranks[0]]], events=_ranks(ranks))
+        yield diagnosis_for_rule("torch.mismatch-detected", [watch.mismatch[ranks[0]]], events=_ranks(ranks))
     if watch.timeout_lines:
         yield _timeout(watch)
     if watch.stuck:
         others = "check earlier timeouts of other ranks first" if watch.timeout_lines else "no timeout logged"
         line = next(iter(watch.stuck.values()))
-        what = f"the watchdog of {_named(sorted(watch.stuck))} is stuck; {others}"
+        what = f"the watchdog of {_format_ranks(sorted(watch.stuck))} is stuck; {others}"
         events = _ranks(sorted(watch.stuck))
-        yield rule_says("torch.watchdog-stuck", [what, line], events=events, raw_lines=watch.stuck_lines)
+        yield diagnosis_for_rule("torch.watchdog-stuck", [what, line], events=events, raw_lines=watch.stuck_lines)
     yield from _ras(watch)
 
 
-def read(materials: Sequence[Material]) -> Watch:
+def read(inputs: Sequence[InputText]) -> Watch:
     """Collect all watchdog lines and RAS tables."""
     watch = Watch()
-    for material in materials:
+    for material in inputs:
         for line in log_lines(material, *_WORDS):
             _line(watch, line)
-        if all(holds(material, word) for word in _RAS_WORDS):
+        if all(contains_any(material, word) for word in _RAS_WORDS):
             _ras_table(watch, all_lines(material))
     return watch
 
@@ -155,40 +155,40 @@ def _timeout(watch: Watch) -> Diagnosis:
         # Lines without a group name may come from different groups.
         odd = _odd_operation(ranks) if group or len(named) < 2 else []
         if odd:
-            what = f"group {group or 'default'}: {_named(odd)} used a different operation or size than others"
-            return rule_says(
+            what = f"group {group or 'default'}: {_format_ranks(odd)} used a different operation or size than others"
+            return diagnosis_for_rule(
                 "torch.mismatch-in-log", [what, watch.first], events=_ranks(odd), raw_lines=count
             )
     all_ranks = sorted({rank for ranks in watch.groups.values() for rank in ranks})
     if set(watch.ras) == {"OK"} and not watch.ras_dead:
-        what = f"{_named(all_ranks)} timed out while RAS reports all {watch.ras['OK']} communicators OK"
-        return rule_says(
+        what = f"{_format_ranks(all_ranks)} timed out while RAS reports all {watch.ras['OK']} communicators OK"
+        return diagnosis_for_rule(
             "torch.timeout-ras-well", [what, watch.first], events=_ranks(all_ranks), raw_lines=count
         )
     if behind := _behind(watch):
-        what = f"{_named([event['rank'] for event in behind])} enqueued less than the rest of the group"
+        what = f"{_format_ranks([event['rank'] for event in behind])} enqueued less than the rest of the group"
         more = [f"{len(all_ranks) - len(behind)} other ranks are victims", watch.first]
-        return rule_says("torch.rank-behind", [what, *more], events=behind, raw_lines=count)
-    if silent := missing_of(set(all_ranks)):
-        what = f"{len(all_ranks)} ranks timed out, {_named(silent)} logged nothing"
+        return diagnosis_for_rule("torch.rank-behind", [what, *more], events=behind, raw_lines=count)
+    if silent := missing_ranks(set(all_ranks)):
+        what = f"{len(all_ranks)} ranks timed out, {_format_ranks(silent)} logged nothing"
         events = [{"rank": rank, "said_nothing": True} for rank in silent]
-        return rule_says("torch.rank-silent", [what, watch.first], events=events, raw_lines=count)
-    what = f"{_named(all_ranks)} timed out and none is behind"
-    return rule_says("torch.timeout", [what, watch.first], events=_ranks(all_ranks), raw_lines=count)
+        return diagnosis_for_rule("torch.rank-silent", [what, watch.first], events=events, raw_lines=count)
+    what = f"{_format_ranks(all_ranks)} timed out and none is behind"
+    return diagnosis_for_rule("torch.timeout", [what, watch.first], events=_ranks(all_ranks), raw_lines=count)
 
 
 def _behind(watch: Watch) -> list[dict[str, Any]]:
     """Return the ranks that are behind in the most groups, with their counters."""
     found: dict[int, list[dict[str, Any]]] = {}
     for ranks in watch.groups.values():
-        for rank in behind_of({rank: known.counters() for rank, known in ranks.items()}):
+        for rank in lagging_ranks({rank: known.counters() for rank, known in ranks.items()}):
             at = {"last_enqueued": ranks[rank].enqueued, "last_completed": ranks[rank].completed}
             found.setdefault(rank, []).append({"rank": rank, **at})
     most = max((len(groups) for groups in found.values()), default=0)
     return [groups[0] for _, groups in sorted(found.items()) if len(groups) == most]
 
 
-def behind_of(counters: Mapping[int, Sequence[int]]) -> list[int]:
+def lagging_ranks(counters: Mapping[int, Sequence[int]]) -> list[int]:
     """Return the ranks that are behind in the first counter on which ranks differ; -1 is unknown.
 
     Return [] if more than half of them are behind.
@@ -201,7 +201,7 @@ def behind_of(counters: Mapping[int, Sequence[int]]) -> list[int]:
     return []
 
 
-def missing_of(ranks: set[int]) -> list[int]:
+def missing_ranks(ranks: set[int]) -> list[int]:
     """Return the ranks missing between 0 and the highest; [] if so many that the log must be partial."""
     if len(ranks) < 4 or max(ranks) >= 4 * len(ranks):
         return []
@@ -237,20 +237,20 @@ def _ras(watch: Watch) -> Iterator[Diagnosis]:
     if watch.ras_dead:
         events = [{"suspect": node} for node in watch.ras_dead]
         what = f"RAS cannot reach processes on {', '.join(sorted(watch.ras_dead)[:8])}"
-        yield rule_says("nccl.ras-dead", [what, *list(watch.ras_dead.values())[:2]], events=events)
+        yield diagnosis_for_rule("nccl.ras-dead", [what, *list(watch.ras_dead.values())[:2]], events=events)
     bad = {errors: count for errors, count in watch.ras.items() if errors != "OK"}
     if bad and not watch.ras_dead and not watch.timeout_lines:
         what = ", ".join(f"{count} communicators {errors}" for errors, count in sorted(bad.items()))
-        yield rule_says("nccl.ras-mismatch", [f"RAS: {what}"])
+        yield diagnosis_for_rule("nccl.ras-mismatch", [f"RAS: {what}"])
     if watch.ras and not bad and not watch.timeout_lines and not watch.ras_dead:
-        yield rule_says("nccl.ras-well", [f"RAS: {watch.ras['OK']} communicators OK"], event_count=0)
+        yield diagnosis_for_rule("nccl.ras-well", [f"RAS: {watch.ras['OK']} communicators OK"], event_count=0)
 
 
 def _ranks(ranks: Sequence[int]) -> list[dict[str, Any]]:
     return [{"rank": rank} for rank in sorted(ranks)[:1024]]
 
 
-def _named(ranks: Sequence[int]) -> str:
+def _format_ranks(ranks: Sequence[int]) -> str:
     """Format ranks as "rank 3", "ranks 3, 4" or "ranks 3, 4, ... (17)"."""
     shown = ", ".join(str(rank) for rank in ranks[:8])
     more = f", ... ({len(ranks)})" if len(ranks) > 8 else ""

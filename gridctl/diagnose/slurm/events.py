@@ -13,8 +13,8 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.diagnose.input.fields import Row, rows_in_order, words_of
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 _VERBS: dict[str, set[str]] = {
     "fail": {"failed", "fail", "crash", "crashed", "segfault", "segv", "nodefail", "killed"},
@@ -94,10 +94,10 @@ class _Node(msgspec.Struct):
     last: str = ""
 
 
-def slurm_events(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def slurm_events(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose histories of drains, resumes, checks and failed jobs."""
     nodes: dict[str, _Node] = {}
-    for row in rows_in_order(materials, _ROOTS):
+    for row in rows_in_order(inputs, _ROOTS):
         name, verb = row.text("host"), _verb(row)
         if name and verb and (name in nodes or len(nodes) < _NODES_MAX):
             _feed(nodes.setdefault(name, _Node(name)), row, verb)
@@ -142,7 +142,7 @@ def _feed(node: _Node, row: Row, verb: str) -> None:
     if verb == "drain":
         node.drains += 1
         if node.returned and not set(words_of(reason)) & _PLANNED:
-            _trouble(node, row)
+            _record_relapse(node, row)
         if len(node.holds) < _HOLDS_MAX:
             node.stack = node.stack if node.holds else []
             node.holds[owner] = (reason, monitor)
@@ -158,10 +158,10 @@ def _feed(node: _Node, row: Row, verb: str) -> None:
     elif verb == "fail" and row.number("sig", "signal") not in _OWN_SIGNALS:
         node.failures += 1
         if node.returned:
-            _trouble(node, row)
+            _record_relapse(node, row)
 
 
-def _trouble(node: _Node, row: Row) -> None:
+def _record_relapse(node: _Node, row: Row) -> None:
     node.returned = False
     node.cycles.append(row.time_s() or 0.0)
 
@@ -182,11 +182,11 @@ def _lemons(nodes: dict[str, _Node]) -> Iterator[Diagnosis]:
         )
         watch = {name: "watch" for name in sorted(watched)[:256] if name != node.name}
         event: dict[str, Any] = {"node": node.name, "cycles": len(recent), "failures": node.failures}
-        yield rule_says("slurm.lemon", [what, more], events=[{**event, "other": watch}])
+        yield diagnosis_for_rule("slurm.lemon", [what, more], events=[{**event, "other": watch}])
     if watched and not found:
         what = ", ".join(f"{name} {count}" for name, count in sorted(watched.items())[:8])
         events = [{"node": name, "failures": count} for name, count in sorted(watched.items())]
-        yield rule_says("slurm.failures-watched", [f"failed jobs: {what}"], events=events)
+        yield diagnosis_for_rule("slurm.failures-watched", [f"failed jobs: {what}"], events=events)
 
 
 def _ownership(node: _Node, people: list[str]) -> Diagnosis:
@@ -201,4 +201,4 @@ def _ownership(node: _Node, people: list[str]) -> Diagnosis:
         "reasons_stack": stack,
         "final_state": "drained",
     }
-    return rule_says("slurm.drain-owner", [what], events=[event])
+    return diagnosis_for_rule("slurm.drain-owner", [what], events=[event])

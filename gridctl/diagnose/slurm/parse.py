@@ -8,8 +8,8 @@ import msgspec
 
 from gridctl.diagnose.input.fields import bare, field, hosts_in, ranks_in, rows_of
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
-from gridctl.diagnose.input.text import all_lines, holds, lines_with, sought
-from gridctl.model.diagnosis import Material
+from gridctl.diagnose.input.text import all_lines, contains_any, lines_with, sought
+from gridctl.model.diagnosis import InputText
 from gridctl.model.slurm_states import State, parse_state
 
 NODES_MAX = 100_000
@@ -60,10 +60,10 @@ class CountChanged(msgspec.Struct, frozen=True):
     seen: int
 
 
-def read_nodes(materials: Sequence[Material]) -> Iterator[Node]:
+def read_nodes(inputs: Sequence[InputText]) -> Iterator[Node]:
     """Yield the nodes in any of Slurm's formats; a node may appear several times."""
     count = 0
-    for material in materials:
+    for material in inputs:
         for source in (_scontrol, _json, _sinfo, _controller_log):
             for node in source(material):
                 count += 1
@@ -72,19 +72,19 @@ def read_nodes(materials: Sequence[Material]) -> Iterator[Node]:
                 yield node
 
 
-def count_changes(materials: Sequence[Material]) -> dict[str, CountChanged]:
+def count_changes(inputs: Sequence[InputText]) -> dict[str, CountChanged]:
     """Return the GPU count changes in slurmctld's log, by node."""
     found: dict[str, CountChanged] = {}
-    for material in materials:
+    for material in inputs:
         for line in lines_with(material, *_COUNT_WORDS):
             if (match := _CTLD_COUNT.match(bare(line))) and len(found) < NODES_MAX:
                 found[match["node"]] = CountChanged(match["node"], int(match["want"]), int(match["seen"]))
     return found
 
 
-def _scontrol(material: Material) -> Iterator[Node]:
+def _scontrol(material: InputText) -> Iterator[Node]:
     """Parse `scontrol show node`, also with -o: a record begins at a line that begins with NodeName=."""
-    if not holds(material, *_SCONTROL_WORDS):
+    if not contains_any(material, *_SCONTROL_WORDS):
         return
     record: list[str] = []
     for line in all_lines(material):
@@ -143,7 +143,7 @@ def without_stamp(text: str) -> tuple[str, str]:
     return (text[: match.start()].strip(), match["user"]) if match else (text.strip(), "")
 
 
-def _json(material: Material) -> Iterator[Node]:
+def _json(material: InputText) -> Iterator[Node]:
     described = False
     for document in documents(material, "state"):
         nodes = field(document, "nodes", "sinfo") if isinstance(document, dict) else None
@@ -157,7 +157,7 @@ def _json(material: Material) -> Iterator[Node]:
         yield from _json_rows(material)
 
 
-def _json_rows(material: Material) -> Iterator[Node]:
+def _json_rows(material: InputText) -> Iterator[Node]:
     for row in rows_of(material, "state"):
         if any(row.get(key) is not None for key in _DEVICE_KEYS):
             continue
@@ -192,7 +192,7 @@ def _rest(node: dict[str, object]) -> Iterator[Node]:
     )
 
 
-def _sinfo(material: Material) -> Iterator[Node]:
+def _sinfo(material: InputText) -> Iterator[Node]:
     """Parse sinfo output with a header and any column order, or with only names and states and no header."""
     if looks_like_json(material):
         return
@@ -214,7 +214,7 @@ def _sinfo(material: Material) -> Iterator[Node]:
     yield from found
 
 
-def _first_lines(material: Material) -> Iterator[str]:
+def _first_lines(material: InputText) -> Iterator[str]:
     chars = 0
     for line in all_lines(material):
         chars += len(line) + 1
@@ -271,7 +271,7 @@ def _pair(line: str) -> Node | None:
     return None
 
 
-def _controller_log(material: Material) -> Iterator[Node]:
+def _controller_log(material: InputText) -> Iterator[Node]:
     """Parse the states and reasons that slurmctld logs when it sets them."""
     for line in lines_with(material, *_CTLD_WORDS):
         message = bare(line)

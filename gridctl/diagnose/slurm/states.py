@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from gridctl.diagnose.slurm.parse import CountChanged, Node, count_changes, read_nodes
-from gridctl.model.diagnosis import Diagnosis, Material
-from gridctl.rules.rulings import limits, rule_says
+from gridctl.model.diagnosis import Diagnosis, InputText
+from gridctl.rules.rulings import limits, diagnosis_for_rule
 
 _GPU_COUNT = re.compile(
     r"gres/gpu\S{0,60} count (?:reported lower|repor\w*|too low)(?: than configured)? ?"
@@ -46,13 +46,13 @@ class _Seen(msgspec.Struct):
     lines: dict[str, str] = {}  #: node -> its full reason
 
 
-def slurm(materials: Sequence[Material]) -> Iterator[Diagnosis]:
+def slurm(inputs: Sequence[InputText]) -> Iterator[Diagnosis]:
     """Diagnose Slurm's nodes, states and reasons."""
-    changed = count_changes(materials)
+    changed = count_changes(inputs)
     seen = _Seen()
     states: dict[str, Node] = {}
     tokens: list[Node] = []
-    for node in read_nodes(materials):
+    for node in read_nodes(inputs):
         if node.state is not None and node.source != "log":
             if node.name:
                 states[node.name] = node
@@ -121,7 +121,7 @@ def _config(seen: _Seen, changed: dict[str, CountChanged]) -> Iterator[Diagnosis
             f"{c.node}: {c.seen} seen, {c.want} configured; check MIG slices in NVML" for c in found.values()
         ]
         events = [{"node": c.node, "seen": c.seen, "want": c.want} for c in found.values()]
-        yield rule_says("slurm.config-mismatch", what, events=events, event_count=len(found))
+        yield diagnosis_for_rule("slurm.config-mismatch", what, events=events, event_count=len(found))
 
 
 def _gpus(seen: _Seen) -> Iterator[Diagnosis]:
@@ -141,7 +141,7 @@ def _gpus(seen: _Seen) -> Iterator[Diagnosis]:
         events.append({"node": name, **counts, "first_try": first, "fault": fault})
     what = [f"{event['node']}: {seen.lines[event['node']]}" for event in events]
     rule = rules.pop() if len(rules) == 1 else "slurm.gpus-differ"
-    yield rule_says(rule, what, events=events, event_count=len(events))
+    yield diagnosis_for_rule(rule, what, events=events, event_count=len(events))
 
 
 def _reboots(seen: _Seen) -> Iterator[Diagnosis]:
@@ -156,7 +156,7 @@ def _reboots(seen: _Seen) -> Iterator[Diagnosis]:
         events += seen.memory.values() if rule == "slurm.reboot-failed" else ()
         what = [f"{', '.join(names[:8])}: {purpose}: {stage}" for (purpose, stage), names in found.items()]
         count = sum(len(names) for names in found.values())
-        yield rule_says(rule, what, events=events, event_count=count)
+        yield diagnosis_for_rule(rule, what, events=events, event_count=count)
 
 
 def _others(seen: _Seen) -> Iterator[Diagnosis]:
@@ -165,7 +165,7 @@ def _others(seen: _Seen) -> Iterator[Diagnosis]:
         got, want = event["reported_mb"], event["configured_mb"]
         small = bool(got and want and got >= little * want)
         rule = "slurm.memory-config" if small else "slurm.memory-missing"
-        yield rule_says(rule, [f"{name}: {seen.lines[name]}"], events=[event])
+        yield diagnosis_for_rule(rule, [f"{name}: {seen.lines[name]}"], events=[event])
     for rule, nodes in (
         ("slurm.kill-failed", seen.kill),
         ("slurm.hardware-low", seen.low),
@@ -178,7 +178,7 @@ def _others(seen: _Seen) -> Iterator[Diagnosis]:
 def _named(rule: str, nodes: dict[str, str]) -> Diagnosis:
     what = [f"{name}: {text}" for name, text in nodes.items()]
     events = [{"node": name, "reason": text} for name, text in nodes.items()]
-    return rule_says(rule, what, events=events, event_count=len(nodes))
+    return diagnosis_for_rule(rule, what, events=events, event_count=len(nodes))
 
 
 def _table(nodes: Sequence[Node]) -> Diagnosis:
@@ -192,7 +192,7 @@ def _table(nodes: Sequence[Node]) -> Diagnosis:
         f"{count(s.drained for s in facts)} drained, {count(s.draining for s in facts)} draining, "
         f"{count('NOT_RESPONDING' in s.flags for s in facts)} not responding"
     )
-    return rule_says(
+    return diagnosis_for_rule(
         "slurm.states" if named else "slurm.state-words", [what], events=events, event_count=None
     )
 

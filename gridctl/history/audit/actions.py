@@ -8,7 +8,7 @@ import msgspec
 from gridctl.history.query.reader import History
 
 
-class Wish(msgspec.Struct, frozen=True, kw_only=True):
+class ActionFilter(msgspec.Struct, frozen=True, kw_only=True):
     """A filter for actions; an empty field matches all."""
 
     actor: str = ""
@@ -20,7 +20,7 @@ class Wish(msgspec.Struct, frozen=True, kw_only=True):
 
 
 #: A handover is one row: who confirmed it, the source and targets of the state, and its digests.
-_ACTS = """
+_ACTIONS = """
     SELECT seq, t_unix_s, what, coalesce(who, actor) AS who, coalesce(a.node, i.node) AS node,
            NULL::VARCHAR[] AS to_nodes, incident, run, a.state,
            coalesce(text, nullif(concat_ws(': ', nullif(value, ''), reason), '')) AS text,
@@ -50,24 +50,24 @@ _ACTS = """
 """
 
 
-def acts(history: History, wish: Wish) -> list[dict[str, Any]]:
+def list_actions(history: History, wanted: ActionFilter) -> list[dict[str, Any]]:
     """Return the matching actions, oldest first. Raises `HistoryError`."""
-    names, rows = history.query(f"SELECT * FROM ({_ACTS}) ORDER BY t_unix_s, seq NULLS LAST")
+    names, rows = history.query(f"SELECT * FROM ({_ACTIONS}) ORDER BY t_unix_s, seq NULLS LAST")
     found = (dict(zip(names, row, strict=True)) for row in rows)
     return [
         {**action, **{name: json.loads(action[name]) for name in ("digests", "key_ids") if action[name]}}
         for action in found
-        if _wished(action, wish)
+        if _matches(action, wanted)
     ]
 
 
-def _wished(act: dict[str, Any], wish: Wish) -> bool:
-    nodes = {act["node"], *(act["to_nodes"] or [])}
+def _matches(action_row: dict[str, Any], wanted: ActionFilter) -> bool:
+    nodes = {action_row["node"], *(action_row["to_nodes"] or [])}
     return (
-        wish.actor in ("", act["who"])
-        and (not wish.node or wish.node in nodes)
-        and wish.incident in ("", act["incident"])
-        and wish.what in ("", act["what"])
-        and (wish.since_unix_s is None or act["t_unix_s"] >= wish.since_unix_s)
-        and (wish.until_unix_s is None or act["t_unix_s"] < wish.until_unix_s)
+        wanted.actor in ("", action_row["who"])
+        and (not wanted.node or wanted.node in nodes)
+        and wanted.incident in ("", action_row["incident"])
+        and wanted.what in ("", action_row["what"])
+        and (wanted.since_unix_s is None or action_row["t_unix_s"] >= wanted.since_unix_s)
+        and (wanted.until_unix_s is None or action_row["t_unix_s"] < wanted.until_unix_s)
     )

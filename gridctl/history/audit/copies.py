@@ -11,10 +11,10 @@ from gridctl.history.storage.tables import RECORD, over, rows
 if TYPE_CHECKING:
     import duckdb
 
-_MEND = "if the journal matches its signatures, run `gridctl history compact --rebuild`"
+_REBUILD_HINT = "if the journal matches its signatures, run `gridctl history compact --rebuild`"
 
 
-def first_unlike(journal: Path, records: int, history: History) -> tuple[int, str] | None:
+def first_mismatch(journal: Path, records: int, history: History) -> tuple[int, str] | None:
     """Return the number of the first record on which history and journal differ and a message, or None.
 
     The history must have the first `records` records. Raises `HistoryError` if a file of it is unreadable.
@@ -25,14 +25,14 @@ def first_unlike(journal: Path, records: int, history: History) -> tuple[int, st
         with history.unlocked() as database:
             # Read the journal second, so that it has every record that the history has.
             hashes = {record.seq: record.hash for record in read(journal, damaged=True)}
-            if (seq := _record(database, hashes, records)) is not None:
-                return seq, f"record {seq} was replaced in the journal or in its archive: {_MEND}"
-            return min(filter(None, (_row(database, name) for name in rows())), default=None)
+            if (seq := _first_changed_record(database, hashes, records)) is not None:
+                return seq, f"record {seq} was replaced in the journal or in its archive: {_REBUILD_HINT}"
+            return min(filter(None, (_first_changed_row(database, name) for name in rows())), default=None)
     except duckdb.Error as error:
         raise HistoryError(f"cannot compare the archive with the journal: {error}") from None
 
 
-def _record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
+def _first_changed_record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], records: int) -> int | None:
     """Return the number of the first record that was changed, inserted or omitted."""
     found = database.execute(f"SELECT {', '.join(RECORD)} FROM {RECORDS}")
     mismatches = []
@@ -43,11 +43,11 @@ def _record(database: "duckdb.DuckDBPyConnection", hashes: dict[int, str], recor
     return min((*mismatches, *(seq for seq in hashes if seq <= records)), default=None)
 
 
-def _row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | None:
+def _first_changed_row(database: "duckdb.DuckDBPyConnection", name: str) -> tuple[int, str] | None:
     """Return the first mismatch in table `name`, by digests: a year's rows do not fit in memory twice."""
-    each = "SELECT coalesce(seq, 0) AS seq, sha256(to_json(its)) AS digest, {} AS n FROM ({}) its"
-    both = f"{each.format(1, f'FROM row_{name}')} UNION ALL {each.format(-1, over(RECORDS, rows()[name]))}"
+    digest_sql = "SELECT coalesce(seq, 0) AS seq, sha256(to_json(its)) AS digest, {} AS n FROM ({}) its"
+    both = f"{digest_sql.format(1, f'FROM row_{name}')} UNION ALL {digest_sql.format(-1, over(RECORDS, rows()[name]))}"
     ((seq,),) = database.execute(
         f"SELECT min(seq) FROM (SELECT seq FROM ({both}) GROUP BY seq, digest HAVING sum(n) <> 0)"
     ).fetchall()
-    return None if seq is None else (seq, f"the archived {name} differ from record {seq}: {_MEND}")
+    return None if seq is None else (seq, f"the archived {name} differ from record {seq}: {_REBUILD_HINT}")

@@ -7,17 +7,17 @@ import msgspec
 
 from gridagent.journal import GENESIS, Verification, read, verify
 from gridagent.plural import plural
-from gridctl.history.audit.copies import first_unlike
+from gridctl.history.audit.copies import first_mismatch
 from gridctl.history.query.reader import History, HistoryError
 from gridctl.history.storage.base import LocalStore
 from gridctl.history.storage.catalog import Catalog, CatalogError
 from gridctl.trust import checkpoints
 from gridctl.trust.checkpoints import Checkpoint
 
-_SIGNED = ("seq", "hash", "t_unix_s", "fleet", "key", "public", "signature")
+_SIGNATURE_FIELDS = ("seq", "hash", "t_unix_s", "fleet", "key", "public", "signature")
 
 
-class Audited(msgspec.Struct, frozen=True, kw_only=True):
+class AuditResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of an audit. `first_bad` is the number of the first altered record."""
 
     ok: bool
@@ -35,7 +35,7 @@ class Audited(msgspec.Struct, frozen=True, kw_only=True):
     notes: list[str]  #: observations that are not damage
 
 
-def audit(journal: Path, files: Iterable[Path], public: str = "", history: History | None = None) -> Audited:
+def audit(journal: Path, files: Iterable[Path], public: str = "", history: History | None = None) -> AuditResult:
     """Check every byte of the journal.
 
     The unsigned archive next to the journal is consulted too, since it records how far the journal reached.
@@ -50,20 +50,20 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
         catalog = LocalStore(journal.parent / "history").catalog()
     except CatalogError:  # `gridctl history` reports it
         catalog = Catalog()
-    found, bad = _checkpoints(journal, files)
+    found, bad = _read_signatures(journal, files)
     sound: list[Checkpoint] = []
-    wrong: list[Checkpoint] = []
+    invalid: list[Checkpoint] = []
     for signature in found:
-        (sound if checkpoints.sound(signature, public) else wrong).append(signature)
+        (sound if checkpoints.is_valid(signature, public) else invalid).append(signature)
     notes = [*_notes(chain), *([plural(bad, "malformed signature line")] if bad else [])]
-    if wrong:
+    if invalid:
         notes.append(
-            f"{plural(len(wrong), 'signature')} ignored: invalid or by another key (record {wrong[0].seq})"
+            f"{plural(len(invalid), 'signature')} ignored: invalid or by another key (record {invalid[0].seq})"
         )
     first, what = _contradiction(journal, chain, sound, catalog)
     if history is not None and chain.ok:
         try:
-            mismatch = first_unlike(journal, chain.records, history)
+            mismatch = first_mismatch(journal, chain.records, history)
         except HistoryError as error:
             what = what or f"{error}; `gridctl history compact --rebuild` rebuilds the archive"
         else:
@@ -79,7 +79,7 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
         key=lambda signature: signature.seq,
         default=None,
     )
-    return Audited(
+    return AuditResult(
         ok=not what,
         path=str(journal),
         records=chain.records,
@@ -96,7 +96,7 @@ def audit(journal: Path, files: Iterable[Path], public: str = "", history: Histo
     )
 
 
-def _checkpoints(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint], int]:
+def _read_signatures(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint], int]:
     """Return the signatures in `files` and in the journal, and the number of malformed entries.
 
     A forgery that copies a valid entry's signature does not replace that entry.
@@ -104,13 +104,13 @@ def _checkpoints(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint]
     found: set[Checkpoint] = set()
     bad = 0
     for path in files:
-        some, wrong = checkpoints.read(path)
-        bad += wrong
+        some, invalid = checkpoints.read(path)
+        bad += invalid
         found.update(some)
     for record in read(journal, damaged=True):
         if record.kind == "audit" and record.data.get("what") == "checkpoint":
             try:
-                signature = msgspec.convert({name: record.data.get(name) for name in _SIGNED}, Checkpoint)
+                signature = msgspec.convert({name: record.data.get(name) for name in _SIGNATURE_FIELDS}, Checkpoint)
             except msgspec.ValidationError:
                 bad += 1
                 continue
@@ -119,17 +119,17 @@ def _checkpoints(journal: Path, files: Iterable[Path]) -> tuple[list[Checkpoint]
 
 
 def _contradiction(
-    journal: Path, chain: Verification, sound: list[Checkpoint], sealed: Catalog
+    journal: Path, chain: Verification, sound: list[Checkpoint], catalog_state: Catalog
 ) -> tuple[int | None, str]:
     """Return the first altered record and what is wrong with it.
 
     Every signature must match, so a later one on a forged chain cannot override an earlier one.
     """
     witnesses = [
-        (signature.seq, signature.hash, f"the signature made at {_when(signature)}") for signature in sound
+        (signature.seq, signature.hash, f"the signature made at {_describe_signature(signature)}") for signature in sound
     ]
-    if sealed.sealed_seq:
-        witnesses.append((sealed.sealed_seq, sealed.sealed_hash, "the archive"))
+    if catalog_state.sealed_seq:
+        witnesses.append((catalog_state.sealed_seq, catalog_state.sealed_hash, "the archive"))
     wanted = {seq for seq, _, _ in witnesses}
     hashes = {
         r.seq: r.hash for r in read(journal, damaged=True) if r.seq in wanted and r.seq <= chain.records
@@ -149,7 +149,7 @@ def _contradiction(
     return None, ""
 
 
-def _when(one: Checkpoint) -> str:
+def _describe_signature(one: Checkpoint) -> str:
     return f"{one.t_unix_s:.0f} s (key {one.key[:8]})"
 
 

@@ -28,10 +28,10 @@ from gridctl.model.policy import Policy
 #: Columns that results can be grouped by; the default is the whole fleet.
 BY = ("node_class", "rack", "driver", "node")
 #: The node's attributes at the time of a row: name in `subject` -> column of `node_spans`.
-_OF_NODE = {name: name for name in ("rack", "node_class", "nvlink_domain", "driver", "gpu_model")}
-_OF_NODE["node_gpus"] = "gpus"
+_NODE_ATTRIBUTES = {name: name for name in ("rack", "node_class", "nvlink_domain", "driver", "gpu_model")}
+_NODE_ATTRIBUTES["node_gpus"] = "gpus"
 #: Aggregated columns of `incidents`, which take longer to compute than all the others.
-_COUNTED = frozenset(("findings", "decisions", "plans", "runs", "acked_unix_s"))
+_AGGREGATED = frozenset(("findings", "decisions", "plans", "runs", "acked_unix_s"))
 _WORD = re.compile(r"\w+")
 #: Table references, which must not be mistaken for columns.
 _TABLE = re.compile(r"(?<!\bdistinct )\b(?:from|join) \w+")
@@ -58,7 +58,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     source: str = "delivered"  #: or the path of the site's file
 
 
-class Asked(msgspec.Struct, frozen=True, kw_only=True):
+class QueryOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The time range, filter and grouping of a query."""
 
     until_unix_s: float
@@ -70,7 +70,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
 
 def questions(site: Path) -> dict[str, Question]:
     """Return the built-in and the site's saved queries by name. Raises `ConfigError` for an invalid file."""
-    found = {q.name: q for q in map(_delivered, (files(__package__) / "questions").iterdir())}
+    found = {q.name: q for q in map(_load_builtin, (files(__package__) / "questions").iterdir())}
     for file in sorted(site.glob("*.sql")) if site.is_dir() else []:
         name = file.name.removesuffix(".sql")
         if name in found:
@@ -82,7 +82,7 @@ def questions(site: Path) -> dict[str, Question]:
     return dict(sorted(found.items()))
 
 
-def _delivered(file: Traversable) -> Question:
+def _load_builtin(file: Traversable) -> Question:
     return parse(file.name.removesuffix(".sql"), file.read_text(encoding="utf-8"))
 
 
@@ -124,31 +124,31 @@ def parse(name: str, text: str, source: str = "delivered") -> Question:
     )
 
 
-def compose(history: History, question: Question, asked: Asked, policy: Policy) -> str:
+def compose(history: History, question: Question, options: QueryOptions, policy: Policy) -> str:
     """Return the query as one SELECT for `History.query`. Raises `UsageError` for an invalid --where."""
-    by = f"nullif({asked.by}, '')" if asked.by else "'fleet'"
-    if asked.by not in ("", *BY):
-        raise UsageError(f"invalid --by {asked.by}: choose from {', '.join(BY)}")
-    chosen = f"\n    WHERE {expression(history, question, asked)}" if asked.where.strip() else ""
-    known = ", ".join(f"{value} AS {name}" for name, value in _asked(asked, policy).items())
+    by = f"nullif({options.by}, '')" if options.by else "'fleet'"
+    if options.by not in ("", *BY):
+        raise UsageError(f"invalid --by {options.by}: choose from {', '.join(BY)}")
+    chosen = f"\n    WHERE {expression(history, question, options)}" if options.where.strip() else ""
+    known = ", ".join(f"{value} AS {name}" for name, value in _parameters(options, policy).items())
     if question.view == "node_spans":
         source = _spans()
     else:
         used = f"{question.sql}\n{chosen}"
-        counted = question.view != "incidents" or _looks_at(_COUNTED, used)
+        counted = question.view != "incidents" or _uses_columns(_AGGREGATED, used)
         view = question.view if counted else "incident_states"
-        source = _rows(view, question.at, of_node=bool(asked.by) or _looks_at(_OF_NODE.keys(), used))
+        source = _rows(view, question.at, join_node=bool(options.by) or _uses_columns(_NODE_ATTRIBUTES.keys(), used))
     return (
         f"WITH asked AS (\n    SELECT {known}\n), subject AS (\n    SELECT *, {by} AS scope\n"
         f"    FROM ({source}){chosen}\n)\nSELECT * FROM (\n{question.sql}\n)"
     )
 
 
-def _asked(asked: Asked, policy: Policy) -> Mapping[str, str]:
+def _parameters(options: QueryOptions, policy: Policy) -> Mapping[str, str]:
     price = policy.price_usd_per_gpu_h
     values = {
-        "since_unix_s": asked.since_unix_s,
-        "until_unix_s": asked.until_unix_s,
+        "since_unix_s": options.since_unix_s,
+        "until_unix_s": options.until_unix_s,
         "usd_per_gpu_h": price or None,
         **{f"slo_{name}": value for name, value in msgspec.to_builtins(policy.slo).items()},
     }
@@ -163,26 +163,26 @@ def _spans() -> str:
         WHERE n.from_unix_s < a.until_unix_s AND coalesce(n.until_unix_s, a.until_unix_s) > a.since_unix_s"""
 
 
-def _rows(view: str, at: str, *, of_node: bool) -> str:
-    """Select the rows in the time range. `of_node` joins node attributes, as slow as most whole queries."""
+def _rows(view: str, at: str, *, join_node: bool) -> str:
+    """Select the rows in the time range. `join_node` joins node attributes, as slow as most whole queries."""
     rows = f"""
         SELECT v.* FROM {view} v, asked a
         WHERE v.{at} >= a.since_unix_s AND v.{at} < a.until_unix_s"""
-    if not of_node:
+    if not join_node:
         return rows
     return f"""
-        SELECT v.*, {", ".join(f"n.{c} AS {name}" for name, c in _OF_NODE.items())}
+        SELECT v.*, {", ".join(f"n.{c} AS {name}" for name, c in _NODE_ATTRIBUTES.items())}
         FROM ({rows}) v
         ASOF LEFT JOIN node_spans n ON v.node = n.node AND v.{at} >= n.from_unix_s"""
 
 
-def _looks_at(columns: Set[str], sql: str) -> bool:
+def _uses_columns(columns: Set[str], sql: str) -> bool:
     """Return whether `sql` may use one of `columns`, by name or through a star."""
     words = _WORD.findall(_TABLE.sub("", " ".join(sql.lower().split())))
     return not columns.isdisjoint(words) or _STAR.search(sql) is not None
 
 
-def expression(history: History, question: Question, asked: Asked) -> str:
+def expression(history: History, question: Question, options: QueryOptions) -> str:
     """Translate --where into an SQL condition. Raises `WhereError` and `UsageError`.
 
     It may use the subject's columns and the node's attributes at the time. Ages are relative to
@@ -191,17 +191,17 @@ def expression(history: History, question: Question, asked: Asked) -> str:
     types = _types(history, question.view)
     if question.view != "node_spans":
         spans = _types(history, "node_spans")
-        types = {name: spans[column] for name, column in _OF_NODE.items()} | types
-    tree = where.parse(asked.where, types).tree
+        types = {name: spans[column] for name, column in _NODE_ATTRIBUTES.items()} | types
+    tree = where.parse(options.where, types).tree
     assert tree is not None, "the filter is empty"
-    return condition(tree, types, asked.until_unix_s)
+    return condition(tree, types, options.until_unix_s)
 
 
 def _types(history: History, view: str) -> dict[str, str]:
     return {name: kind for name, kind, *_ in history.query(f"DESCRIBE FROM {view}")[1]}
 
 
-def moment(text: str, now_unix_s: float) -> float:
+def parse_time(text: str, now_unix_s: float) -> float:
     """Parse --since or --until: `7d`, `12h`, `30m` or `2w` ago, or a date (UTC unless it has a zone).
 
     Raises `UsageError`.
@@ -217,11 +217,11 @@ def moment(text: str, now_unix_s: float) -> float:
     return (found if found.tzinfo else found.replace(tzinfo=UTC)).timestamp()
 
 
-def asked_about(since: str, until: str, where: str = "", by: str = "") -> Asked:
+def parse_options(since: str, until: str, where: str = "", by: str = "") -> QueryOptions:
     """Resolve the options relative to now. Raises `UsageError` for an invalid time or an empty range."""
     now_unix_s = time.time()
-    begin = moment(since, now_unix_s) if since else 0.0
-    end = moment(until, now_unix_s) if until else now_unix_s
+    begin = parse_time(since, now_unix_s) if since else 0.0
+    end = parse_time(until, now_unix_s) if until else now_unix_s
     if begin >= end:
         raise UsageError("--since must be earlier than --until")
-    return Asked(since_unix_s=begin, until_unix_s=end, where=where, by=by)
+    return QueryOptions(since_unix_s=begin, until_unix_s=end, where=where, by=by)

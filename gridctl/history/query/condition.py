@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from gridctl.errors import UsageError
 from gridctl.history.storage.tables import quoted
 from gridctl.model.filter.parser import BOOLEANS
-from gridctl.model.filter.terms import OPPOSITE, And, Compare, Fuzzy, Not, Operand, Or, Text, Tree, is_moment
+from gridctl.model.filter.terms import OPPOSITE, And, Compare, Fuzzy, Not, Operand, Or, Text, Tree, is_timestamp
 
 _NUMERIC = re.compile(r"U?(?:TINY|SMALL|BIG|HUGE)?INT(?:EGER)?|FLOAT|DOUBLE|DECIMAL.*")
 
@@ -59,7 +59,7 @@ def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
     unknown = f"{value} IS NULL"
     if kind == "VARCHAR":
         unknown += f" OR {value} = ''"
-    elif numeric and is_moment(compare.column):
+    elif numeric and is_timestamp(compare.column):
         unknown += f" OR {value} = 0"
     match wanted.kind:
         case "none":
@@ -72,7 +72,7 @@ def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
                 word = BOOLEANS.get(word.lower(), word)
             found = f"{text} = {literal(word)}"
             if numeric and wanted.number is not None:
-                found = f"({found} OR {value} = {_figure(wanted.number)})"
+                found = f"({found} OR {value} = {_number_literal(wanted.number)})"
         case "number" | "age":
             if not numeric:
                 return "false"
@@ -83,12 +83,12 @@ def _element(compare: Compare, value: str, kind: str, now_unix_s: float) -> str:
 def _order(operator: str, value: str, kind: str, wanted: Operand, now_unix_s: float) -> str:
     assert wanted.number is not None, "an ordering comparison needs a number"
     if wanted.kind == "age":
-        found = f"{_figure(now_unix_s - wanted.number)} {operator} {value}"
+        found = f"{_number_literal(now_unix_s - wanted.number)} {operator} {value}"
     else:
-        found = f"{value} {operator} {_figure(wanted.number)}"
+        found = f"{value} {operator} {_number_literal(wanted.number)}"
     # DuckDB orders nan above all numbers
     return f"NOT isnan({value}) AND {found}" if kind in ("FLOAT", "DOUBLE") else found
 
 
-def _figure(number: float) -> str:
+def _number_literal(number: float) -> str:
     return f"({number})" if isinstance(number, int) else f"'{number!r}'::DOUBLE"

@@ -12,10 +12,10 @@ from gridctl.errors import GridctlError
 from gridctl.history.query.reader import History
 from gridctl.history.storage.archive import RECORDS, day_of, line_of
 from gridctl.history.storage.base import flush
-from gridctl.history.storage.compact import Place, compact, working
+from gridctl.history.storage.compact import HistoryPaths, compact, open_writer
 from gridctl.history.storage.tables import PROGRESS, RECORD, SAMPLE, quoted, rows, views
 from gridctl.history.storage.telemetry import ORDERS
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 if TYPE_CHECKING:
     import duckdb
@@ -38,36 +38,36 @@ class Exported(msgspec.Struct, frozen=True, kw_only=True):
     head: str
 
 
-def export(place: Place, target: Path) -> Exported:
+def export(place: HistoryPaths, target: Path) -> Exported:
     """Write all tables, sorted, and their views to `target`. Raises `ExportError`, `HistoryError`."""
     import duckdb
 
     if target.exists():
         raise ExportError(f"{target} already exists: choose another name")
-    made = target.with_name(f"{target.name}.part")
-    made.unlink(missing_ok=True)
+    staged = target.with_name(f"{target.name}.part")
+    staged.unlink(missing_ok=True)
     try:
         history = History(place.journal, place.store, place.spool)
         database = history.unlocked()
         try:
             if history.damage:
                 raise ExportError(f"nothing was exported, because it could not be imported: {history.damage}")
-            database.execute(f"ATTACH {quoted(str(made))} AS export (STORAGE_VERSION '{STORAGE}')")
+            database.execute(f"ATTACH {quoted(str(staged))} AS export (STORAGE_VERSION '{STORAGE}')")
             for table in (RECORDS, *(f"row_{name}" for name in rows()), *ORDERS):
                 order = ORDERS.get(table, "seq")
                 database.execute(f"CREATE TABLE export.{table} AS FROM memory.main.{table} ORDER BY {order}")
             database.execute("USE export")
             database.execute(views())
-            records, head = _one(
+            records, head = _fetch_one(
                 database, f"SELECT count(*), coalesce(arg_max(hash, seq), '{GENESIS}') FROM records"
             )
-            (samples,) = _one(database, "SELECT count(*) FROM samples")
+            (samples,) = _fetch_one(database, "SELECT count(*) FROM samples")
             database.execute("USE memory; DETACH export")
         finally:
             database.close()
-        os.replace(made, target)
+        os.replace(staged, target)
     except duckdb.Error as error:
-        made.unlink(missing_ok=True)
+        staged.unlink(missing_ok=True)
         raise ExportError(f"{target}: {error}") from None
     except OSError as error:
         raise ExportError(f"{target}: {error.strerror}") from None
@@ -76,7 +76,7 @@ def export(place: Place, target: Path) -> Exported:
     )
 
 
-def take_in(place: Place, kept: Kept, source: Path) -> Exported:
+def import_history(place: HistoryPaths, retention: Retention, source: Path) -> Exported:
     """Restore an export's journal byte for byte, verify its chain, and archive it with the telemetry.
 
     Raises `ExportError`, leaving the home unchanged, if it has a history or the file is not an export.
@@ -89,13 +89,13 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
         database = duckdb.connect(":memory:")
         database.execute(f"ATTACH {quoted(str(source))} AS export (READ_ONLY)")
         database.execute("SET enable_external_access = false")
-        made, head = _write_journal(place.journal, database)
-        (records,) = _one(database, "SELECT count(*) FROM export.records")
-        (samples,) = _one(database, "SELECT count(*) FROM export.samples")
+        staged, head = _write_journal(place.journal, database)
+        (records,) = _fetch_one(database, "SELECT count(*) FROM export.records")
+        (samples,) = _fetch_one(database, "SELECT count(*) FROM export.samples")
         database.close()
         _write_telemetry(place, source)
-        _take_over(made, place.journal)  # last: until then the home has no history, so a retry works
-        compact(place, kept)
+        _install_journal(staged, place.journal)  # last: until then the home has no history, so a retry works
+        compact(place, retention)
     except duckdb.Error as error:
         raise ExportError(f"{source} is not a history export: {error}") from None
     except OSError as error:
@@ -107,27 +107,27 @@ def take_in(place: Place, kept: Kept, source: Path) -> Exported:
 
 def _write_journal(journal: Path, database: "duckdb.DuckDBPyConnection") -> tuple[Path, str]:
     """Stage the journal; return its path and last hash. Raises `ExportError` if the chain is broken."""
-    made = journal.with_name(f"{journal.name}.part")
-    made.mkdir(mode=0o700, parents=True, exist_ok=True)
-    for path in segments(made):
+    staged = journal.with_name(f"{journal.name}.part")
+    staged.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for path in segments(staged):
         path.unlink()
     for number, content in enumerate(_contents(database), start=1):
-        path = made / f"{number:08d}.jsonl"
+        path = staged / f"{number:08d}.jsonl"
         path.write_bytes(content)
         path.chmod(0o600)
         flush(path)
-    flush(made)
-    checked = verify(made)
+    flush(staged)
+    checked = verify(staged)
     if not checked.ok:
         raise ExportError(f"record {checked.first_bad} of the export: {checked.what}; nothing was imported")
-    return made, checked.head
+    return staged, checked.head
 
 
-def _take_over(made: Path, journal: Path) -> None:
+def _install_journal(staged: Path, journal: Path) -> None:
     if journal.exists():
         (journal / "writer.lock").unlink(missing_ok=True)
         journal.rmdir()
-    made.rename(journal)
+    staged.rename(journal)
     flush(journal.parent)
 
 
@@ -147,9 +147,9 @@ def _contents(database: "duckdb.DuckDBPyConnection") -> Iterator[bytes]:
     yield bytes(content)
 
 
-def _write_telemetry(place: Place, source: Path) -> None:
+def _write_telemetry(place: HistoryPaths, source: Path) -> None:
     """Write one store file per table, day and tier."""
-    with working(place) as (sealer, _, database):
+    with open_writer(place) as (archiver, _, database):
         database.execute(f"ATTACH {quoted(str(source))} AS export (READ_ONLY)")
         new = []
         for table, columns in (("samples", SAMPLE), ("progress", PROGRESS)):  # `compact` derives `rises`
@@ -159,11 +159,11 @@ def _write_telemetry(place: Place, source: Path) -> None:
             for number, span_s in found.fetchall():
                 select = f"SELECT {', '.join(columns)} FROM export.{table} WHERE {day} = {number}"
                 period = day_of(number * 86400.0)
-                new += sealer.write(table, period, f"{select} AND {span} = {span_s}", ORDERS[table], span_s)
-        sealer.commit(new, [])
+                new += archiver.write(table, period, f"{select} AND {span} = {span_s}", ORDERS[table], span_s)
+        archiver.commit(new, [])
 
 
-def _one(database: "duckdb.DuckDBPyConnection", select: str) -> tuple[Any, ...]:
+def _fetch_one(database: "duckdb.DuckDBPyConnection", select: str) -> tuple[Any, ...]:
     found = database.execute(select).fetchone()
     assert found is not None
     return tuple(found)

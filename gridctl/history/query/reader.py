@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from gridagent.journal import JournalDamaged, segments, sound
+from gridagent.journal import JournalDamaged, segments, read_verified
 from gridctl.errors import GridctlError
 from gridctl.history.storage.archive import RECORDS
 from gridctl.history.storage.base import LocalStore, Store
@@ -21,22 +21,22 @@ from gridctl.history.storage.locate import store_at
 from gridctl.history.storage.spool import spooled
 from gridctl.history.storage.tables import (
     TELEMETRY,
-    about_files,
+    is_file_error,
     digest,
-    each_view,
+    view_statements,
     empty,
     lines,
     needed,
     over,
     parquet,
     quoted,
-    rising,
+    rises_select,
     rows,
     spooled_progress,
     spooled_samples,
 )
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 if TYPE_CHECKING:
     import duckdb
@@ -47,7 +47,7 @@ VIEWS = tuple(
     " faults devices jobs progress spares audit samples rises".split()
 )
 
-_NO_OUTSIDE: dict[str, str | bool | int | float | list[str]] = {
+_SANDBOX_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": "false",
     "autoload_known_extensions": "false",
     "allow_community_extensions": "false",
@@ -76,16 +76,16 @@ class History:
         self._spool = spool or self._folder.parent / "spool"
         self.damage = ""  #: where the chain of unarchived records breaks, as of the last query
         self._checked = (0, "")  #: the last record known to be intact, and its hash
-        self._guard = threading.Lock()
-        self._seen: object = None
+        self._lock = threading.Lock()
+        self._last_stamp: object = None
         self._bad: set[str] = set()  #: paths of archived files that do not match the catalog
         self._database: duckdb.DuckDBPyConnection | None = None
-        self._known: dict[str, str] = {}  #: table or view -> the statement that creates it
-        self._made: set[str] = set()  #: those already created in the database
-        self._asked: set[duckdb.DuckDBPyConnection] = set()  #: cursors that are running a query
+        self._statements: dict[str, str] = {}  #: table or view -> the statement that creates it
+        self._created: set[str] = set()  #: those already created in the database
+        self._active_cursors: set[duckdb.DuckDBPyConnection] = set()  #: cursors that are running a query
 
     @classmethod
-    def of(cls, home: Home, kept: Kept) -> "History":
+    def of(cls, home: Home, kept: Retention) -> "History":
         """Return a home's history, with the store its policy names. Raises `StoreError` if it is unusable."""
         return cls(home.journal, store_at(kept.store or str(home.history)), home.spool)
 
@@ -98,8 +98,8 @@ class History:
 
     def interrupt(self) -> None:
         """Cancel the queries that other threads are running; their calls raise `HistoryError`."""
-        with self._guard:
-            for cursor in self._asked:
+        with self._lock:
+            for cursor in self._active_cursors:
                 cursor.interrupt()
 
     def incidents(self) -> list[dict[str, Any]]:
@@ -108,7 +108,7 @@ class History:
 
     def incident(self, incident: str) -> dict[str, Any]:
         """Return an incident with its `runs` and ordered `timeline`. Raises `HistoryError` if unknown."""
-        found = self._one("FROM incidents WHERE incident = $id", incident, "incident")
+        found = self._fetch_one("FROM incidents WHERE incident = $id", incident, "incident")
         found["timeline"] = self._rows(
             "SELECT seq, t_unix_s, kind, actor, data FROM events WHERE incident = $id ORDER BY seq", incident
         )
@@ -121,11 +121,11 @@ class History:
 
     def run(self, run: str) -> dict[str, Any]:
         """Return a run with its `steps`, in order. Raises `HistoryError` if unknown."""
-        found = self._one("FROM runs WHERE run = $id", run, "run")
+        found = self._fetch_one("FROM runs WHERE run = $id", run, "run")
         found["steps"] = self._rows("FROM steps WHERE run = $id ORDER BY position, started_unix_s", run)
         return found
 
-    def _one(self, sql: str, name: str, what: str) -> dict[str, Any]:
+    def _fetch_one(self, sql: str, name: str, what: str) -> dict[str, Any]:
         rows = self._rows(sql, name)
         if not rows:
             raise HistoryError(f"the journal {self._folder} has no {what} {name!r}")
@@ -148,7 +148,7 @@ class History:
                 return self._fetch(sql, values, rows_max)
             except duckdb.Error as error:
                 # A file was replaced meanwhile, or is damaged and the journal is read instead.
-                if not (about_files(error) and self._look_again()):
+                if not (is_file_error(error) and self._recheck_store()):
                     raise
                 return self._fetch(sql, values, rows_max)
         except duckdb.OutOfMemoryException:
@@ -168,12 +168,12 @@ class History:
             columns = [column[0] for column in cursor.description or ()]
             return columns, cursor.fetchall() if rows_max is None else cursor.fetchmany(rows_max)
 
-    def _look_again(self) -> bool:
+    def _recheck_store(self) -> bool:
         """Recheck the store after a read error; return whether a retry would see anything new."""
-        with self._guard:
-            before = self._seen
+        with self._lock:
+            before = self._last_stamp
             catalog, _ = self._catalog()
-            bad = {file.path for file in catalog.files if not self._store.sound(file)} - self._bad
+            bad = {file.path for file in catalog.files if not self._store.matches_digest(file)} - self._bad
             for path in sorted(bad):
                 log.warning("%s is damaged: see `gridctl history compact --rebuild`", self._store.url(path))
             self._bad |= bad
@@ -183,21 +183,21 @@ class History:
     @contextmanager
     def _cursor(self, sql: str) -> "Iterator[duckdb.DuckDBPyConnection]":
         """Yield a private cursor on an up-to-date database that has the views that `sql` needs."""
-        with self._guard:
+        with self._lock:
             seen = self._stamp()
-            if self._database is None or seen != self._seen:
-                self._database, self._seen, self._made = self._load(), seen, set()
-            for name, statement in needed(sql, self._known).items():
-                if name not in self._made:  # lazily: creating a view costs as much as a small read
+            if self._database is None or seen != self._last_stamp:
+                self._database, self._last_stamp, self._created = self._load(), seen, set()
+            for name, statement in needed(sql, self._statements).items():
+                if name not in self._created:  # lazily: creating a view costs as much as a small read
                     self._database.execute(statement)
-                    self._made.add(name)
+                    self._created.add(name)
             cursor = self._database.cursor()
-            self._asked.add(cursor)
+            self._active_cursors.add(cursor)
         try:
             yield cursor
         finally:
-            with self._guard:
-                self._asked.discard(cursor)
+            with self._lock:
+                self._active_cursors.discard(cursor)
             cursor.close()
 
     def _stamp(self) -> object:
@@ -205,8 +205,8 @@ class History:
         return self._store.stamp(), sizes, [path.name for path in spooled(self._spool)]
 
     def _load(self) -> "duckdb.DuckDBPyConnection":
-        database, self._known = self._begun(exact=False)
-        self._known |= each_view()
+        database, self._statements = self._connect(exact=False)
+        self._statements |= view_statements()
         folders = (self._store.url(""), f"{self._spool}/")
         # Even for few rows, an ASOF join by nested loop takes twice as long as by sorting.
         database.execute("SET GLOBAL asof_loop_join_threshold = 0")
@@ -221,32 +221,32 @@ class History:
 
         Raises `duckdb.Error`.
         """
-        database, known = self._begun(exact=True)
+        database, known = self._connect(exact=True)
         for statement in known.values():
             database.execute(statement)
         return database
 
-    def _begun(self, *, exact: bool) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str]]":
+    def _connect(self, *, exact: bool) -> "tuple[duckdb.DuckDBPyConnection, dict[str, str]]":
         """Return a database with the journal's tail, and the statements that create all other tables."""
         import duckdb
 
         catalog, error = self._catalog()
-        bad = [file for file in catalog.files if file.path in self._bad or not self._store.whole(file)]
+        bad = [file for file in catalog.files if file.path in self._bad or not self._store.has_recorded_size(file)]
         if any(file.table == RECORDS for file in bad):
             kept = tuple(file for file in catalog.files if file.table in TELEMETRY)
             catalog = Catalog(files=kept, spooled=catalog.spooled, risen=catalog.risen)
-        database = duckdb.connect(":memory:", config=_NO_OUTSIDE)
+        database = duckdb.connect(":memory:", config=_SANDBOX_CONFIG)
         self._store.attach(database)
         self._check_tail(catalog)
         fresh = lines(segments(self._folder, catalog.sealed_seq), exact=exact)
         database.execute(f"CREATE TABLE tail AS SELECT * FROM ({fresh}) WHERE seq > {catalog.sealed_seq}")
-        return database, {**self._of_journal(catalog, bad), **self._of_telemetry(catalog, bad, error)}
+        return database, {**self._journal_views(catalog, bad), **self._telemetry_views(catalog, bad, error)}
 
     def _check_tail(self, catalog: Catalog) -> None:
         """Verify the unarchived records and warn of damage. The others were verified when archived."""
         seq, head = max(self._checked, (catalog.sealed_seq, catalog.sealed_hash))
         try:
-            for record, _ in sound(self._folder, seq, head):
+            for record, _ in read_verified(self._folder, seq, head):
                 self._checked = (record.seq, record.hash)
         except JournalDamaged as error:
             if self.damage != str(error):
@@ -262,35 +262,35 @@ class History:
         except CatalogError as damage:
             return Catalog(), str(damage)
 
-    def _of_journal(self, catalog: Catalog, bad: list[File]) -> dict[str, str]:
-        made = {RECORDS: _view(RECORDS, self._sealed(catalog.of(RECORDS)), "FROM tail")}
+    def _journal_views(self, catalog: Catalog, bad: list[File]) -> dict[str, str]:
+        made = {RECORDS: _view(RECORDS, self._archived_select(catalog.files_for(RECORDS)), "FROM tail")}
         for name, select in rows().items():
-            found = catalog.of(name)
+            found = catalog.files_for(name)
             same = catalog.made_by.get(name, "") == digest(name) and not set(bad).intersection(found)
             if same or not catalog.sealed_seq:
-                made[f"row_{name}"] = _view(f"row_{name}", self._sealed(found), over("tail", select))
+                made[f"row_{name}"] = _view(f"row_{name}", self._archived_select(found), over("tail", select))
             else:  # archived by another SELECT, or damaged: derive from the records, slower but correct
                 made[f"row_{name}"] = _view(f"row_{name}", "", over(RECORDS, select))
         return made
 
-    def _of_telemetry(self, catalog: Catalog, bad: list[File], error: str) -> dict[str, str]:
+    def _telemetry_views(self, catalog: Catalog, bad: list[File], error: str) -> dict[str, str]:
         paths = spooled(self._spool, catalog.spooled)
         made = {}
         fresh = {"samples": spooled_samples(paths), "progress": spooled_progress(paths)}
-        fresh["rises"] = rising(f"({fresh['samples']})")
+        fresh["rises"] = rises_select(f"({fresh['samples']})")
         for table, columns in TELEMETRY.items():
             lost = next((self._store.url(file.path) for file in bad if file.table == table), "")
             if why := error or (lost and f"{lost} is damaged; `gridctl history compact --rebuild` drops it"):
                 made[table] = _view(table, "", empty(columns, why))
             else:
-                made[table] = _view(table, self._sealed(catalog.of(table)), fresh[table])
+                made[table] = _view(table, self._archived_select(catalog.files_for(table)), fresh[table])
         if not (catalog.risen or error):  # derive from the samples, slower but correct
-            made["rises"] = _view("rises", "", rising("samples"))
+            made["rises"] = _view("rises", "", rises_select("samples"))
         return made
 
-    def _sealed(self, found: list[File]) -> str:
+    def _archived_select(self, found: list[File]) -> str:
         return f"FROM {parquet([self._store.url(file.path) for file in found])}" if found else ""
 
 
-def _view(name: str, sealed: str, fresh: str) -> str:
-    return f"CREATE VIEW {name} AS {f'{sealed} UNION ALL BY NAME ({fresh})' if sealed else fresh}"
+def _view(name: str, archived: str, fresh: str) -> str:
+    return f"CREATE VIEW {name} AS {f'{archived} UNION ALL BY NAME ({fresh})' if archived else fresh}"

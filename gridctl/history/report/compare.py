@@ -21,14 +21,14 @@ def compare(a: Report, b: Report) -> list[Row]:
     """Compare the attributes, durations, costs and signals of two incidents."""
     clock = Clock(None)
     return [
-        Row("opened", clock.one(a.incident.opened_unix_s), clock.one(b.incident.opened_unix_s)),
-        *(Row(name, first, other) for (name, first), (_, other) in zip(_told(a), _told(b), strict=True)),
-        *(Row(name, first, other) for (name, first), (_, other) in zip(_took(a), _took(b), strict=True)),
+        Row("opened", clock.format(a.incident.opened_unix_s), clock.format(b.incident.opened_unix_s)),
+        *(Row(name, first, other) for (name, first), (_, other) in zip(_attributes(a), _attributes(b), strict=True)),
+        *(Row(name, first, other) for (name, first), (_, other) in zip(_measurements(a), _measurements(b), strict=True)),
         *_signals(a, b),
     ]
 
 
-def _told(report: Report) -> Iterator[tuple[str, str]]:
+def _attributes(report: Report) -> Iterator[tuple[str, str]]:
     incident, node = report.incident, report.node
     yield "kind", incident.kind
     yield "state", incident.state
@@ -42,7 +42,7 @@ def _told(report: Report) -> Iterator[tuple[str, str]]:
     yield "runs", ", ".join(f"{run.id} {run.state}" for run in report.runs) or "none"
 
 
-def _took(report: Report) -> Iterator[tuple[str, float | None]]:
+def _measurements(report: Report) -> Iterator[tuple[str, float | None]]:
     times, cost = report.times, report.cost
     yield "detect_s", times.detect_s
     yield "decide_s", times.decide_s
@@ -56,8 +56,8 @@ def _took(report: Report) -> Iterator[tuple[str, float | None]]:
 
 def _signals(a: Report, b: Report) -> Iterator[Row]:
     """Compare signals by kind only; devices and messages are specific to each incident."""
-    mine, other = ({found.kind for found in report.evidence} for report in (a, b))
-    yield Row("signals in common", *[", ".join(sorted(mine & other)) or "none"] * 2)
-    yield Row("unique signals", ", ".join(sorted(mine - other)), ", ".join(sorted(other - mine)))
-    held = [", ".join(sorted({found.rule for found in report.suppressed})) for report in (a, b)]
-    yield Row("suppressed by", held[0] or "nothing", held[1] or "nothing")
+    kinds_a, other = ({found.kind for found in report.evidence} for report in (a, b))
+    yield Row("signals in common", *[", ".join(sorted(kinds_a & other)) or "none"] * 2)
+    yield Row("unique signals", ", ".join(sorted(kinds_a - other)), ", ".join(sorted(other - kinds_a)))
+    suppressing_rules = [", ".join(sorted({found.rule for found in report.suppressed})) for report in (a, b)]
+    yield Row("suppressed by", suppressing_rules[0] or "nothing", suppressing_rules[1] or "nothing")

@@ -20,45 +20,45 @@ from gridctl.runbook.engine.progress import Progress
 T = TypeVar("T")
 
 HOUR_S = 3600.0
-CLOCKS_DIFFER_S = 60.0
+CLOCK_SKEW_MAX_S = 60.0
 #: Exceptions that a malformed record can cause.
-_MISREAD = (LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError)
+_MALFORMED = (LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError)
 
 
 def report(source: Source) -> facts.Report:
     """Build the report. Equal sources give equal reports."""
-    folded = _Folded(source)
+    folded = _IncidentState(source)
     incident = folded.incident
-    cuts = list(_cuts(folded))
-    evidence = folded.each("finding", _evidence, "finding")
-    choices = folded.each("decision", _choice, "choice")
-    decisions = folded.each("decision", _decision, "decision")
-    suppressed = folded.each("decision", _suppressed, "suppressed")
+    cutovers = list(_cutovers(folded))
+    evidence = folded.convert_all("finding", _evidence, "finding")
+    choices = folded.convert_all("decision", _choice, "choice")
+    decisions = folded.convert_all("decision", _decision, "decision")
+    suppressed = folded.convert_all("decision", _suppressed, "suppressed")
     for record in source.around:
-        make = {"suppressed": _suppressed, "finding": _weightless}.get(str(record.data.get("type")))
-        if make and (found := folded.one(record, make)):
+        make = {"suppressed": _suppressed, "finding": _minor_finding}.get(str(record.data.get("type")))
+        if make and (found := folded.convert_one(record, make)):
             suppressed.append(found)
-    times = _times(folded, evidence, cuts)
-    marks = list(_marks(folded, cuts))
+    times = _times(folded, evidence, cutovers)
+    marks = list(_marks(folded, cutovers))
     return facts.Report(
         incident=msgspec.structs.replace(
             incident, merged=source.merged, timeline=[], findings=[], evidence=[]
         ),
         node=_node(source.facts),
-        summary=list(_summary(folded, evidence, cuts, times)),
+        summary=list(_summary(folded, evidence, cutovers, times)),
         times=times,
-        cost=_cost(cuts, choices, times.stood_s),
+        cost=_cost(cutovers, choices, times.stood_s),
         evidence=evidence,
         archives=[_archive(found) for found in incident.evidence],
         suppressed=sorted(suppressed, key=lambda found: (found.t_unix_s, found.seq)),
         decisions=decisions,
         choices=choices,
         plans=list(_plans(folded)),
-        gates=folded.each("gate", _gate),
+        gates=folded.convert_all("gate", _confirmation),
         runs=folded.runs,
         phases=_phases(source.records),
-        cuts=cuts,
-        losses=[_loss(row, cuts) for row in source.boundary if cuts],
+        cuts=cutovers,
+        losses=[_loss(row, cutovers) for row in source.boundary if cutovers],
         earlier=[msgspec.convert(row, facts.Earlier) for row in source.earlier],
         follow_ups=list(follow_ups(incident, folded.runs, [*source.records, *source.around])),
         timeline=[m for m in incident.timeline if m.seq not in folded.phases],
@@ -71,7 +71,7 @@ def report(source: Source) -> facts.Report:
     )
 
 
-class _Folded:
+class _IncidentState:
     """The state that results from applying the records as the controller does."""
 
     def __init__(self, source: Source) -> None:
@@ -83,8 +83,8 @@ class _Folded:
         for record in source.records:
             try:
                 incidents.take(record)
-                self._take(record, found)
-            except _MISREAD:
+                self._apply_record(record, found)
+            except _MALFORMED:
                 self.unread += 1
         known = incidents.get(source.incident)
         self.incident = known or Incident(id=source.incident, kind="", state="", title="", node="")
@@ -94,7 +94,7 @@ class _Folded:
             if plan in self.plans
         ]
 
-    def _take(self, record: Record, runs: dict[str, tuple[str, Progress]]) -> None:
+    def _apply_record(self, record: Record, runs: dict[str, tuple[str, Progress]]) -> None:
         if record.kind == "plan":
             plan = msgspec.convert(record.data["plan"], Plan)
             self.plans[plan.id] = (record, plan)
@@ -103,25 +103,25 @@ class _Folded:
             plan_id, state = runs.get(name, (record.data.get("plan", ""), Progress()))
             runs[name] = (plan_id, progress.fold(state, record.kind, record.data, record.t_unix_s))
 
-    def each(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
+    def convert_all(self, kind: str, make: Callable[[Record], T], of_type: str = "") -> list[T]:
         """Return `make(record)` for each well-formed record of a kind."""
         matching = (
             r for r in self.records if r.kind == kind and (not of_type or r.data.get("type") == of_type)
         )
-        return [made for record in matching if (made := self.one(record, make)) is not None]
+        return [made for record in matching if (made := self.convert_one(record, make)) is not None]
 
-    def one(self, record: Record, make: Callable[[Record], T]) -> T | None:
+    def convert_one(self, record: Record, make: Callable[[Record], T]) -> T | None:
         """Return `make(record)`, or None if the record is malformed."""
         try:
             made = make(record)
             msgspec.convert(msgspec.to_builtins(made), type(made))
             return made
-        except _MISREAD:
+        except _MALFORMED:
             self.unread += 1
             return None
 
 
-def _when(record: Record) -> float:
+def _event_time(record: Record) -> float:
     timestamp = record.data.get("t_unix_s")
     return float(timestamp) if isinstance(timestamp, int | float) else record.t_unix_s
 
@@ -132,7 +132,7 @@ def _evidence(record: Record) -> facts.Evidence:
         name: str(data.get(name, "")) for name in ("device", "kind", "severity", "action", "layer", "rule")
     }
     return facts.Evidence(
-        t_unix_s=_when(record),
+        t_unix_s=_event_time(record),
         seq=record.seq,
         lines=[*map(str, data["why"])],
         raw=_raw(data),
@@ -144,7 +144,7 @@ def _suppressed(record: Record) -> facts.Suppressed:
     data = record.data
     named = {name: str(data.get(name, "")) for name in ("device", "kind", "rule")}
     lines = [*map(str, data["why"])]
-    return facts.Suppressed(t_unix_s=_when(record), seq=record.seq, lines=lines, raw=_raw(data), **named)
+    return facts.Suppressed(t_unix_s=_event_time(record), seq=record.seq, lines=lines, raw=_raw(data), **named)
 
 
 def _raw(data: dict[str, Any]) -> list[str]:
@@ -153,7 +153,7 @@ def _raw(data: dict[str, Any]) -> list[str]:
     return [*map(str, raw)] if isinstance(raw, list) else []
 
 
-def _weightless(record: Record) -> facts.Suppressed:
+def _minor_finding(record: Record) -> facts.Suppressed:
     """Convert a finding that was too minor to open an incident."""
     found = _suppressed(record)
     return msgspec.structs.replace(found, lines=[*found.lines, "too minor to open an incident"])
@@ -162,7 +162,7 @@ def _weightless(record: Record) -> facts.Suppressed:
 def _decision(record: Record) -> facts.Decision:
     data = record.data
     return facts.Decision(
-        t_unix_s=_when(record),
+        t_unix_s=_event_time(record),
         seq=record.seq,
         decision=str(data["decision"]),
         kind=str(data["kind"]),
@@ -174,7 +174,7 @@ def _decision(record: Record) -> facts.Decision:
 def _choice(record: Record) -> facts.Choice:
     data = record.data
     return facts.Choice(
-        t_unix_s=_when(record),
+        t_unix_s=_event_time(record),
         seq=record.seq,
         action=str(data["action"]),
         wanted=str(data["wanted"]),
@@ -205,14 +205,14 @@ def _archive(found: dict[str, Any]) -> facts.Archive:
     return facts.Archive(t_unix_s=found.get("taken_unix_s") or found["t_unix_s"], **named)
 
 
-def _gate(record: Record) -> facts.Gate:
+def _confirmation(record: Record) -> facts.Gate:
     data = record.data
     how = "--yes" if data.get("yes") else f"typed {data['typed']}"
     named = {name: str(data.get(name, "")) for name in ("who", "reason", "plan", "run")}
     return facts.Gate(t_unix_s=record.t_unix_s, how=how, **named)
 
 
-def _plans(folded: _Folded) -> Iterator[facts.Planned]:
+def _plans(folded: _IncidentState) -> Iterator[facts.Planned]:
     applied = {run.plan: run.id for run in folded.runs}
     unverified = {run.plan: run.unverified for run in folded.runs}
     for record, plan in folded.plans.values():
@@ -230,18 +230,18 @@ def _plans(folded: _Folded) -> Iterator[facts.Planned]:
         )
 
 
-def _cuts(folded: _Folded) -> Iterator[facts.Cut]:
+def _cutovers(folded: _IncidentState) -> Iterator[facts.Cut]:
     for run in folded.runs:
         values = [value for step in run.steps for value in step.values if isinstance(value, dict)]
         watched = next((value for value in values if "step_s_before" in value), {})
         for value in (value for value in values if "cut_ms" in value):
             try:
-                yield _cut(run, value, watched, folded.plans[run.plan][1])
-            except _MISREAD:
+                yield _cutover(run, value, watched, folded.plans[run.plan][1])
+            except _MALFORMED:
                 folded.unread += 1
 
 
-def _cut(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -> facts.Cut:
+def _cutover(run: Run, value: dict[str, Any], watched: dict[str, Any], plan: Plan) -> facts.Cut:
     ranks = len({member.rank for member in plan.members})
     fields = {
         "run": run.id,
@@ -278,7 +278,7 @@ def _phases(records: Iterable[Record]) -> list[facts.Phase]:
     for record in records:
         if record.kind == "note" and "phase" in record.data:
             key = (str(record.data.get("run", "")), str(record.data["phase"]))
-            times.setdefault(key, []).append(_when(record))
+            times.setdefault(key, []).append(_event_time(record))
     found = [
         facts.Phase(run=run, phase=phase, first_unix_s=min(at), last_unix_s=max(at), told=len(at))
         for (run, phase), at in times.items()
@@ -286,48 +286,48 @@ def _phases(records: Iterable[Record]) -> list[facts.Phase]:
     return sorted(found, key=lambda phase: (phase.first_unix_s, phase.last_unix_s, phase.phase))
 
 
-def _times(folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut]) -> facts.Times:
+def _times(folded: _IncidentState, evidence: list[facts.Evidence], cutovers: list[facts.Cut]) -> facts.Times:
     begin = min((found.t_unix_s for found in evidence), default=None)
     if begin is None:
-        return facts.Times(pause_s=sum(cut.pause_s for cut in cuts) if cuts else None)
+        return facts.Times(pause_s=sum(cutover.pause_s for cutover in cutovers) if cutovers else None)
     seen = next(r.t_unix_s for r in folded.records if r.data.get("type") == "finding")
-    decided = next((r.t_unix_s for r in folded.records if r.kind == "decision" and _decides(r)), None)
+    decided = next((r.t_unix_s for r in folded.records if r.kind == "decision" and _is_decision(r)), None)
     started = min((run.started_unix_s for run in folded.runs if run.started_unix_s), default=None)
     done = [run.ended_unix_s for run in folded.runs if run.state == "done"]
     resumed = [
-        cut.to_unix_s
-        for cut in cuts
-        if folded.plans[_run(folded, cut.run).plan][1].standing and cut.to_unix_s
+        cutover.to_unix_s
+        for cutover in cutovers
+        if folded.plans[_run(folded, cutover.run).plan][1].standing and cutover.to_unix_s
     ]
     return facts.Times(
-        detect_s=_lasted(begin, seen),
-        decide_s=_lasted(seen, decided),
-        act_s=_lasted(decided, started),
-        resolve_s=_lasted(begin, max(done, default=None)),
-        pause_s=sum(cut.pause_s for cut in cuts) if cuts else None,
-        stood_s=_lasted(begin, max(resumed, default=None)),
+        detect_s=_duration_s(begin, seen),
+        decide_s=_duration_s(seen, decided),
+        act_s=_duration_s(decided, started),
+        resolve_s=_duration_s(begin, max(done, default=None)),
+        pause_s=sum(cutover.pause_s for cutover in cutovers) if cutovers else None,
+        stood_s=_duration_s(begin, max(resumed, default=None)),
     )
 
 
-def _lasted(begin_unix_s: float | None, end_unix_s: float | None) -> float | None:
+def _duration_s(begin_unix_s: float | None, end_unix_s: float | None) -> float | None:
     """Return the duration, or None if unknown. Going back by more than normal skew means a clock was set."""
-    if begin_unix_s is None or end_unix_s is None or end_unix_s < begin_unix_s - CLOCKS_DIFFER_S:
+    if begin_unix_s is None or end_unix_s is None or end_unix_s < begin_unix_s - CLOCK_SKEW_MAX_S:
         return None
     return max(0.0, end_unix_s - begin_unix_s)
 
 
-def _decides(record: Record) -> bool:
+def _is_decision(record: Record) -> bool:
     return record.data.get("type") == "decision"
 
 
-def _run(folded: _Folded, name: str) -> Run:
+def _run(folded: _IncidentState, name: str) -> Run:
     return next(run for run in folded.runs if run.id == name)
 
 
-def _cost(cuts: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None) -> facts.Cost | None:
-    if not cuts:
+def _cost(cutovers: list[facts.Cut], choices: list[facts.Choice], stood_s: float | None) -> facts.Cost | None:
+    if not cutovers:
         return None
-    waited = [(cuts[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cuts]
+    waited = [(cutovers[-1].gpus, stood_s)] if stood_s is not None else [(c.gpus, c.pause_s) for c in cutovers]
     gpu_h = sum(gpus * seconds for gpus, seconds in waited) / HOUR_S
     priced = [(o.usd, o.gpu_h) for c in choices for o in c.options if o.usd and o.gpu_h]
     price = priced[-1][0] / priced[-1][1] if priced else None
@@ -339,20 +339,20 @@ def _cost(cuts: list[facts.Cut], choices: list[facts.Choice], stood_s: float | N
     )
 
 
-def _loss(row: dict[str, Any], cuts: list[facts.Cut]) -> facts.Loss:
+def _loss(row: dict[str, Any], cutovers: list[facts.Cut]) -> facts.Loss:
     """Place a step before or after the nearest cutover."""
-    near = min(cuts, key=lambda cut: abs(cut.boundary_step - row["step"]))
+    near = min(cutovers, key=lambda cutover: abs(cutover.boundary_step - row["step"]))
     side = "before" if row["step"] < near.boundary_step else "after"
     return facts.Loss(step=row["step"], side=side, loss=row["loss"], step_s=row["step_s"])
 
 
-def _node(told: dict[str, Any]) -> facts.Facts:
+def _node(node_facts: dict[str, Any]) -> facts.Facts:
     names = facts.Facts.__struct_fields__
-    return facts.Facts(**{name: str(told[name]) for name in names if told.get(name)})
+    return facts.Facts(**{name: str(node_facts[name]) for name in names if node_facts.get(name)})
 
 
 def _summary(
-    folded: _Folded, evidence: list[facts.Evidence], cuts: list[facts.Cut], times: facts.Times
+    folded: _IncidentState, evidence: list[facts.Evidence], cutovers: list[facts.Cut], times: facts.Times
 ) -> Iterator[str]:
     """Yield the lines of the summary at the top of the report."""
     incident = folded.incident
@@ -363,10 +363,10 @@ def _summary(
     for run in folded.runs:
         why = f" ({run.text})" if run.text else ""
         yield f"run {run.id} by {run.who or 'an unknown user'}: {run.state}{why}"
-    for cut in cuts:
-        digests = sum(map(len, cut.digests.values()))
+    for cutover in cutovers:
+        digests = sum(map(len, cutover.digests.values()))
         yield (
-            f"handover before step {cut.boundary_step}: {cut.outcome}, {cut.pause_s * 1000:.1f} ms pause,"
+            f"handover before step {cutover.boundary_step}: {cutover.outcome}, {cutover.pause_s * 1000:.1f} ms pause,"
             f" {plural(digests, 'digest')} of the moved state"
         )
     if times.stood_s is not None:
@@ -378,10 +378,10 @@ def _summary(
     )
 
 
-def _marks(folded: _Folded, cuts: list[facts.Cut]) -> Iterator[tuple[float, str]]:
+def _marks(folded: _IncidentState, cutovers: list[facts.Cut]) -> Iterator[tuple[float, str]]:
     yield folded.incident.opened_unix_s, "opened"
-    for cut in cuts:
-        if cut.to_unix_s:
-            yield cut.to_unix_s, "handover"
+    for cutover in cutovers:
+        if cutover.to_unix_s:
+            yield cutover.to_unix_s, "handover"
     if folded.incident.closed_unix_s:
         yield folded.incident.closed_unix_s, "closed"

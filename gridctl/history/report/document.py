@@ -7,13 +7,13 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.history.report.facts import Choice, Cut, Evidence, Plot, Report, Suppressed
-from gridctl.history.report.plots import NOT_KEPT
+from gridctl.history.report.plots import NOT_STORED
 from gridctl.model.maintenance import TICKETS
 from gridctl.model.runs import StepRun
 
 #: Maximum characters of a timeline entry.
-WORDS_MAX = 600
-SET_BACK = "unknown: a clock was changed"
+ENTRY_CHARS_MAX = 600
+CLOCK_CHANGED = "unknown: a clock was changed"
 
 
 class Text(msgspec.Struct, frozen=True):
@@ -77,21 +77,21 @@ class Clock:
     def __init__(self, zone: datetime.tzinfo | None) -> None:
         self._zone = zone
 
-    def both(self, t_unix_s: float) -> tuple[str, str]:
+    def utc_and_local(self, t_unix_s: float) -> tuple[str, str]:
         """Return UTC to the millisecond, and local time with its offset; both are empty for time 0."""
         if not t_unix_s:
             return "", ""
         try:
             utc = datetime.datetime.fromtimestamp(t_unix_s, datetime.UTC)
-            here = utc.astimezone(self._zone)
+            local = utc.astimezone(self._zone)
         except (ValueError, OverflowError, OSError):  # a node's clock can have any value
             return f"{t_unix_s!r} s", ""
-        return f"{utc:%Y-%m-%d %H:%M:%S}.{utc.microsecond // 1000:03d}", f"{here:%Y-%m-%d %H:%M:%S %z}"
+        return f"{utc:%Y-%m-%d %H:%M:%S}.{utc.microsecond // 1000:03d}", f"{local:%Y-%m-%d %H:%M:%S %z}"
 
-    def one(self, t_unix_s: float) -> str:
+    def format(self, t_unix_s: float) -> str:
         """Return UTC and local time in one string."""
-        utc, here = self.both(t_unix_s)
-        return f"{utc} UTC ({here})" if here else utc
+        utc, local = self.utc_and_local(t_unix_s)
+        return f"{utc} UTC ({local})" if local else utc
 
 
 def document(report: Report, zone: datetime.tzinfo | None) -> Document:
@@ -101,17 +101,17 @@ def document(report: Report, zone: datetime.tzinfo | None) -> Document:
         Section("Summary", [Items([(line, "") for line in report.summary])]),
         Section("Facts", [Table([], [*_facts(report, clock)])]),
         Section("Open follow-ups", [*_follow_ups(report)]),
-        Section("Duration and cost", [Table([], [*_figures(report)])]),
+        Section("Duration and cost", [Table([], [*_durations_and_cost(report)])]),
         Section("Timeline", [_timeline(report, clock)]),
         Section("Evidence", [*_evidence(report, clock)]),
-        Section("Decisions and rejected alternatives", [*_decided(report, clock)]),
+        Section("Decisions and rejected alternatives", [*_decisions(report, clock)]),
         Section("Suppressed findings", [*_suppressed(report, clock)]),
         Section("Plans and confirmations", [*_plans(report, clock)]),
         Section("Runs", [*_runs(report, clock)]),
         Section("Handover", [*_handover(report, clock)]),
         Section("Loss and step time at the boundary", [*_losses(report)]),
         Section("Telemetry around the event", [Figure(plot, report.marks) for plot in report.plots]),
-        Section("Notes and links", [*_people(report, clock)]),
+        Section("Notes and links", [*_notes_and_links(report, clock)]),
         Section("Earlier incidents of the node", [*_earlier(report, clock)]),
         Section("Source records", [*_origin(report)]),
     )
@@ -138,8 +138,8 @@ def _facts(report: Report, clock: Clock) -> Iterator[tuple[str, str]]:
         ("GPU", node.gpu_model),
         ("driver", node.driver),
         ("serial number", node.serial),
-        ("opened", clock.one(incident.opened_unix_s)),
-        ("closed", clock.one(incident.closed_unix_s)),
+        ("opened", clock.format(incident.opened_unix_s)),
+        ("closed", clock.format(incident.closed_unix_s)),
         ("acknowledged by", incident.acked_by),
         ("assigned to", incident.assigned_to),
         ("merged into", incident.merged_into),
@@ -155,20 +155,20 @@ def _follow_ups(report: Report) -> Iterator[Block]:
         yield Text("None recorded in the journal.")
 
 
-def _seconds(seconds: float | None, lacking: str) -> str:
-    return lacking if seconds is None else f"{seconds:.3f} s"
+def _seconds(seconds: float | None, fallback: str) -> str:
+    return fallback if seconds is None else f"{seconds:.3f} s"
 
 
-def _figures(report: Report) -> Iterator[tuple[str, str]]:
+def _durations_and_cost(report: Report) -> Iterator[tuple[str, str]]:
     times, cost = report.times, report.cost
     done = any(run.state == "done" for run in report.runs)
-    for what, seconds, took_place, lacking in (
+    for what, seconds, took_place, fallback in (
         ("first symptom to detection", times.detect_s, report.evidence, "no findings"),
         ("detection to first decision", times.decide_s, report.decisions, "no decision"),
         ("first decision to first run", times.act_s, report.runs, "no run started"),
         ("first symptom to end of last run", times.resolve_s, done, "no run completed"),
     ):
-        yield what, _seconds(seconds, SET_BACK if took_place and report.evidence else lacking)
+        yield what, _seconds(seconds, CLOCK_CHANGED if took_place and report.evidence else fallback)
     yield "handover pause", _seconds(times.pause_s, "no handover")
     if times.stood_s is not None:
         yield "job stalled (first symptom to resumption)", _seconds(times.stood_s, "")
@@ -182,13 +182,13 @@ def _figures(report: Report) -> Iterator[tuple[str, str]]:
 
 
 def _timeline(report: Report, clock: Clock) -> Table:
-    rows = [[*clock.both(m.t_unix_s), m.kind, _short(m.what)] for m in report.timeline]
+    rows = [[*clock.utc_and_local(m.t_unix_s), m.kind, _short(m.what)] for m in report.timeline]
     return Table(["UTC", "local", "kind", "what"], rows)
 
 
 def _short(text: str) -> str:
     """Truncate a timeline entry. Long notes appear in full in a later section."""
-    return text if len(text) <= WORDS_MAX else f"{text[:WORDS_MAX]}…"
+    return text if len(text) <= ENTRY_CHARS_MAX else f"{text[:ENTRY_CHARS_MAX]}…"
 
 
 def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
@@ -198,13 +198,13 @@ def _evidence(report: Report, clock: Clock) -> Iterator[Block]:
     for found in report.evidence:
         by = ", ".join(filter(None, (found.layer, found.rule)))
         yield Text(
-            f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, {found.severity}, recommends"
+            f"{clock.format(found.t_unix_s)}: {found.kind} on {found.device}, {found.severity}, recommends"
             f" {found.action} ({by}; record {found.seq})"
         )
         yield from _lines(found)
     heads = ["UTC", "local", "node", "state", "by", "file", "SHA-256"]
     yield from _table(
-        heads, ([*clock.both(a.t_unix_s), a.node, a.state, a.who, a.file, a.sha256] for a in report.archives)
+        heads, ([*clock.utc_and_local(a.t_unix_s), a.node, a.state, a.who, a.file, a.sha256] for a in report.archives)
     )
 
 
@@ -215,12 +215,12 @@ def _lines(found: Evidence | Suppressed) -> Iterator[Block]:
         yield Raw(found.raw)
 
 
-def _decided(report: Report, clock: Clock) -> Iterator[Block]:
+def _decisions(report: Report, clock: Clock) -> Iterator[Block]:
     if not report.decisions and not report.choices:
         yield Text("Nothing was decided.")
     for decision in report.decisions:
         rules = ", ".join(decision.rules)
-        yield Text(f"{clock.one(decision.t_unix_s)}: detection decided {decision.decision} by {rules}")
+        yield Text(f"{clock.format(decision.t_unix_s)}: detection decided {decision.decision} by {rules}")
         yield Raw(decision.why)
     for choice in report.choices:
         yield from _choice(choice, clock)
@@ -231,7 +231,7 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
     how = "automatic" if choice.automatic else "manual"
     close = "; a close call" if choice.uncertain else ""
     yield Text(
-        f"{clock.one(choice.t_unix_s)}: recommended {choice.action}{wanted}, {how}{close}."
+        f"{clock.format(choice.t_unix_s)}: recommended {choice.action}{wanted}, {how}{close}."
         f" P(fault in 24 h) {choice.p_24h:.2g}, {choice.basis}"
     )
     yield Raw(choice.why)
@@ -250,7 +250,7 @@ def _choice(choice: Choice, clock: Clock) -> Iterator[Block]:
 
 def _suppressed(report: Report, clock: Clock) -> Iterator[Block]:
     for found in report.suppressed:
-        yield Text(f"{clock.one(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}")
+        yield Text(f"{clock.format(found.t_unix_s)}: {found.kind} on {found.device}, suppressed by {found.rule}")
         yield from _lines(found)
 
 
@@ -259,7 +259,7 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(
         heads,
         (
-            [p.id, *clock.both(p.t_unix_s), p.who, p.what, f"{p.pause_s:.3f} s", p.run or "never"]
+            [p.id, *clock.utc_and_local(p.t_unix_s), p.who, p.what, f"{p.pause_s:.3f} s", p.run or "never"]
             for p in report.plans
         ),
     )
@@ -270,7 +270,7 @@ def _plans(report: Report, clock: Clock) -> Iterator[Block]:
             yield Raw(lines)
     yield from _table(
         ["UTC", "local", "who", "how", "reason", "plan", "run"],
-        ([*clock.both(g.t_unix_s), g.who, g.how, g.reason, g.plan, g.run] for g in report.gates),
+        ([*clock.utc_and_local(g.t_unix_s), g.who, g.how, g.reason, g.plan, g.run] for g in report.gates),
     )
 
 
@@ -280,10 +280,10 @@ def _runs(report: Report, clock: Clock) -> Iterator[Block]:
         yield Text(f"{run.id} by {run.who or 'an unknown user'}, plan {run.plan}: {run.state}{why}")
         rows = [
             [
-                *clock.both(step.started_unix_s),
+                *clock.utc_and_local(step.started_unix_s),
                 step.name,
                 step.state,
-                _took(step),
+                _step_duration(step),
                 " ".join(filter(None, (step.code, step.error))) or step.text,
             ]
             for step in run.steps
@@ -291,60 +291,60 @@ def _runs(report: Report, clock: Clock) -> Iterator[Block]:
         yield from _table(["UTC", "local", "step", "state", "took", "what"], rows)
 
 
-def _took(step: StepRun) -> str:
+def _step_duration(step: StepRun) -> str:
     took_s = step.ended_unix_s - step.started_unix_s
-    return (f"{took_s:.3f} s" if took_s >= 0 else SET_BACK) if step.ended_unix_s else ""
+    return (f"{took_s:.3f} s" if took_s >= 0 else CLOCK_CHANGED) if step.ended_unix_s else ""
 
 
 def _handover(report: Report, clock: Clock) -> Iterator[Block]:
     yield from _table(
         ["phase", "UTC", "local", "last", "reports"],
         (
-            [p.phase, *clock.both(p.first_unix_s), f"+{p.last_unix_s - p.first_unix_s:.3f} s", str(p.told)]
+            [p.phase, *clock.utc_and_local(p.first_unix_s), f"+{p.last_unix_s - p.first_unix_s:.3f} s", str(p.told)]
             for p in report.phases
         ),
     )
-    for cut in report.cuts:
-        yield Table([], [*_cut(cut, clock)])
+    for cutover in report.cuts:
+        yield Table([], [*_cutover_facts(cutover, clock)])
         rows = [
             [rank, part, digest]
-            for rank, parts in sorted(cut.digests.items())
+            for rank, parts in sorted(cutover.digests.items())
             for part, digest in sorted(parts.items())
         ]
-        if rows and cut.outcome == "commit":
+        if rows and cutover.outcome == "commit":
             yield Text("Moved state: the digests of the restored and the captured state matched.")
         yield from _table(["rank", "state", "SHA-256"], rows)
 
 
-def _cut(cut: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
-    yield "run", cut.run
-    yield "outcome", cut.outcome
-    yield "boundary", f"before step {cut.boundary_step}, generation {cut.epoch}"
-    yield "pause", f"{cut.pause_s * 1000:.3f} ms"
-    yield "from", clock.one(cut.from_unix_s)
-    yield "until", clock.one(cut.to_unix_s)
-    yield "state", f"{cut.state_bytes} bytes"
-    if cut.key_ids:
+def _cutover_facts(cutover: Cut, clock: Clock) -> Iterator[tuple[str, str]]:
+    yield "run", cutover.run
+    yield "outcome", cutover.outcome
+    yield "boundary", f"before step {cutover.boundary_step}, generation {cutover.epoch}"
+    yield "pause", f"{cutover.pause_s * 1000:.3f} ms"
+    yield "from", clock.format(cutover.from_unix_s)
+    yield "until", clock.format(cutover.to_unix_s)
+    yield "state", f"{cutover.state_bytes} bytes"
+    if cutover.key_ids:
         yield (
             "encrypted with keys",
-            ", ".join(f"{key} (rank {rank})" for rank, key in sorted(cut.key_ids.items())),
+            ", ".join(f"{key} (rank {rank})" for rank, key in sorted(cutover.key_ids.items())),
         )
-    if cut.attestation:
-        yield "attestation", ", ".join(f"{node}: {text}" for node, text in sorted(cut.attestation.items()))
-    yield "parts", ", ".join(f"{name} {ms:.3f} ms" for name, ms in sorted(cut.parts_ms.items()))
+    if cutover.attestation:
+        yield "attestation", ", ".join(f"{node}: {text}" for node, text in sorted(cutover.attestation.items()))
+    yield "parts", ", ".join(f"{name} {ms:.3f} ms" for name, ms in sorted(cutover.parts_ms.items()))
 
 
 def _losses(report: Report) -> Iterator[Block]:
-    for cut in report.cuts:
+    for cutover in report.cuts:
         durations = [
             f"{name} {value:.4f} s"
-            for name, value in (("before", cut.step_s_before), ("after", cut.step_s_after))
+            for name, value in (("before", cutover.step_s_before), ("after", cutover.step_s_after))
             if value is not None
         ]
         if durations:
-            yield Text(f"Step time measured by run {cut.run}: {', '.join(durations)}.")
+            yield Text(f"Step time measured by run {cutover.run}: {', '.join(durations)}.")
     if report.cuts and not report.losses:
-        yield Text(f"Losses: {NOT_KEPT}.")
+        yield Text(f"Losses: {NOT_STORED}.")
     heads = ["step", "side", "loss (mean of the ranks)", "step time"]
     yield from _table(
         heads,
@@ -360,9 +360,9 @@ def _losses(report: Report) -> Iterator[Block]:
     )
 
 
-def _people(report: Report, clock: Clock) -> Iterator[Block]:
+def _notes_and_links(report: Report, clock: Clock) -> Iterator[Block]:
     for note in report.incident.notes:
-        yield Text(f"{clock.one(note['t_unix_s'])}: {note['who']}")
+        yield Text(f"{clock.format(note['t_unix_s'])}: {note['who']}")
         yield Raw(str(note["reason"]).splitlines())
     if links := report.incident.links:
         yield Links([(f"{link['who']}: {link['reason']}", str(link["value"])) for link in links])
@@ -370,7 +370,7 @@ def _people(report: Report, clock: Clock) -> Iterator[Block]:
 
 def _earlier(report: Report, clock: Clock) -> Iterator[Block]:
     rows = (
-        [earlier.incident, *clock.both(earlier.opened_unix_s), earlier.kind] for earlier in report.earlier
+        [earlier.incident, *clock.utc_and_local(earlier.opened_unix_s), earlier.kind] for earlier in report.earlier
     )
     yield from _table(["incident", "UTC", "local", "kind"], rows)
 

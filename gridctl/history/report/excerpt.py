@@ -27,7 +27,7 @@ from gridctl.ports.recording.reader import Header, Job
 #: Time span per query; a day of a node's telemetry would not fit in memory.
 CHUNK_S = 300.0
 #: Only the beginning of a longer incident is extracted.
-CUT_MAX_S = 3600.0
+EXCERPT_MAX_S = 3600.0
 MARGIN_S = 600.0
 
 #: How a finding quotes the text of an Xid.
@@ -48,14 +48,14 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
 
     Raises `HistoryError` if the journal cannot be queried.
     """
-    begin, end = source.from_unix_s, min(source.to_unix_s, source.from_unix_s + CUT_MAX_S + 2 * MARGIN_S)
+    begin, end = source.from_unix_s, min(source.to_unix_s, source.from_unix_s + EXCERPT_MAX_S + 2 * MARGIN_S)
     opened = next(record.data for record in source.records if record.kind == "incident")
     node, plan = str(opened.get("node", "")), _plan(source.records)
     job, ranks = (plan.job, _ranks(plan)) if plan else ("", {})
     nodes = sorted({node, *ranks.values()} - {""})
     lacking = ["heartbeats, probes and node notes are not stored: silent nodes cannot be detected"]
     known = _span(spooled)
-    logged = [r for r in _said(source, node) if not known[0] <= r.t_unix_s <= known[1]]
+    logged = [r for r in _log_records(source, node) if not known[0] <= r.t_unix_s <= known[1]]
     if unquoted := sum(record.kind == "note" for record in logged):
         lacking.append(f"no log line for {plural(unquoted, 'finding')}: included as notes")
     if kept := sum(record.kind == "log" for record in logged):
@@ -70,7 +70,7 @@ def excerpt(history: History, source: Source, spooled: Sequence[StreamRecord]) -
             recording=1,
             name=source.incident,
             start=_start(begin),
-            nodes=[_watched(name, source.facts if name == node else {}) for name in nodes],
+            nodes=[_watched_node(name, source.facts if name == node else {}) for name in nodes],
             jobs=[Job(id=job, ranks=ranks)] if ranks else [],
         ),
         start_unix_s=begin,
@@ -111,15 +111,15 @@ def _ranks(plan: Plan) -> dict[str, str]:
     return {**members, **{str(move.rank): move.origin or move.source.node for move in plan.moves}}
 
 
-def _watched(name: str, told: dict[str, Any]) -> WatchedNode:
-    gpus = told.get("gpus")
+def _watched_node(name: str, facts: dict[str, Any]) -> WatchedNode:
+    gpus = facts.get("gpus")
     return WatchedNode(
         name=name,
-        rack=str(told.get("rack", "")),
-        nvlink_domain=str(told.get("nvlink_domain", "")),
-        cooling_zone=str(told.get("cooling_zone", "")),
+        rack=str(facts.get("rack", "")),
+        nvlink_domain=str(facts.get("nvlink_domain", "")),
+        cooling_zone=str(facts.get("cooling_zone", "")),
         gpus=gpus if isinstance(gpus, int) else 0,
-        driver=str(told.get("driver", "")),
+        driver=str(facts.get("driver", "")),
     )
 
 
@@ -129,7 +129,7 @@ def _span(records: Sequence[StreamRecord]) -> tuple[float, float]:
     return (min(times), max(times)) if times else (0.0, -1.0)
 
 
-def _said(source: Source, node: str) -> list[StreamRecord]:
+def _log_records(source: Source, node: str) -> list[StreamRecord]:
     """Rebuild the log lines that findings quote, as the driver printed them; other findings become notes."""
     found = [r for r in (*source.records, *source.around) if r.data.get("type") in ("finding", "suppressed")]
     pcis = {_place(r, node): str(r.data["pci"]) for r in found if r.data.get("pci")}
@@ -138,18 +138,18 @@ def _said(source: Source, node: str) -> list[StreamRecord]:
     for record in found:
         data = record.data
         t, place = float(data.get("t_unix_s", record.t_unix_s)), _place(record, node)
-        of = place[0]
+        source_node = place[0]
         lines = _lines(data, data.get("pci") or pcis.get(place) or "")
         for line in lines:
-            if line == lines[-1] or (of, line) not in seen:  # earlier lines may repeat a previous finding's
-                made.setdefault((t, line), _record(t, of, "log", {"source": "kmsg", "line": line}))
-                seen.add((of, line))
+            if line == lines[-1] or (source_node, line) not in seen:  # earlier lines may repeat a previous finding's
+                made.setdefault((t, line), _record(t, source_node, "log", {"source": "kmsg", "line": line}))
+                seen.add((source_node, line))
         if not lines:
             text = f"{data.get('type')} {data.get('kind')} on {data.get('device')}: {data.get('why')}"
-            made.setdefault((t, text), _record(t, of, "note", {"text": text}))
+            made.setdefault((t, text), _record(t, source_node, "note", {"text": text}))
     mapped = [
-        _record(source.from_unix_s, of, "sample", {"device": device, "pci": pci, "v": {}})
-        for (of, device), pci in pcis.items()
+        _record(source.from_unix_s, source_node, "sample", {"device": device, "pci": pci, "v": {}})
+        for (source_node, device), pci in pcis.items()
     ]
     return sorted([*mapped, *made.values()], key=lambda record: record.t_unix_s)
 

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from gridctl.model.runs import Incident, Moment, Run
+from gridctl.model.runs import Incident, TimelineEntry, Run
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -229,7 +229,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     losses: list[Loss]
     earlier: list[Earlier]
     follow_ups: list[FollowUp]
-    timeline: list[Moment]
+    timeline: list[TimelineEntry]
     marks: list[tuple[float, str]]  #: events marked on the plots
     plots: list[Plot]
     unread: int  #: malformed records of the incident

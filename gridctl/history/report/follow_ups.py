@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from gridagent.journal import Record
 from gridctl.history.report.facts import FollowUp
 from gridctl.model.runs import ENDS, Incident, Run
-from gridctl.runbook.engine.evidence import LOST_BY, newest
+from gridctl.runbook.engine.evidence import DESTROYED_BY, newest
 
 
 def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record]) -> Iterator[FollowUp]:
     """Yield follow-ups, most important first. `records` are those of the incident and of its node."""
-    yield from _unended(incident, runs)
+    yield from _unfinished(incident, runs)
     yield from _cordons(records)
     yield from _evidence(incident)
     for run in runs:
@@ -22,26 +22,26 @@ def follow_ups(incident: Incident, runs: Sequence[Run], records: Sequence[Record
         yield FollowUp(what="the incident has no verdict yet", command=verdict)
 
 
-def _unended(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
+def _unfinished(incident: Incident, runs: Sequence[Run]) -> Iterator[FollowUp]:
     for run in runs:
         if run.state not in ENDS:
             what = f"run {run.id} has not ended: {run.state}{f', {run.text}' if run.text else ''}"
             yield FollowUp(what=what, command=f"gridctl run show {run.id}")
         elif run.state == "failed":
             yield FollowUp(what=f"run {run.id} failed: {run.text}", command=f"gridctl run show {run.id}")
-    leaves = incident.decision.get("decision") == "swap_now"
-    if leaves and not any(run.state == "done" for run in runs) and incident.state == "open":
+    must_evacuate = incident.decision.get("decision") == "swap_now"
+    if must_evacuate and not any(run.state == "done" for run in runs) and incident.state == "open":
         yield FollowUp(
             what=f"{incident.node} was to be evacuated, but no run has completed",
             command=f"gridctl swap plan {incident.node} --incident {incident.id}",
         )
     if incident.state == "open":
-        whose = (
+        owner = (
             f"; handled by {incident.assigned_to or incident.acked_by}"
             if incident.assigned_to or incident.acked_by
             else ""
         )
-        yield FollowUp(what=f"the incident is open{whose}")
+        yield FollowUp(what=f"the incident is open{owner}")
 
 
 def _cordons(records: Sequence[Record]) -> Iterator[FollowUp]:
@@ -70,6 +70,6 @@ def _evidence(incident: Incident) -> Iterator[FollowUp]:
     if newest(incident) is not None:
         return
     actions = (str(found.get("action")) for found in (incident.decision, *incident.findings))
-    losing = next((action for action in actions if action in LOST_BY), "")
-    loses = f"; {losing} destroys {LOST_BY[losing]}" if losing else ""
+    losing = next((action for action in actions if action in DESTROYED_BY), "")
+    loses = f"; {losing} destroys {DESTROYED_BY[losing]}" if losing else ""
     yield FollowUp(what=f"no evidence was collected{loses}", command=f"gridctl collect {incident.id}")

@@ -37,9 +37,9 @@ def _block(block: Block) -> str:
             return _figure(block)
 
 
-def _link(told: str) -> str:
-    safe = address(told)
-    return f"<{safe}>" if safe else markdown(told)
+def _link(target: str) -> str:
+    safe = address(target)
+    return f"<{safe}>" if safe else markdown(target)
 
 
 def _figure(figure: Figure) -> str:

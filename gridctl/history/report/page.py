@@ -59,9 +59,9 @@ def _item(text: str, command: str) -> str:
     return f"<li>{markup(text)}{f': <code>{markup(command)}</code>' if command else ''}</li>"
 
 
-def _link(text: str, told: str) -> str:
-    safe = address(told)
-    shown = f'<a rel="noreferrer noopener" href="{markup(safe)}">{markup(told)}</a>' if safe else markup(told)
+def _link(text: str, url_text: str) -> str:
+    safe = address(url_text)
+    shown = f'<a rel="noreferrer noopener" href="{markup(safe)}">{markup(url_text)}</a>' if safe else markup(url_text)
     return f"<li>{markup(text)}: {shown}</li>"
 
 

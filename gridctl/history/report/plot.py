@@ -14,7 +14,7 @@ LEFT, RIGHT, TOP, BOTTOM = 72, 12, 12, 28
 GAP = 3.0
 _X_TICKS, _Y_TICKS = 5, 4
 #: The width of a mark's label.
-_WORD = 70
+_LABEL_WIDTH = 70
 
 
 class _Scale:
@@ -24,8 +24,8 @@ class _Scale:
         points = [point for line in plot.series for point in line.points]
         self.t0, self.t1 = min(t for t, _ in points), max(t for t, _ in points)
         low, high = min(v for _, v in points), max(v for _, v in points)
-        room = (high - low) * 0.05 or abs(high) * 0.05 or 1.0
-        self.low, self.high = low - room, high + room
+        margin = (high - low) * 0.05 or abs(high) * 0.05 or 1.0
+        self.low, self.high = low - margin, high + margin
 
     def x(self, t: float) -> float:
         return LEFT + (t - self.t0) / ((self.t1 - self.t0) or 1.0) * (WIDTH - LEFT - RIGHT)
@@ -68,7 +68,7 @@ def _axes(scale: _Scale) -> Iterator[str]:
     for number in range(ticks + 1):
         t = scale.t0 + (scale.t1 - scale.t0) * number / (ticks or 1)
         anchor = "start" if number == 0 else "end" if number == ticks else "middle"
-        yield f'<text text-anchor="{anchor}" x="{scale.x(t):.1f}" y="{HEIGHT - 8}">{_hour(t)}</text>'
+        yield f'<text text-anchor="{anchor}" x="{scale.x(t):.1f}" y="{HEIGHT - 8}">{_time_label(t)}</text>'
 
 
 def _round_values(low: float, high: float) -> Iterator[float]:
@@ -85,7 +85,7 @@ def _marks(scale: _Scale, marks: Sequence[tuple[float, str]]) -> Iterator[str]:
     shown = sorted((scale.x(t), name) for t, name in marks if scale.t0 <= t <= scale.t1)
     for place, (x, name) in enumerate(shown):
         y = TOP + 11 + 12 * (place % 4)
-        left = x > WIDTH * 0.75 or any(x < other < x + _WORD for other, _ in shown[:4])
+        left = x > WIDTH * 0.75 or any(x < other < x + _LABEL_WIDTH for other, _ in shown[:4])
         yield f'<path class="mark" d="M{x:.1f} {TOP}V{HEIGHT - BOTTOM}"/>'
         anchor, at = ("end", x - 4) if left else ("start", x + 4)
         yield f'<text class="word" text-anchor="{anchor}" x="{at:.1f}" y="{y}">{markup(name)}</text>'
@@ -105,5 +105,5 @@ def _line(scale: _Scale, place: int, series: Series) -> Iterator[str]:
         yield f'<circle class="s{place}" cx="{scale.x(t):.1f}" cy="{scale.y(value):.1f}" r="3"/>'
 
 
-def _hour(t: float) -> str:
+def _time_label(t: float) -> str:
     return f"{datetime.datetime.fromtimestamp(t % 86400, datetime.UTC):%H:%M:%S}Z"  # % keeps any t in range

@@ -8,7 +8,7 @@ from gridctl.history.report.facts import Plot, Series
 from gridctl.history.report.source import Source
 
 SERIES_MAX = 8
-NOT_KEPT = "no telemetry is stored for that period"
+NOT_STORED = "no telemetry is stored for that period"
 
 _TEMPERATURES = ("temp_c", "mem_temp_c")
 
@@ -49,7 +49,7 @@ def _plot(
             lines.setdefault(name(row), []).append((float(row["t"]), float(value)))
     if not lines:
         why = source.blind.get(table, "")
-        return Plot(title=title, unit=unit, missing=f"{NOT_KEPT}: {why}" if why else NOT_KEPT)
+        return Plot(title=title, unit=unit, missing=f"{NOT_STORED}: {why}" if why else NOT_STORED)
     kept = sorted(lines.items(), key=lambda line: _weight(line[1]))[:SERIES_MAX]
     shown = [Series(name=name, points=points) for name, points in lines.items() if (name, points) in kept]
     return Plot(title=title, unit=unit, series=shown, left_out=len(lines) - len(shown))

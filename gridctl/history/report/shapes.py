@@ -31,7 +31,7 @@ class _Incident(_Any, kw_only=True):
     merged_into: str = ""
 
 
-class _Said(_Any, kw_only=True):
+class _Detection(_Any, kw_only=True):
     """A finding or decision of the watchdog."""
 
     type: str
@@ -93,8 +93,8 @@ class _Phase(_Any, kw_only=True):
 
 _SHAPES: dict[str, type[_Any]] = {
     "incident": _Incident,
-    "finding": _Said,
-    "decision": _Said,
+    "finding": _Detection,
+    "decision": _Detection,
     "gate": _Gate,
     "plan": _Planned,
     "run": _Run,
@@ -104,7 +104,7 @@ _SHAPES: dict[str, type[_Any]] = {
 }
 
 
-def sound(record: Record) -> bool:
+def is_well_formed(record: Record) -> bool:
     """Return whether a record has the shape of its kind."""
     shape = _SHAPES.get(record.kind, _Any)
     if record.data.get("what") == "evidence":

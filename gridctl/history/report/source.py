@@ -8,7 +8,7 @@ import msgspec
 from gridagent.journal import Record
 from gridctl.errors import Refused
 from gridctl.history import History, HistoryError
-from gridctl.history.report.shapes import sound
+from gridctl.history.report.shapes import is_well_formed
 from gridctl.history.storage.tables import BOUNDARY_STEPS, quoted
 
 #: A plot extends this far before the first log line and after the last record.
@@ -56,8 +56,8 @@ class Source(msgspec.Struct, frozen=True, kw_only=True):
 
 def read(history: History, incident: str) -> Source:
     """Read a report's input. Raises `Refused` for an unknown incident, `HistoryError` if a query fails."""
-    all_records = _of(history, incident)
-    records = [record for record in all_records if sound(record)]
+    all_records = _incident_records(history, incident)
+    records = [record for record in all_records if is_well_formed(record)]
     opened = [record for record in records if record.kind == "incident"]
     if not opened:
         raise Refused(
@@ -65,9 +65,9 @@ def read(history: History, incident: str) -> Source:
         )
     node, job = str(opened[0].data.get("node", "")), _job(records)
     begin = min(
-        _when(record) for record in records if record.data.get("type") == "finding" or record in opened
+        _event_time(record) for record in records if record.data.get("type") == "finding" or record in opened
     )
-    end = max(record.t_unix_s for record in records if not _of_people(record))
+    end = max(record.t_unix_s for record in records if not _is_manual(record))
     window = (begin - MARGIN_S, min(end, begin + SHOWN_MAX_S) + MARGIN_S)
     blind: dict[str, str] = {}
     return Source(
@@ -79,15 +79,15 @@ def read(history: History, incident: str) -> Source:
         facts=_facts(history, node, begin) if node else {},
         from_unix_s=window[0],
         to_unix_s=window[1],
-        samples=_measured(history, "samples", _samples(node, window), blind),
-        progress=_measured(history, "progress", _progress(job, window), blind),
-        boundary=_measured(history, "progress", _beside(job, window, _cuts(records)), blind),
+        samples=_query_telemetry(history, "samples", _samples(node, window), blind),
+        progress=_query_telemetry(history, "progress", _progress(job, window), blind),
+        boundary=_query_telemetry(history, "progress", _boundary_sql(job, window, _boundary_steps(records)), blind),
         blind=blind,
         unread=len(all_records) - len(records),
     )
 
 
-def _of(history: History, incident: str) -> list[Record]:
+def _incident_records(history: History, incident: str) -> list[Record]:
     """Return all records of an incident, in order."""
     condition = f"incident = {quoted(incident)}"
     states = rows(
@@ -95,17 +95,17 @@ def _of(history: History, incident: str) -> list[Record]:
     )
     if not states:
         return []
-    few = rows(history, f"SELECT seq FROM row_audit WHERE {condition}")
-    then = f"data ->> '$.incident' = {quoted(incident)} AND seq >= {states[0]['seq']}"
+    audits = rows(history, f"SELECT seq FROM row_audit WHERE {condition}")
+    predicate = f"data ->> '$.incident' = {quoted(incident)} AND seq >= {states[0]['seq']}"
     if states[-1]["state"] == "closed":
-        then += f" AND t_unix_s <= {states[-1]['recorded_unix_s'] + LATE_S!r}"
-    found = _records(history, then)
+        predicate += f" AND t_unix_s <= {states[-1]['recorded_unix_s'] + LATE_S!r}"
+    found = _records(history, predicate)
     read = {record.seq for record in found}
-    found += _numbered(history, [row for row in (*states, *few) if row["seq"] not in read])
+    found += _records_by_seq(history, [row for row in (*states, *audits) if row["seq"] not in read])
     return sorted(found, key=lambda record: record.seq)
 
 
-def _numbered(history: History, found: list[Row]) -> list[Record]:
+def _records_by_seq(history: History, found: list[Row]) -> list[Record]:
     """Return the full records behind these rows; full records are read only when needed."""
     seqs = ", ".join(str(row["seq"]) for row in found)
     return _records(history, f"seq IN ({seqs})") if seqs else []
@@ -130,7 +130,7 @@ def _data(text: Any) -> Row:
     return found if isinstance(found, dict) else {}
 
 
-def _when(record: Record) -> float:
+def _event_time(record: Record) -> float:
     """Return the event's time by its node's clock, unless that is off by more than a day."""
     timestamp = record.data.get("t_unix_s")
     if isinstance(timestamp, int | float) and abs(timestamp - record.t_unix_s) < LATE_S:
@@ -138,7 +138,7 @@ def _when(record: Record) -> float:
     return record.t_unix_s
 
 
-def _of_people(record: Record) -> bool:
+def _is_manual(record: Record) -> bool:
     """Return whether a person made the record. It may come a month later, so it does not mark the end."""
     return record.kind == "audit" or (record.kind == "incident" and "who" in record.data)
 
@@ -150,7 +150,7 @@ def _job(records: list[Record]) -> str:
     return str(next(filter(None, [*named, *planned]), ""))
 
 
-def _cuts(records: list[Record]) -> list[int]:
+def _boundary_steps(records: list[Record]) -> list[int]:
     """Return the boundary steps of the cutovers."""
     values = [
         value for record in records for value in record.data.get("values") or [] if isinstance(value, dict)
@@ -161,13 +161,13 @@ def _cuts(records: list[Record]) -> list[int]:
 def _around(history: History, node: str, begin: float, end: float) -> list[Record]:
     """Return the node's records of that time that belong to no incident."""
     condition = f"node = {quoted(node)} AND coalesce(incident, '') = '' AND recorded_unix_s >= {begin!r}"
-    then = f"{condition} AND recorded_unix_s <= {end + MARGIN_S!r}"
+    predicate = f"{condition} AND recorded_unix_s <= {end + MARGIN_S!r}"
     found = rows(
         history,
-        f"SELECT seq FROM row_findings WHERE {then} UNION SELECT seq FROM row_decisions WHERE {then}"
+        f"SELECT seq FROM row_findings WHERE {predicate} UNION SELECT seq FROM row_decisions WHERE {predicate}"
         f" UNION SELECT seq FROM row_audit WHERE what = 'uncordon' AND {condition}",
     )
-    return [record for record in _numbered(history, found) if sound(record)]
+    return [record for record in _records_by_seq(history, found) if is_well_formed(record)]
 
 
 def _earlier(history: History, node: str, incident: str, begin: float) -> list[Row]:
@@ -201,7 +201,7 @@ def _facts(history: History, node: str, begin: float) -> Row:
     return _data(found[0]["data"]) if found and found[0]["data"] else {}
 
 
-def _measured(history: History, table: str, sql: str, blind: dict[str, str]) -> list[Row]:
+def _query_telemetry(history: History, table: str, sql: str, blind: dict[str, str]) -> list[Row]:
     """Query a telemetry table, which a history may lack."""
     try:
         found = rows(history, sql)
@@ -225,11 +225,11 @@ def _within(window: tuple[float, float]) -> str:
 def _samples(node: str, window: tuple[float, float]) -> str:
     names = ", ".join(map(quoted, METRICS))
     # A one-hour row may start before the window.
-    then = f"{_within((window[0] - _SPAN_MAX_S, window[1]))} AND t_unix_s + span_s > {window[0]!r}"
+    predicate = f"{_within((window[0] - _SPAN_MAX_S, window[1]))} AND t_unix_s + span_s > {window[0]!r}"
     t = f"floor(greatest(t_unix_s, {window[0]!r}) / {_bucket_s(window)!r}) * {_bucket_s(window)!r}"
     return (
         f"SELECT device, metric, {t} AS t, avg(value) AS value FROM samples WHERE node = {quoted(node)}"
-        f" AND metric IN ({names}) AND {then} GROUP BY ALL ORDER BY metric, device, t"
+        f" AND metric IN ({names}) AND {predicate} GROUP BY ALL ORDER BY metric, device, t"
     )
 
 
@@ -242,8 +242,8 @@ def _progress(job: str, window: tuple[float, float]) -> str:
     )
 
 
-def _beside(job: str, window: tuple[float, float], cuts: list[int]) -> str:
-    near = [f"step BETWEEN {cut - BOUNDARY_STEPS} AND {cut + BOUNDARY_STEPS - 1}" for cut in cuts] or [
+def _boundary_sql(job: str, window: tuple[float, float], boundaries: list[int]) -> str:
+    near = [f"step BETWEEN {boundary_step - BOUNDARY_STEPS} AND {boundary_step + BOUNDARY_STEPS - 1}" for boundary_step in boundaries] or [
         "false"
     ]
     return (

@@ -33,7 +33,7 @@ def _summary(review: Review, clock: Clock) -> list[str]:
     )
     verdicts = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in review.verdicts.items())
     lines = [
-        f"from {clock.one(review.from_unix_s)} to {clock.one(review.until_unix_s)}",
+        f"from {clock.format(review.from_unix_s)} to {clock.format(review.until_unix_s)}",
         f"incidents: {review.opened} opened, {review.closed} closed" + (f" ({verdicts})" if verdicts else ""),
         f"node faults: {review.faults}",
         f"handovers: {moves.committed} committed, {moves.turned_back} aborted or not reached,"
@@ -64,7 +64,7 @@ def _open(review: Review, clock: Clock) -> list[Block]:
             incident.incident,
             incident.kind,
             incident.node,
-            clock.one(incident.opened_unix_s),
+            clock.format(incident.opened_unix_s),
             "yes" if incident.acked else "no",
         ]
         for incident in review.left_open
@@ -102,7 +102,7 @@ def _repeats(review: Review) -> list[Block]:
 
 def _overrides(review: Review, clock: Clock) -> list[Block]:
     rows = [
-        [clock.one(override.t_unix_s), override.incident, override.node, override.what]
+        [clock.format(override.t_unix_s), override.incident, override.node, override.what]
         for override in review.overrides
     ]
     return _table(["when", "incident", "node", "what"], rows, "none recorded in the journal")

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from gridctl.history import History
-from gridctl.history.query.ask import Asked, compose, questions
+from gridctl.history.query.ask import QueryOptions, compose, questions
 from gridctl.history.review.facts import Target
 from gridctl.model.policy import Policy
 
@@ -14,7 +14,7 @@ def levels(
     history: History, policy: Policy, site: Path, from_unix_s: float, until_unix_s: float
 ) -> list[Target]:
     """Return each objective's target, result and remaining error budget. Raises `HistoryError`."""
-    period = Asked(since_unix_s=from_unix_s, until_unix_s=until_unix_s)
+    period = QueryOptions(since_unix_s=from_unix_s, until_unix_s=until_unix_s)
     names, rows = history.query(compose(history, questions(site)["slo"], period, policy))
     found = (dict(zip(names, row, strict=True)) for row in rows)
     return [

@@ -38,12 +38,12 @@ def movers(entries: Iterable[Entry], from_unix_s: float, until_unix_s: float) ->
 
 
 def _mover(name: str, before: tuple[int, list[Part]], after: tuple[int, list[Part]]) -> Mover:
-    had, has = Counter(map(_told, before[1])), Counter(map(_told, after[1]))
+    had, has = Counter(map(_describe_part, before[1])), Counter(map(_describe_part, after[1]))
     gone = [f"no longer: {what}" for what in had - has]
     return Mover(node=name, before=before[0], after=after[0], why=[*(has - had), *gone])
 
 
-def _told(part: Part) -> str:
+def _describe_part(part: Part) -> str:
     return part.what if part.device == NODE else f"{part.device}: {part.what}"
 
 

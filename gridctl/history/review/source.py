@@ -24,7 +24,7 @@ def read(
     targets: list[Target],
 ) -> Review:
     """Return a week's review. Raises `HistoryError`."""
-    queries = _Asked(history, from_unix_s, min(until_unix_s, now_unix_s))
+    queries = _WeekQueries(history, from_unix_s, min(until_unix_s, now_unix_s))
     return Review(
         week=name,
         from_unix_s=from_unix_s,
@@ -41,11 +41,11 @@ def read(
         spares=queries.spares(),
         repeats=queries.repeats(),
         overrides=sorted(queries.overrides(), key=lambda override: (override.t_unix_s, override.incident)),
-        left_open=[_left(row) for row in queries.rows(_OPEN)],
+        left_open=[_open_incident(row) for row in queries.rows(_OPEN)],
     )
 
 
-def _left(row: Row) -> Open:
+def _open_incident(row: Row) -> Open:
     return Open(
         incident=row["incident"],
         kind=row["kind"],
@@ -102,18 +102,18 @@ _CHOSEN = """
            m.t_unix_s AS moved_unix_s, m.who
     FROM incidents i JOIN chosen c USING (incident) LEFT JOIN moved m USING (incident)
 """
-_TURNED = """
+_REVERTED = """
     SELECT a.t_unix_s, a.incident, coalesce(a.node, r.node) AS node, a.what, a.who, a.reason
     FROM audit a LEFT JOIN runs r USING (run)
     WHERE a.what IN ('aborted', 'rolled-back', 'rollback') AND a.who <> '{policy}' AND {a.t_unix_s}
 """
-_FALSE = """
+_FALSE_ALARMS = """
     SELECT closed_unix_s AS t_unix_s, incident, node, verdict_by FROM incidents
     WHERE verdict = 'false_alarm' AND {closed_unix_s} AND decisions > 0
 """
 
 
-class _Asked:
+class _WeekQueries:
     def __init__(self, history: History, begin: float, end: float) -> None:
         self._history = history
         self._begin = begin
@@ -167,9 +167,9 @@ class _Asked:
             _override(
                 row, f"{row['who']} reverted a run ({row['what']}): {row['reason'] or 'no reason given'}"
             )
-            for row in self.rows(_TURNED)
+            for row in self.rows(_REVERTED)
         ]
-        for row in self.rows(_FALSE):
+        for row in self.rows(_FALSE_ALARMS):
             by = row["verdict_by"] or "an unknown user"
             found.append(_override(row, f"{by} marked it as a false alarm after a decision was made"))
         for row in self.rows(_CHOSEN):

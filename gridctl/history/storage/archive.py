@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from gridagent.journal import GENESIS, JournalDamaged, read, sound, verify
+from gridagent.journal import GENESIS, JournalDamaged, read, read_verified, verify
 from gridagent.plural import plural
 from gridctl.errors import GridctlError
 from gridctl.history.storage.base import Store, sha256
@@ -26,10 +26,10 @@ RECORDS = "records"
 #: Journal bytes archived per commit; a killed compactor loses at most this much work.
 BATCH_BYTES = 64 << 20
 #: A record does not round-trip to its line, or another program wrote the line.
-_UNLIKE = "record {seq} was not archived: Parquet would not reproduce its line byte for byte"
+_NOT_REPRODUCIBLE = "record {seq} was not archived: Parquet would not reproduce its line byte for byte"
 
 
-class SealError(GridctlError):
+class ArchiveError(GridctlError):
     """The journal cannot be archived any further; the existing archive is kept."""
 
 
@@ -71,22 +71,22 @@ def line_of(seq: int, t_unix_s: float, kind: str, actor: str, data: str, prev: s
 class Archiver:
     """Archives into a store; use it inside the store's `writing()`. `database` is private to this thread."""
 
-    def __init__(self, store: Store, making: Path, database: "duckdb.DuckDBPyConnection") -> None:
+    def __init__(self, store: Store, staging: Path, database: "duckdb.DuckDBPyConnection") -> None:
         self._store = store
-        self._making = making
+        self._staging = staging
         self._database = database
-        self._made = 0
+        self._files_written = 0
         self.catalog = Catalog()  #: what the next commit builds on
 
-    def seal(self, journal: Path) -> None:
-        """Archive all complete records that are not yet archived. Raises `SealError`, `StoreError`."""
+    def archive(self, journal: Path) -> None:
+        """Archive all complete records that are not yet archived. Raises `ArchiveError`, `StoreError`."""
         check_same(self.catalog, journal)
-        self._remake()
+        self._rebuild_row_tables()
         batch: list[_Line] = []
         size, error = 0, ""
         try:
-            for record, line in sound(journal, self.catalog.sealed_seq, self.catalog.sealed_hash):
-                batch.append(_taken(record.hash, line))
+            for record, line in read_verified(journal, self.catalog.sealed_seq, self.catalog.sealed_hash):
+                batch.append(_parse_line(record.hash, line))
                 size += len(line)
                 if size > BATCH_BYTES:
                     self._add(batch)
@@ -95,14 +95,14 @@ class Archiver:
             error = str(damage)
         if batch:
             self._add(batch)
-        self._by_month()
+        self._merge_months()
         if error:
-            raise SealError(f"archived only up to record {self.catalog.sealed_seq}: {error}")
+            raise ArchiveError(f"archived only up to record {self.catalog.sealed_seq}: {error}")
 
     def _add(self, batch: list[_Line]) -> None:
         """Archive a batch of consecutive records and commit."""
         catalog = self.catalog
-        lines = self._making / "records.jsonl"
+        lines = self._staging / "records.jsonl"
         with lines.open("wb") as file:
             file.writelines(msgspec.json.encode(line) + b"\n" for line in batch)
         columns = ", ".join(
@@ -121,7 +121,7 @@ class Archiver:
         for table, select in {RECORDS: f"FROM {RECORDS}", **rows()}.items():
             period_of = str if table == RECORDS else _period
             for period, source in _sources(days, period_of).items():
-                before = [file for file in catalog.of(table) if period_of(file.period) == period]
+                before = [file for file in catalog.files_for(table) if period_of(file.period) == period]
                 files = [self._store.url(file.path) for file in before]
                 fresh = over(source, select)
                 whole = f"FROM {parquet(files)} UNION ALL BY NAME ({fresh})" if files else fresh
@@ -132,41 +132,41 @@ class Archiver:
         self.commit(new, old, sealed_seq=last.seq, sealed_hash=last.hash, made_by=made_by)
 
     def _check(self, seq: int, head: str, last: _Line) -> None:
-        """Raise `SealError` unless the table `fresh` continues the chain byte by byte up to `last`."""
-        for record in self._each(f"SELECT {', '.join(RECORD)} FROM fresh ORDER BY seq"):
+        """Raise `ArchiveError` unless the table `fresh` continues the chain byte by byte up to `last`."""
+        for record in self._iter_records(f"SELECT {', '.join(RECORD)} FROM fresh ORDER BY seq"):
             seq += 1
             if record[0] != seq or record[5] != head or line_of(*record[:6])[1] != record[6]:
-                raise SealError(_UNLIKE.format(seq=seq))
+                raise ArchiveError(_NOT_REPRODUCIBLE.format(seq=seq))
             head = record[6]
         if (seq, head) != (last.seq, last.hash):
-            raise SealError(_UNLIKE.format(seq=seq + 1))
+            raise ArchiveError(_NOT_REPRODUCIBLE.format(seq=seq + 1))
 
-    def _each(self, select: str) -> Iterator[tuple[int, float, str, str, str, str, str]]:
+    def _iter_records(self, select: str) -> Iterator[tuple[int, float, str, str, str, str, str]]:
         found = self._database.execute(select)
         while part := found.fetchmany(1000):
             yield from part
 
-    def _remake(self) -> None:
+    def _rebuild_row_tables(self) -> None:
         """Rebuild, from the archived records, the row tables that are missing or whose SELECT has changed."""
         catalog = self.catalog
         stale = [name for name in rows() if catalog.made_by.get(name) != digest(name)]
         gone = catalog.made_by.keys() - rows().keys()
-        if not catalog.of(RECORDS) or not (stale or gone):
+        if not catalog.files_for(RECORDS) or not (stale or gone):
             return
         new: list[File] = []
-        for period, files in _periods(catalog.of(RECORDS)).items():
+        for period, files in _periods(catalog.files_for(RECORDS)).items():
             source = parquet([self._store.url(file.path) for file in files])
             for name in stale:
                 new += self.write(name, period, over(source, rows()[name]), "seq")
-        old = [file for name in (*stale, *gone) for file in catalog.of(name)]
+        old = [file for name in (*stale, *gone) for file in catalog.files_for(name)]
         self.commit(new, old, made_by={name: digest(name) for name in rows()})
 
-    def _by_month(self) -> None:
+    def _merge_months(self) -> None:
         """Merge each row table's files into one per completed month."""
         new: list[File] = []
         old: list[File] = []
         for name in rows():
-            for period, files in _periods(self.catalog.of(name)).items():
+            for period, files in _periods(self.catalog.files_for(name)).items():
                 if len(files) > 1:
                     urls = [self._store.url(file.path) for file in files]
                     new += self.write(name, period, f"FROM {parquet(urls)}", "seq")
@@ -176,25 +176,25 @@ class Archiver:
 
     def write(self, table: str, period: str, select: str, order: str, span_s: int = 0) -> list[File]:
         """Write the rows of `select` to one new file, sorted by `order`. Return it, or [] without rows."""
-        self._made += 1
-        made = self._making / f"{self._made}.parquet"
+        self._files_written += 1
+        staged = self._staging / f"{self._files_written}.parquet"
         key = "seq" if order == "seq" else "t_unix_s"
         self._database.execute(
-            f"COPY (SELECT * FROM ({select}) ORDER BY {order}) TO {quoted(str(made))} "
+            f"COPY (SELECT * FROM ({select}) ORDER BY {order}) TO {quoted(str(staged))} "
             "(FORMAT parquet, COMPRESSION zstd, ROW_GROUP_SIZE 61440)"
         )
         found = self._database.execute(
-            f"SELECT count(*), min({key}), max({key}) FROM {parquet([str(made)])}"
+            f"SELECT count(*), min({key}), max({key}) FROM {parquet([str(staged)])}"
         ).fetchone()
         assert found is not None
         if not found[0]:
-            made.unlink()
+            staged.unlink()
             return []
-        digest_ = sha256(made)
+        digest_ = sha256(staged)
         # Content-addressed, so an abandoned file that is written again gets the same path.
         path = f"{table}/{period}{f'-{span_s}s' if span_s else ''}-{digest_[:16]}.parquet"
-        size = made.stat().st_size
-        self._store.put(path, made)
+        size = staged.stat().st_size
+        self._store.put(path, staged)
         return [
             File(
                 table=table, path=path, period=period, rows=found[0], bytes=size, sha256=digest_,
@@ -209,12 +209,12 @@ class Archiver:
         self.catalog = catalog
 
     def forget(self, more: list[File]) -> None:
-        """Drop the journal's archive and `more`. Readers fall back to the journal, and `seal` starts over."""
+        """Drop the journal's archive and `more`. Readers fall back to the journal, and `archive` starts over."""
         old = [file for file in self.catalog.files if file.table not in TELEMETRY]
         risen = self.catalog.risen and not any(file.table == "rises" for file in more)
         self.commit([], old + more, sealed_seq=0, sealed_hash=GENESIS, made_by={}, risen=risen)
 
-    def tidy(self, grace_s: float = GRACE_S) -> None:
+    def delete_unused(self, grace_s: float = GRACE_S) -> None:
         """Delete files replaced over `grace_s` ago, and unreferenced files that a killed writer left."""
         catalog = self.catalog
         known = {file.path for file in catalog.files} | {gone.path for gone in catalog.replaced}
@@ -228,25 +228,25 @@ class Archiver:
 
 
 def check_same(catalog: Catalog, journal: Path, *, whole: bool = False) -> None:
-    """Raise `SealError` unless the journal has the last archived record; with `whole`, all of them."""
+    """Raise `ArchiveError` unless the journal has the last archived record; with `whole`, all of them."""
     if not catalog.sealed_seq:
         return
     if whole:
         found = verify(journal)
         if found.records < catalog.sealed_seq:
-            raise SealError(
+            raise ArchiveError(
                 f"the journal {journal} has {plural(found.records, 'valid record')}, the archive"
                 f" {catalog.sealed_seq}: the archive is kept as the only copy of the others"
                 f" ({found.what or 'the end is missing'})"
             )
     last = next(read(journal, catalog.sealed_seq - 1, damaged=True), None)
     if last is None or last.seq != catalog.sealed_seq:
-        raise SealError(
+        raise ArchiveError(
             f"the journal {journal} no longer has record {catalog.sealed_seq}, the last one archived:"
             " records were removed; check the rest with `gridctl journal verify`"
         )
     if last.hash != catalog.sealed_hash:
-        raise SealError(
+        raise ArchiveError(
             f"record {catalog.sealed_seq} of the journal {journal} differs from the archive: it was modified,"
             " or this is another journal; move the store away to start a new one"
         )
@@ -267,7 +267,7 @@ def _sources(days: dict[str, list[int]], period_of: Callable[[str], str]) -> dic
     return found
 
 
-def _taken(hash_: str, line: bytes) -> _Line:
+def _parse_line(hash_: str, line: bytes) -> _Line:
     raw = _decode(line)
     return _Line(
         seq=raw.seq,

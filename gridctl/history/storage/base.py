@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from gridctl.errors import GridctlError
-from gridctl.history.storage.catalog import NAME, Catalog, CatalogError, File, parse, text
+from gridctl.history.storage.catalog import NAME, Catalog, CatalogError, File, parse, serialise
 
 if TYPE_CHECKING:
     import duckdb
@@ -53,10 +53,10 @@ class Store(Protocol):
     def url(self, path: str) -> str:
         """Return the URL by which DuckDB reads `path`; the store's root for an empty path."""
 
-    def whole(self, file: File) -> bool:
+    def has_recorded_size(self, file: File) -> bool:
         """Return whether the file exists and has its recorded size; a quick check."""
 
-    def sound(self, file: File) -> bool:
+    def matches_digest(self, file: File) -> bool:
         """Return whether the file matches its digest; reads all of it."""
 
     def attach(self, database: "duckdb.DuckDBPyConnection") -> None:
@@ -98,11 +98,11 @@ class LocalStore:
 
     def replace(self, catalog: Catalog) -> None:
         """See `Store`."""
-        made = self.root / "making" / NAME
+        staged = self.root / "making" / NAME
         try:
-            made.write_bytes(text(catalog))
-            flush(made)
-            os.replace(made, self.root / NAME)
+            staged.write_bytes(serialise(catalog))
+            flush(staged)
+            os.replace(staged, self.root / NAME)
             flush(self.root)
         except OSError as error:
             raise _unwritable(self.root / NAME, error) from None
@@ -111,7 +111,7 @@ class LocalStore:
         """See `Store`."""
         target = self.root / path
         try:
-            check_room(self.root)
+            check_free_space(self.root)
             target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             source.chmod(0o600)
             flush(source)
@@ -133,7 +133,7 @@ class LocalStore:
         """See `Store`."""
         return f"{self.root}/{path}"
 
-    def whole(self, file: File) -> bool:
+    def has_recorded_size(self, file: File) -> bool:
         """See `Store`."""
         try:
             found = (self.root / file.path).stat()
@@ -141,10 +141,10 @@ class LocalStore:
             return False
         return stat.S_ISREG(found.st_mode) and found.st_size == file.bytes
 
-    def sound(self, file: File) -> bool:
+    def matches_digest(self, file: File) -> bool:
         """See `Store`."""
         try:
-            return self.whole(file) and sha256(self.root / file.path) == file.sha256
+            return self.has_recorded_size(file) and sha256(self.root / file.path) == file.sha256
         except OSError:
             return False
 
@@ -154,25 +154,25 @@ class LocalStore:
     @contextlib.contextmanager
     def writing(self) -> Iterator[Path]:
         """See `Store`."""
-        making = self.root / "making"
+        staging = self.root / "making"
         try:
-            making.mkdir(mode=0o700, parents=True, exist_ok=True)
-            check_room(self.root)
+            staging.mkdir(mode=0o700, parents=True, exist_ok=True)
+            check_free_space(self.root)
             lock = os.open(self.root / "writer.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise _unwritable(self.root, error) from None
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            shutil.rmtree(making)  # what a killed writer left behind
-            making.mkdir(mode=0o700)
-            yield making
+            shutil.rmtree(staging)  # what a killed writer left behind
+            staging.mkdir(mode=0o700)
+            yield staging
         except BlockingIOError:
             raise StoreError(f"another process is compacting {self.root}: wait for it to finish") from None
         finally:
             os.close(lock)
 
 
-def check_room(folder: Path) -> None:
+def check_free_space(folder: Path) -> None:
     """Raise `OSError` if only the disk space reserved for the journal is left."""
     disk = os.statvfs(folder)
     if disk.f_bavail * disk.f_frsize < min(FREE_BYTES, disk.f_blocks * disk.f_frsize // 10):

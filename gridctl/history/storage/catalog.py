@@ -27,14 +27,14 @@ class NewerCatalog(CatalogError):
 
 
 #: Keeps a tampered catalog from naming paths outside its store, since listed files are read and deleted.
-Inside = Annotated[str, msgspec.Meta(pattern=r"\A[a-z_]+/[A-Za-z0-9-]+\.parquet\Z")]
+StorePath = Annotated[str, msgspec.Meta(pattern=r"\A[a-z_]+/[A-Za-z0-9-]+\.parquet\Z")]
 
 
 class File(msgspec.Struct, frozen=True, kw_only=True):
     """One Parquet file. `first` and `last` are seq for a journal table, otherwise t_unix_s."""
 
     table: str  #: records, a row table, samples, progress or rises
-    path: Inside  #: relative to the store
+    path: StorePath  #: relative to the store
     period: str  #: the UTC day (2026-03-01) or month (2026-03) that it covers
     rows: int
     bytes: int
@@ -47,7 +47,7 @@ class File(msgspec.Struct, frozen=True, kw_only=True):
 class Replaced(msgspec.Struct, frozen=True, kw_only=True):
     """A file that was dropped from the catalog at `t_unix_s`."""
 
-    path: Inside
+    path: StorePath
     t_unix_s: float
 
 
@@ -64,7 +64,7 @@ class Catalog(msgspec.Struct, frozen=True, kw_only=True):
     files: tuple[File, ...] = ()
     replaced: tuple[Replaced, ...] = ()
 
-    def of(self, table: str) -> list[File]:
+    def files_for(self, table: str) -> list[File]:
         """Return the files of a table, in order."""
         return sorted((file for file in self.files if file.table == table), key=lambda file: file.first)
 
@@ -106,7 +106,7 @@ def parse(content: bytes, where: str) -> Catalog:
         ) from None
 
 
-def text(catalog: Catalog) -> bytes:
+def serialise(catalog: Catalog) -> bytes:
     """Serialise the catalog."""
     return msgspec.json.encode(catalog)
 

@@ -9,22 +9,22 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from gridctl.history.storage.archive import Archiver, SealError, check_same
+from gridctl.history.storage.archive import Archiver, ArchiveError, check_same
 from gridctl.history.storage.base import Store, StoreError
 from gridctl.history.storage.catalog import GRACE_S, Catalog, CatalogError, File, NewerCatalog
 from gridctl.history.storage.locate import store_at
-from gridctl.history.storage.salvage import salvaged
-from gridctl.history.storage.tables import about_files, quoted
+from gridctl.history.storage.salvage import salvage_files
+from gridctl.history.storage.tables import is_file_error, quoted
 from gridctl.history.storage.telemetry import ORDERS, Telemetry, due
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 if TYPE_CHECKING:
     import duckdb
 
 
 @dataclass(frozen=True)
-class Place:
+class HistoryPaths:
     """A home's journal and spool, and the store that both are archived to."""
 
     journal: Path
@@ -32,7 +32,7 @@ class Place:
     store: Store
 
     @classmethod
-    def of(cls, home: Home, kept: Kept) -> "Place":
+    def for_home(cls, home: Home, kept: Retention) -> "HistoryPaths":
         """Return a home's place, with the store its policy names. Raises `StoreError` if it is unusable."""
         return cls(home.journal, home.spool, store_at(kept.store or str(home.history)))
 
@@ -49,7 +49,7 @@ class Compacted(msgspec.Struct, frozen=True, kw_only=True):
     damaged: tuple[str, ...] = ()  #: corrupt files; rebuilt where possible
 
 
-def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
+def compact(place: HistoryPaths, retention: Retention, *, rebuild: bool = False) -> Compacted:
     """Run all pending maintenance. With `rebuild`, archive the whole journal again and drop damaged files.
 
     On error, the existing data is kept.
@@ -61,26 +61,26 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
     """
     import duckdb
 
-    with working(place) as (archiver, telemetry, database):
-        _take_up(place.store, archiver, database, rebuild)
+    with open_writer(place) as (archiver, telemetry, database):
+        _load_catalog(place.store, archiver, database, rebuild)
         before = archiver.catalog
-        damaged = _start_anew(place, archiver) if rebuild or _rotten(place.store, before) else []
+        damaged = _reset_archive(place, archiver) if rebuild or _is_corrupt(place.store, before) else []
         telemetry.clear(place.spool, time.time() - GRACE_S)
         try:
-            problem = _seal(archiver, place.journal)
+            problem = _archive_journal(archiver, place.journal)
         except duckdb.Error as error:
-            if not about_files(error) or not (found := _start_anew(place, archiver)):
+            if not is_file_error(error) or not (found := _reset_archive(place, archiver)):
                 raise
             damaged += found
-            problem = _seal(archiver, place.journal)
+            problem = _archive_journal(archiver, place.journal)
         telemetry.rises()
         rows = _telemetry_rows(archiver.catalog)
         telemetry.take_in(place.spool)
         taken = _telemetry_rows(archiver.catalog) - rows
-        telemetry.thin(kept, time.time())
-        archiver.tidy()
+        telemetry.thin(retention, time.time())
+        archiver.delete_unused()
     catalog = archiver.catalog
-    damaged += [file for file in catalog.files if not place.store.whole(file)]
+    damaged += [file for file in catalog.files if not place.store.has_recorded_size(file)]
     return Compacted(
         records=max(0, catalog.sealed_seq - before.sealed_seq),
         sealed_seq=catalog.sealed_seq,
@@ -92,27 +92,27 @@ def compact(place: Place, kept: Kept, *, rebuild: bool = False) -> Compacted:
     )
 
 
-def retain(place: Place, kept: Kept) -> list[tuple[File, int]]:
+def retain(place: HistoryPaths, retention: Retention) -> list[tuple[File, int]]:
     """Downsample telemetry by age; return the files that were due. Raises like `compact`."""
-    with working(place) as (archiver, telemetry, database):
-        _take_up(place.store, archiver, database, rebuild=False)
-        found = due(archiver.catalog, kept, time.time())
-        telemetry.thin(kept, time.time())
-        archiver.tidy()
+    with open_writer(place) as (archiver, telemetry, database):
+        _load_catalog(place.store, archiver, database, rebuild=False)
+        found = due(archiver.catalog, retention, time.time())
+        telemetry.thin(retention, time.time())
+        archiver.delete_unused()
     return found
 
 
 @contextmanager
-def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBPyConnection]]":
+def open_writer(place: HistoryPaths) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBPyConnection]]":
     """Become the store's writer; yield both workers and their shared database. Raises `StoreError`."""
     import duckdb
 
-    with place.store.writing() as making:
+    with place.store.writing() as staging:
         database = duckdb.connect(":memory:")
         try:
-            database.execute(f"SET temp_directory = {quoted(str(making / 'temp'))}; SET memory_limit = '1GB'")
+            database.execute(f"SET temp_directory = {quoted(str(staging / 'temp'))}; SET memory_limit = '1GB'")
             place.store.attach(database)
-            archiver = Archiver(place.store, making, database)
+            archiver = Archiver(place.store, staging, database)
             yield archiver, Telemetry(place.store, archiver, database), database
         except duckdb.Error as error:
             raise StoreError(f"{place.store.where}: {error}") from None
@@ -122,40 +122,40 @@ def working(place: Place) -> "Iterator[tuple[Archiver, Telemetry, duckdb.DuckDBP
             database.close()
 
 
-def _seal(sealer: Archiver, journal: Path) -> str:
+def _archive_journal(writer: Archiver, journal: Path) -> str:
     """Archive the journal; return why it stopped early, or ""."""
     try:
-        sealer.seal(journal)
-    except SealError as error:
+        writer.archive(journal)
+    except ArchiveError as error:
         return str(error)
     return ""
 
 
-def _take_up(store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
-    """Load the store's catalog into `sealer`; if it is lost, reconstruct it from the files."""
+def _load_catalog(store: Store, writer: Archiver, database: "duckdb.DuckDBPyConnection", rebuild: bool) -> None:
+    """Load the store's catalog into `writer`; if it is lost, reconstruct it from the files."""
     try:
-        sealer.catalog = store.catalog()
+        writer.catalog = store.catalog()
     except CatalogError as error:
         if not rebuild or isinstance(error, NewerCatalog):
             raise
-    if sealer.catalog == Catalog() and (found := salvaged(store, database)):
-        sealer.commit(found, [])
+    if writer.catalog == Catalog() and (found := salvage_files(store, database)):
+        writer.commit(found, [])
 
 
-def _rotten(store: Store, catalog: Catalog) -> bool:
+def _is_corrupt(store: Store, catalog: Catalog) -> bool:
     """Return whether an archived journal file is corrupt. Parquet itself does not detect every bit flip.
 
     Telemetry is not checked: it is large, and has no second copy.
     """
     files = (file for file in catalog.files if file.table not in ORDERS)
-    return not store.guarded and not all(store.sound(file) for file in files)
+    return not store.guarded and not all(store.matches_digest(file) for file in files)
 
 
-def _start_anew(place: Place, sealer: Archiver) -> list[File]:
+def _reset_archive(place: HistoryPaths, writer: Archiver) -> list[File]:
     """Drop the journal's archive and damaged telemetry; return all damaged files."""
-    check_same(sealer.catalog, place.journal, whole=True)
-    damaged = [file for file in sealer.catalog.files if not place.store.sound(file)]
-    sealer.forget([file for file in damaged if file.table in ORDERS])
+    check_same(writer.catalog, place.journal, whole=True)
+    damaged = [file for file in writer.catalog.files if not place.store.matches_digest(file)]
+    writer.forget([file for file in damaged if file.table in ORDERS])
     return damaged
 
 

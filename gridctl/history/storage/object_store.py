@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gridctl.history.storage.base import StoreError
-from gridctl.history.storage.catalog import NAME, Catalog, File, parse, text
+from gridctl.history.storage.catalog import NAME, Catalog, File, parse, serialise
 
 if TYPE_CHECKING:
     import duckdb
@@ -35,14 +35,14 @@ class ObjectStore:
             raise StoreError(f"{where}: object storage needs `pip install '.[objects]'` in a clone") from None
         self.where = where.rstrip("/")
         self._e_tag = ""  #: of the last catalog read; empty if there is none
-        with self._speaking(""):
+        with self._translate_errors(""):
             self._store = from_url(self.where)
 
     def catalog(self) -> Catalog:
         """See `Store`."""
         import obstore
 
-        with self._speaking(NAME):
+        with self._translate_errors(NAME):
             try:
                 found = obstore.get(self._store, NAME)
                 content = bytes(found.bytes())
@@ -56,7 +56,7 @@ class ObjectStore:
         """See `Store`."""
         import obstore
 
-        with self._speaking(NAME):
+        with self._translate_errors(NAME):
             try:
                 return obstore.head(self._store, NAME)["e_tag"]
             except FileNotFoundError:
@@ -68,9 +68,9 @@ class ObjectStore:
         from obstore.exceptions import AlreadyExistsError, PreconditionError
 
         mode: Any = {"e_tag": self._e_tag} if self._e_tag else "create"
-        with self._speaking(NAME):
+        with self._translate_errors(NAME):
             try:
-                self._e_tag = obstore.put(self._store, NAME, text(catalog), mode=mode)["e_tag"] or ""
+                self._e_tag = obstore.put(self._store, NAME, serialise(catalog), mode=mode)["e_tag"] or ""
             except (AlreadyExistsError, PreconditionError):
                 raise StoreError(f"another process is compacting {self.where} and committed first") from None
 
@@ -78,7 +78,7 @@ class ObjectStore:
         """See `Store`."""
         import obstore
 
-        with self._speaking(path):
+        with self._translate_errors(path):
             obstore.put(self._store, path, source)
         source.unlink()
 
@@ -86,14 +86,14 @@ class ObjectStore:
         """See `Store`."""
         import obstore
 
-        with self._speaking(path), contextlib.suppress(FileNotFoundError):
+        with self._translate_errors(path), contextlib.suppress(FileNotFoundError):
             obstore.delete(self._store, path)
 
     def paths(self, *, young: bool = False) -> list[str]:
         """See `Store`. Another writer may be about to add a recent file to the catalog."""
         import obstore
 
-        with self._speaking(""):
+        with self._translate_errors(""):
             found = [entry for part in obstore.list(self._store) for entry in part]
         before = float("inf") if young else time.time() - STRAY_S
         return [
@@ -106,16 +106,16 @@ class ObjectStore:
         """See `Store`."""
         return f"{self.where}/{path}"
 
-    def whole(self, file: File) -> bool:
+    def has_recorded_size(self, file: File) -> bool:
         """See `Store`. Always true: puts are atomic, and checking each object would be slow."""
         return True
 
-    def sound(self, file: File) -> bool:
+    def matches_digest(self, file: File) -> bool:
         """See `Store`."""
         import obstore
 
         digest = hashlib.sha256()
-        with self._speaking(file.path):
+        with self._translate_errors(file.path):
             try:
                 for part in obstore.get(self._store, file.path).stream():
                     digest.update(part)
@@ -136,7 +136,7 @@ class ObjectStore:
             yield Path(folder)
 
     @contextlib.contextmanager
-    def _speaking(self, path: str) -> Iterator[None]:
+    def _translate_errors(self, path: str) -> Iterator[None]:
         from obstore.exceptions import BaseError
 
         try:

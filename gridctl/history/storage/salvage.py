@@ -16,7 +16,7 @@ _NAME = re.compile(
 )
 
 
-def salvaged(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
+def salvage_files(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
     """Return all intact telemetry files, except those superseded by a coarser or longer one."""
     files = []
     for name in filter(None, map(_NAME.fullmatch, sorted(store.paths(young=True)))):
@@ -35,10 +35,10 @@ def salvaged(store: Store, database: "duckdb.DuckDBPyConnection") -> list[File]:
             )
         )  # fmt: skip
     thinned = [file for file in files if file.span_s > 1]
-    return [file for file in files if not any(_holds(coarser, file) for coarser in thinned)]
+    return [file for file in files if not any(_supersedes(coarser, file) for coarser in thinned)]
 
 
-def _holds(thinned: File, file: File) -> bool:
+def _supersedes(thinned: File, file: File) -> bool:
     later = (thinned.span_s, thinned.rows, thinned.path) > (file.span_s, file.rows, file.path)
     within = thinned.first - thinned.span_s < file.first and file.last < thinned.last + thinned.span_s
     return thinned.table == file.table and file.period.startswith(thinned.period) and later and within

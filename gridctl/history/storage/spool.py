@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from gridagent.wire import StreamRecord
-from gridctl.history.storage.base import check_room
+from gridctl.history.storage.base import check_free_space
 
 #: A file is rotated at this size or age, after which it can be compacted.
 FILE_BYTES = 64 << 20
@@ -46,26 +46,26 @@ class Spool:
         self._seen: dict[str, tuple[int, float]] = {}  #: node -> seq and time of its last accepted record
         self._fd = -1
         self._size = self._before = 0
-        self._begun_unix_s = 0.0
-        self._owed = 0  #: lines lost since the last `lost` line
+        self._opened_unix_s = 0.0
+        self._unreported_lost = 0  #: lines lost since the last `lost` line
         self.lost = 0  #: since the start
         self.why = ""  #: why the newest lines were lost; empty while none are
 
     def write(self, records: Iterable[StreamRecord], now_unix_s: float) -> None:
         """Append samples and progress records; skip duplicates and other kinds."""
         if self._fd < 0 and not self._seen:
-            self._remember()
+            self._restore_positions()
         taken: dict[str, tuple[int, float]] = {}
-        made = []
+        encoded = []
         for record in records:
             seq, t_unix_s = taken.get(record.node) or self._seen.get(record.node, (0, 0.0))
             if record.seq <= seq and record.t_unix_s <= t_unix_s:
                 continue
             if line := _line(record):
-                made.append(_encode(line))
+                encoded.append(_encode(line))
                 taken[record.node] = (record.seq, record.t_unix_s)
-        if made:
-            self._append(made, now_unix_s)
+        if encoded:
+            self._append(encoded, now_unix_s)
             self._seen |= taken
 
     def close(self) -> None:
@@ -74,24 +74,24 @@ class Spool:
             os.close(self._fd)
             self._fd = -1
 
-    def _append(self, made: list[bytes], now_unix_s: float) -> None:
-        notice = [_encode({"lost": self._owed})] if self._owed else []
-        content = b"".join(line + b"\n" for line in notice + made)
+    def _append(self, encoded: list[bytes], now_unix_s: float) -> None:
+        notice = [_encode({"lost": self._unreported_lost})] if self._unreported_lost else []
+        content = b"".join(line + b"\n" for line in notice + encoded)
         try:
-            if self._fd < 0 or self._size > FILE_BYTES or not 0 <= now_unix_s - self._begun_unix_s < FILE_S:
-                self._next(now_unix_s)
+            if self._fd < 0 or self._size > FILE_BYTES or not 0 <= now_unix_s - self._opened_unix_s < FILE_S:
+                self._rotate(now_unix_s)
             if self._before + self._size + len(content) > self._bytes_max:
                 raise OSError(0, f"{self._folder} is full: {self._bytes_max} bytes are not yet compacted")
-            check_room(self._folder)
+            check_free_space(self._folder)
             self._write(content)
         except OSError as error:
-            self.lose(len(made), error.strerror or str(error))
+            self.lose(len(encoded), error.strerror or str(error))
         else:
-            self._owed, self.why = 0, ""
+            self._unreported_lost, self.why = 0, ""
 
     def lose(self, count: int, why: str) -> None:
         """Count `count` lines as lost."""
-        self._owed += count
+        self._unreported_lost += count
         self.lost += count
         self.why = why
 
@@ -106,7 +106,7 @@ class Spool:
             raise
         self._size += len(content)
 
-    def _next(self, now_unix_s: float) -> None:
+    def _rotate(self, now_unix_s: float) -> None:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = spooled(self._folder)
         number = max(int(now_unix_s), int(found[-1].stem) + 1 if found else 1)
@@ -114,10 +114,10 @@ class Spool:
         self._before = sum(path.stat().st_size for path in found)
         path = self._folder / f"{number:010d}.jsonl"
         self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-        self._size, self._begun_unix_s = 0, now_unix_s
+        self._size, self._opened_unix_s = 0, now_unix_s
         self._write(_encode({"seqs": self._seen}) + b"\n")
 
-    def _remember(self) -> None:
+    def _restore_positions(self) -> None:
         """Restore the stream positions from the newest file."""
         for path in spooled(self._folder)[-1:]:
             with contextlib.suppress(OSError), path.open("rb") as file:

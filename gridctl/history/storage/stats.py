@@ -3,11 +3,11 @@
 import msgspec
 
 from gridagent.journal import read, segments
-from gridctl.history.storage.archive import SealError, check_same
+from gridctl.history.storage.archive import ArchiveError, check_same
 from gridctl.history.storage.catalog import Catalog, CatalogError, File
-from gridctl.history.storage.compact import Place
+from gridctl.history.storage.compact import HistoryPaths
 from gridctl.history.storage.spool import spooled
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 
 class Table(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,12 +41,12 @@ class Stats(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
     bytes_per_sample: float | None  #: in Parquet, over all tiers; None without samples
     replaced_files: int  #: still kept for readers of an older catalog
-    keeps: Kept
+    keeps: Retention
     tables: list[Table]
     problem: str  #: an inconsistency, or ""
 
 
-def stats(place: Place, kept: Kept) -> Stats:
+def stats(place: HistoryPaths, retention: Retention) -> Stats:
     """Collect statistics from file names, sizes and the catalog; reads no Parquet. Raises `StoreError`."""
     problem = ""
     try:
@@ -54,9 +54,9 @@ def stats(place: Place, kept: Kept) -> Stats:
         check_same(catalog, place.journal)
     except CatalogError as error:
         catalog, problem = Catalog(), str(error)
-    except SealError as error:
+    except ArchiveError as error:
         problem = str(error)
-    if bad := [place.store.url(file.path) for file in catalog.files if not place.store.whole(file)]:
+    if bad := [place.store.url(file.path) for file in catalog.files if not place.store.has_recorded_size(file)]:
         problem = problem or f"{bad[0]} is missing or truncated: run `gridctl history compact --rebuild`"
     parts = segments(place.journal)
     last = 0
@@ -81,7 +81,7 @@ def stats(place: Place, kept: Kept) -> Stats:
         bytes=sum(file.bytes for file in catalog.files),
         bytes_per_sample=_per_row(samples),
         replaced_files=len(catalog.replaced),
-        keeps=kept,
+        keeps=retention,
         tables=tables,
         problem=problem,
     )

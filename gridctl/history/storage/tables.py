@@ -66,16 +66,16 @@ _ERRORS = (
     " rx_crc_err_total xmit_err_total"
 ).split()
 #: If two samples are further apart than this, the time of an increase is unknown.
-_APART_S = 7200
+_SAMPLE_GAP_MAX_S = 7200
 #: A line of the spool: a sample, or a step of a rank.
 _SPOOLED = {**PROGRESS, "device": "VARCHAR", "v": "MAP(VARCHAR, DOUBLE)"}
 _LINE_BYTES_MAX = 64 << 20
 #: Substrings of the Parquet errors that do not name their file.
-_PARQUET_SAYS = ("parquet", "zstd", "tprotocolexception", "don't know what type")
+_PARQUET_ERRORS = ("parquet", "zstd", "tprotocolexception", "don't know what type")
 _COMMENT = re.compile(r"^--.*\n", re.MULTILINE)
 _CREATED = re.compile(r"^CREATE (?:VIEW|MACRO) (\w+)", re.MULTILINE)
 #: Prefixes of the words in queries that inspect the schema.
-_ABOUT_ALL = ("duckdb_", "information_schema", "pg_", "show", "sqlite_")
+_SCHEMA_PREFIXES = ("duckdb_", "information_schema", "pg_", "show", "sqlite_")
 _WORD = re.compile(r"\w+")
 #: Functions that take a table name or a query as a string.
 _BY_TEXT = ("query", "json_execute")
@@ -102,7 +102,7 @@ def needed(sql: str, known: dict[str, str]) -> dict[str, str]:
     words = set(_WORD.findall(sql.lower()))
     if not any(word.startswith(_BY_TEXT) for word in words):  # ignore names in strings and comments
         words = set(_WORD.findall(_NO_NAMES.sub(" ", sql.lower())))
-    if any(word.startswith(_ABOUT_ALL) for word in words):
+    if any(word.startswith(_SCHEMA_PREFIXES) for word in words):
         return known
     taken = set()
     for name in reversed(known):  # a view depends only on those before it
@@ -113,7 +113,7 @@ def needed(sql: str, known: dict[str, str]) -> dict[str, str]:
 
 
 @cache
-def each_view() -> dict[str, str]:
+def view_statements() -> dict[str, str]:
     """Return public view -> the statement that creates it, in order."""
     statements = _COMMENT.sub("", views()).split(";\n")  # DuckDB's own parser takes 30 ms to split them
     return {found[1].lower(): text for text in statements if (found := _CREATED.search(text))}
@@ -147,13 +147,13 @@ def empty(columns: dict[str, str], error: str = "") -> str:
     return f"SELECT {nulls} WHERE {f'{value} IS NOT NULL' if error else 'false'}"
 
 
-def about_files(error: "duckdb.Error") -> bool:
+def is_file_error(error: "duckdb.Error") -> bool:
     """Return whether `error` may be caused by a missing or corrupt file."""
     import duckdb
 
     if isinstance(error, (duckdb.IOException, duckdb.SerializationException, duckdb.InternalException)):
         return True
-    return any(word in str(error).lower() for word in _PARQUET_SAYS)
+    return any(word in str(error).lower() for word in _PARQUET_ERRORS)
 
 
 def lines(paths: Sequence[Path], *, exact: bool = False) -> str:
@@ -191,28 +191,28 @@ def spooled_samples(paths: Sequence[Path]) -> str:
     )
 
 
-def rising(source: str) -> str:
+def rises_select(source: str) -> str:
     """Return a SELECT of `rises` from a relation like `samples`.
 
     A counter's value after a reset is ignored, because the time of that increase is unknown.
     """
     return (
         "SELECT t_unix_s, span_s, node, device, metric, last - lag(last) OVER its AS rise "
-        f"FROM {source} WHERE {_of_errors()} "
+        f"FROM {source} WHERE {_error_counter_filter()} "
         "WINDOW its AS (PARTITION BY node, device, metric ORDER BY t_unix_s) "
-        f"QUALIFY rise > 0 AND t_unix_s - lag(t_unix_s) OVER its <= {_APART_S}"
+        f"QUALIFY rise > 0 AND t_unix_s - lag(t_unix_s) OVER its <= {_SAMPLE_GAP_MAX_S}"
     )
 
 
 def newest(source: str) -> str:
     """Return a SELECT of each error counter's newest sample in a relation like `samples`."""
     return (
-        f"SELECT * FROM {source} WHERE {_of_errors()} "
+        f"SELECT * FROM {source} WHERE {_error_counter_filter()} "
         "QUALIFY row_number() OVER (PARTITION BY node, device, metric ORDER BY t_unix_s DESC) = 1"
     )
 
 
-def _of_errors() -> str:
+def _error_counter_filter() -> str:
     return f"device LIKE 'nic:%' AND metric IN ({', '.join(map(quoted, _ERRORS))})"
 
 

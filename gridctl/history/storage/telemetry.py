@@ -16,11 +16,11 @@ from gridctl.history.storage.tables import (
     BOUNDARY_STEPS,
     newest,
     parquet,
-    rising,
+    rises_select,
     spooled_progress,
     spooled_samples,
 )
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 if TYPE_CHECKING:
     import duckdb
@@ -37,18 +37,18 @@ _HOUR_S = 3600
 class Telemetry:
     """Writes telemetry to a store, inside its `writing()`, using the same database as the `Archiver`."""
 
-    def __init__(self, store: Store, sealer: Archiver, database: "duckdb.DuckDBPyConnection") -> None:
+    def __init__(self, store: Store, archiver: Archiver, database: "duckdb.DuckDBPyConnection") -> None:
         self._store = store
-        self._sealer = sealer
+        self._archiver = archiver
         self._database = database
 
-    def take_in(self, spool: Path) -> None:
+    def ingest(self, spool: Path) -> None:
         """Ingest every finished spool file, that is, all but the newest."""
-        for path in spooled(spool, self._sealer.catalog.spooled)[:-1]:
+        for path in spooled(spool, self._archiver.catalog.spooled)[:-1]:
             new: list[File] = []
             for table, select in (
                 ("samples", spooled_samples([path])),
-                ("rises", rising(self._with_those_before())),
+                ("rises", rises_select(self._with_baseline())),
                 ("progress", spooled_progress([path])),
             ):
                 self._database.execute(f"CREATE OR REPLACE TEMP TABLE spooled AS {select}")
@@ -57,60 +57,60 @@ class Telemetry:
                 ).fetchall()
                 for (day,) in days:
                     of_day = f"FROM spooled WHERE floor(t_unix_s / 86400)::BIGINT = {day}"
-                    new += self._sealer.write(table, day_of(day * _DAY_S), of_day, ORDERS[table], 1)
-            self._sealer.commit(new, [], spooled=int(path.stem))
+                    new += self._archiver.write(table, day_of(day * _DAY_S), of_day, ORDERS[table], 1)
+            self._archiver.commit(new, [], spooled=int(path.stem))
 
-    def _with_those_before(self) -> str:
+    def _with_baseline(self) -> str:
         """Return a relation of the samples in `spooled`, plus the preceding ones as a baseline for rises."""
-        before = [file for file in self._sealer.catalog.of("samples") if file.span_s == 1][-1:]
-        urls = [self._store.url(file.path) for file in before if self._store.sound(file)]
+        before = [file for file in self._archiver.catalog.files_for("samples") if file.span_s == 1][-1:]
+        urls = [self._store.url(file.path) for file in before if self._store.matches_digest(file)]
         return f"(FROM spooled UNION ALL BY NAME ({newest(parquet(urls))}))" if urls else "spooled"
 
     def rises(self) -> None:
         """Backfill `rises`, once, for the samples that an earlier version ingested."""
-        catalog = self._sealer.catalog
+        catalog = self._archiver.catalog
         if catalog.risen:
             return
         new: list[File] = []
-        for file in catalog.of("samples"):
-            select = rising(parquet([self._store.url(file.path)]))
-            new += self._sealer.write("rises", file.period, select, ORDERS["rises"], file.span_s)
-        self._sealer.commit(new, catalog.of("rises"), risen=True)
+        for file in catalog.files_for("samples"):
+            select = rises_select(parquet([self._store.url(file.path)]))
+            new += self._archiver.write("rises", file.period, select, ORDERS["rises"], file.span_s)
+        self._archiver.commit(new, catalog.files_for("rises"), risen=True)
 
     def clear(self, spool: Path, before_unix_s: float) -> None:
         """Delete ingested spool files that are older than `before_unix_s`."""
         for path in spooled(spool):
-            if int(path.stem) <= self._sealer.catalog.spooled and path.stat().st_mtime < before_unix_s:
+            if int(path.stem) <= self._archiver.catalog.spooled and path.stat().st_mtime < before_unix_s:
                 path.unlink()
 
-    def thin(self, kept: Kept, now_unix_s: float) -> None:
+    def downsample(self, retention: Retention, now_unix_s: float) -> None:
         """Downsample each day to the tier for its age."""
         groups: dict[tuple[str, str, int], list[File]] = {}
-        for file, span_s in due(self._sealer.catalog, kept, now_unix_s):
+        for file, span_s in due(self._archiver.catalog, retention, now_unix_s):
             period = file.period[:7] if span_s == _HOUR_S else file.period
             groups.setdefault((file.table, period, span_s), []).append(file)
         for (table, period, span_s), files in sorted(groups.items()):
             # Merge late data with what the day or month already has in that tier.
-            there = self._sealer.catalog.of(table)
+            there = self._archiver.catalog.files_for(table)
             old = [*files, *(f for f in there if (f.period, f.span_s) == (period, span_s))]
             whole = parquet([self._store.url(file.path) for file in old])
             select = _COARSER[table](whole, span_s)
-            new = self._sealer.write(table, period, select, ORDERS[table], span_s)
-            self._sealer.commit(new, old)
+            new = self._archiver.write(table, period, select, ORDERS[table], span_s)
+            self._archiver.commit(new, old)
 
 
-def due(catalog: Catalog, kept: Kept, now_unix_s: float) -> list[tuple[File, int]]:
+def due(catalog: Catalog, retention: Retention, now_unix_s: float) -> list[tuple[File, int]]:
     """Return the files that are too old for their tier, each with its target span."""
-    aged = [(file, _span_s(file, kept, now_unix_s)) for file in catalog.files if file.table in ORDERS]
+    aged = [(file, _span_s(file, retention, now_unix_s)) for file in catalog.files if file.table in ORDERS]
     return [(file, span_s) for file, span_s in aged if span_s > file.span_s]
 
 
-def _span_s(file: File, kept: Kept, now_unix_s: float) -> int:
+def _span_s(file: File, retention: Retention, now_unix_s: float) -> int:
     """Return the span for a file, by the time since the end of its last day."""
     age_s = now_unix_s - (file.last // _DAY_S + 1) * _DAY_S
-    if age_s > kept.minutes_d * _DAY_S:
+    if age_s > retention.minutes_d * _DAY_S:
         return _HOUR_S
-    return 60 if age_s > kept.seconds_h * 3600 else 1
+    return 60 if age_s > retention.seconds_h * 3600 else 1
 
 
 def _coarser(source: str, span_s: int) -> str:

@@ -42,7 +42,7 @@ from gridctl.model.filter.terms import (
     Text,
     Tree,
     Value,
-    is_moment,
+    is_timestamp,
     name,
     pattern,
 )
@@ -106,7 +106,7 @@ def parse(text: str, columns: Iterable[str]) -> Where:
         raise WhereError(TEXT_MAX, f"it is longer than {TEXT_MAX} characters")
     if not text.strip():
         return Where(None, lambda row, row_text, now: True)
-    tree = _Parser(text, known).whole() if _is_expression(text, known) else _text_filter(text)
+    tree = _Parser(text, known).parse_all() if _is_expression(text, known) else _text_filter(text)
     return Where(tree, compiled(tree))
 
 
@@ -137,13 +137,13 @@ def compiled(tree: Tree) -> Test:
             tests = [compiled(part) for part in parts]
             return lambda row, text, now: any(test(row, text, now) for test in tests)
         case Text(regex):
-            return _found(regex)
+            return _text_test(regex)
         case Fuzzy(letters):
             wanted = letters.casefold().split()
-            return lambda row, text, now: _alike(wanted, text.casefold().split())
+            return lambda row, text, now: _fuzzy_match(wanted, text.casefold().split())
 
 
-def _found(regex: str) -> Test:
+def _text_test(regex: str) -> Test:
     search, word = pattern(regex), regex.lower()
     if re.fullmatch(r"[A-Za-z0-9_/:-]+", regex):  # the common case; a regex search is ten times slower
         return lambda row, text, now: word in text.lower() if text.isascii() else search(text)
@@ -173,7 +173,7 @@ def _unquoted(token: str) -> str:
 
 def _comparison(compare: Compare) -> Test:
     column, wanted = compare.column, compare.operand()
-    matches = _element(wanted, compare, is_moment(column))
+    matches = _element(wanted, compare, is_timestamp(column))
     negated = compare.operator in OPPOSITE
 
     def test(row: Row, text: str, now_unix_s: float) -> bool:
@@ -185,11 +185,11 @@ def _comparison(compare: Compare) -> Test:
     return test
 
 
-def _element(wanted: Operand, compare: Compare, moment: bool) -> Callable[[object, float], bool]:
+def _element(wanted: Operand, compare: Compare, is_time: bool) -> Callable[[object, float], bool]:
     """Return the comparison for a single value that is not a list."""
 
     def unknown(value: object) -> bool:
-        return value is None or value == "" or value == {} or (moment and value == 0)
+        return value is None or value == "" or value == {} or (is_time and value == 0)
 
     number = wanted.number
     if wanted.kind == "none":
@@ -225,7 +225,7 @@ def as_text(value: object) -> str:
     return str(value)
 
 
-def _alike(wanted: Sequence[str], words: Sequence[str]) -> bool:
+def _fuzzy_match(wanted: Sequence[str], words: Sequence[str]) -> bool:
     return all(any(_in_order(letters, word) for word in words) for letters in wanted)
 
 
@@ -243,11 +243,11 @@ def _is_expression(text: str, columns: Sequence[str]) -> bool:
     return False
 
 
-def _candidates(said: str, columns: Sequence[str]) -> list[str]:
+def _candidates(column_name: str, columns: Sequence[str]) -> list[str]:
     """Return the columns that a name may mean: by title, else by title without its unit suffix."""
-    if said in columns:
-        return [said]
-    plain = said.casefold().replace("-", "_")
+    if column_name in columns:
+        return [column_name]
+    plain = column_name.casefold().replace("-", "_")
     titles = {column: column.casefold().replace(" ", "_").replace("-", "_") for column in columns}
     same = [column for column, title in titles.items() if title == plain]
     return same or [
@@ -287,40 +287,40 @@ class _Parser:
             match = _TOKEN.match(text, at)
             if match is None:
                 start = at + len(text[at:]) - len(text[at:].lstrip())
-                raise WhereError(start, _stray(text[start]))
+                raise WhereError(start, _unexpected_message(text[start]))
             kind = match.lastgroup or ""
             self.tokens.append((kind, match[kind], match.start(kind)))
             at = match.end()
         self.end = end
-        self.place = 0
+        self.position = 0
 
-    def whole(self) -> Tree:
-        tree = self.either(0)
-        if self.place < len(self.tokens):
-            _, text, at = self.tokens[self.place]
+    def parse_all(self) -> Tree:
+        tree = self.parse_or(0)
+        if self.position < len(self.tokens):
+            _, text, at = self.tokens[self.position]
             raise WhereError(at, f"unexpected {text!a}: join comparisons with & or |, and put text in quotes")
         return tree
 
-    def either(self, depth: int) -> Tree:
-        parts = [self.both(depth)]
-        while self.takes("|"):
-            parts.append(self.both(depth))
+    def parse_or(self, depth: int) -> Tree:
+        parts = [self.parse_and(depth)]
+        while self.accept("|"):
+            parts.append(self.parse_and(depth))
         return parts[0] if len(parts) == 1 else Or(tuple(parts))
 
-    def both(self, depth: int) -> Tree:
-        parts = [self.one(depth)]
-        while self.takes("&"):
-            parts.append(self.one(depth))
+    def parse_and(self, depth: int) -> Tree:
+        parts = [self.parse_unary(depth)]
+        while self.accept("&"):
+            parts.append(self.parse_unary(depth))
         return parts[0] if len(parts) == 1 else And(tuple(parts))
 
-    def one(self, depth: int) -> Tree:
+    def parse_unary(self, depth: int) -> Tree:
         if depth > DEPTH_MAX:
             raise WhereError(self.at(), f"brackets and ! are nested more than {DEPTH_MAX} deep")
-        if self.takes("!"):
-            return Not(self.one(depth + 1))
-        if self.takes("("):
-            tree = self.either(depth + 1)
-            if not self.takes(")"):
+        if self.accept("!"):
+            return Not(self.parse_unary(depth + 1))
+        if self.accept("("):
+            tree = self.parse_or(depth + 1)
+            if not self.accept(")"):
                 raise WhereError(self.at(), "a bracket is not closed")
             return tree
         return self.comparison()
@@ -330,11 +330,11 @@ class _Parser:
         kind, text, _ = self.peek()
         if kind != "operator":
             raise WhereError(self.at(), f"expected an operator after {column}: {' '.join(OPERATORS)}")
-        self.place += 1
+        self.position += 1
         kind, value, at = self.peek()
         if kind not in ("word", "quoted"):
             raise WhereError(at, f"expected a value after {text}: a word, a number, or text in quotes")
-        self.place += 1
+        self.position += 1
         quoted = kind == "quoted"
         found = Compare(column, text, Value(_unquoted(value) if quoted else value, quoted))
         try:
@@ -347,7 +347,7 @@ class _Parser:
         kind, text, at = self.peek()
         if kind not in ("word", "quoted"):
             raise WhereError(at, "expected a comparison such as state=ready; put a regex like a|b in quotes")
-        self.place += 1
+        self.position += 1
         title = _unquoted(text) if kind == "quoted" else text
         found = _candidates(title, self.columns)
         if len(found) == 1:
@@ -360,21 +360,21 @@ class _Parser:
             )
         raise WhereError(at, f"unknown column {title!a}; columns: {', '.join(self.columns)}")
 
-    def takes(self, mark: str) -> bool:
+    def accept(self, mark: str) -> bool:
         kind, text, _ = self.peek()
         word = WORDS.get(text.lower()) if kind == "word" else text
         found = kind in ("mark", "word") and word == mark
-        self.place += found
+        self.position += found
         return found
 
     def peek(self) -> tuple[str, str, int]:
-        return self.tokens[self.place] if self.place < len(self.tokens) else ("", "", self.end)
+        return self.tokens[self.position] if self.position < len(self.tokens) else ("", "", self.end)
 
     def at(self) -> int:
         return self.peek()[2]
 
 
-def _stray(sign: str) -> str:
-    if sign in "\"'":
-        return f"the quote {sign} is not closed"
-    return f"unexpected {sign!a}: put text that contains it in quotes"
+def _unexpected_message(character: str) -> str:
+    if character in "\"'":
+        return f"the quote {character} is not closed"
+    return f"unexpected {character!a}: put text that contains it in quotes"

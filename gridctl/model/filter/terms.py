@@ -80,10 +80,10 @@ class Compare(msgspec.Struct, frozen=True):
             return Operand("regex", text)
         number = None if self.value.quoted else _number(self.column, text)
         if self.operator in ORDERS:
-            return number or _no_order(self, text)
+            return number or _reject_ordering(self, text)
         if not self.value.quoted and text.lower() == "none":
             return Operand("none")
-        if is_moment(self.column) and (_DATE.fullmatch(text) or (number and number.kind == "age")):
+        if is_timestamp(self.column) and (_DATE.fullmatch(text) or (number and number.kind == "age")):
             raise ValueError(f"{self.column} is a timestamp: compare it with > or <, not {self.operator}")
         return Operand("text", text, number.number if number else None)
 
@@ -169,7 +169,7 @@ def pattern(regex: str) -> Callable[[str], bool]:
     return lambda text: search(text.encode(errors="replace")) is not None
 
 
-def is_moment(column: str) -> bool:
+def is_timestamp(column: str) -> bool:
     """Return whether the column holds Unix timestamps."""
     return column.endswith("_unix_s")
 
@@ -184,11 +184,11 @@ def _part(tree: Tree) -> str:
 
 def _number(column: str, text: str) -> Operand | None:
     """Parse the text as a number for this column; return None if it is not one."""
-    if is_moment(column) and _DATE.fullmatch(text):
+    if is_timestamp(column) and _DATE.fullmatch(text):
         try:
-            moment = datetime.fromisoformat(text)
+            timestamp = datetime.fromisoformat(text)
             return Operand(
-                "number", text, (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()
+                "number", text, (timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)).timestamp()
             )
         except (ValueError, OverflowError):
             return None
@@ -212,7 +212,7 @@ def _plain(number: Fraction) -> int | float:
     return number.numerator if number.denominator == 1 else float(number)
 
 
-def _no_order(compare: Compare, text: str) -> Operand:
+def _reject_ordering(compare: Compare, text: str) -> Operand:
     unit = _NUMBER.fullmatch(text)
     if unit and not compare.value.quoted:
         raise ValueError(f"{text} is a duration, but {compare.column} has no time unit in its name")

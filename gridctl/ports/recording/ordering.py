@@ -76,10 +76,10 @@ class Boots:
         self.boot = ""
         self._start_unix_s = start_unix_s
         self._named: str | None = ""  # the boot id in heartbeats; None: a new boot with no heartbeat yet
-        self._heard_s = math.inf
+        self._last_beat_s = math.inf
         self._uptime_s = 0.0
 
-    def take(self, t_s: float, kind: str, fields: dict[str, Any]) -> None:
+    def track(self, t_s: float, kind: str, fields: dict[str, Any]) -> None:
         """Track one entry. Set `late_s` on an old line, such as a reader sends when it rereads a log."""
         if kind == "beat" and isinstance(named := fields.get("boot"), str):
             if self._named not in (None, named):
@@ -91,12 +91,12 @@ class Boots:
             if late_s := max(by_uptime_s, self._by_date_s(t_s, printed)):
                 fields["late_s"] = late_s
         if kind == "beat":
-            self._heard_s = t_s
+            self._last_beat_s = t_s
 
     def _by_uptime_s(self, t_s: float, printed: KernelLine) -> float:
         if printed.uptime_s is None or not self.boot:
             return 0.0
-        if self._named and max(printed.uptime_s, _REBOOT_MIN_S) <= t_s - self._heard_s:
+        if self._named and max(printed.uptime_s, _REBOOT_MIN_S) <= t_s - self._last_beat_s:
             # The uptime is shorter than the time since the last heartbeat, so the node has rebooted.
             self.boot, self._named, self._uptime_s = f"before {t_s}", None, 0.0
         self._uptime_s = max(self._uptime_s, printed.uptime_s)

@@ -60,10 +60,10 @@ class Recording:
     def __init__(self, path: Path) -> None:
         """Raises `ConfigError` if the file is not a recording, `OSError` if it cannot be read."""
         self.unreadable = 0
-        self._torn = ""
+        self._truncation = ""
         self._closing = ExitStack()
         try:
-            self._lines = self._whole(self._open(path))
+            self._lines = self._read_lines(self._open(path))
             self.header = _decoded(next(self._lines, b""), Header)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             self.close()
@@ -79,11 +79,11 @@ class Recording:
         self._closing.close()
 
     @property
-    def flaws(self) -> list[str]:
+    def warnings(self) -> list[str]:
         """Return warnings for the user; complete once all records have been read."""
         left_out = [f"skipped {plural(self.unreadable, 'unreadable line')}"] * bool(self.unreadable)
-        return left_out + [f"truncated or corrupt; later records are unknown: {self._torn}"] * bool(
-            self._torn
+        return left_out + [f"truncated or corrupt; later records are unknown: {self._truncation}"] * bool(
+            self._truncation
         )
 
     def records(self) -> Iterator[StreamRecord]:
@@ -92,7 +92,7 @@ class Recording:
         boots: dict[str, Boots] = defaultdict(lambda: Boots(start_unix_s))
         entries = interleaved(self._entries(), len(self.header.nodes))
         for seq, (t_s, node, kind, fields) in enumerate(entries, 1):
-            boots[node].take(t_s, kind, fields)
+            boots[node].track(t_s, kind, fields)
             yield StreamRecord(seq=seq, boot=boots[node].boot, t_unix_s=t_s, node=node, kind=kind, v=fields)
 
     def _entries(self) -> Iterator[Entry]:
@@ -110,13 +110,13 @@ class Recording:
             else:
                 self.unreadable += 1
 
-    def _whole(self, lines: BinaryIO) -> Iterator[bytes]:
+    def _read_lines(self, lines: BinaryIO) -> Iterator[bytes]:
         """Yield the lines of a file that may be truncated anywhere, even inside its compressed stream."""
         try:
             while line := lines.readline(_LINE_BYTES_MAX):
                 yield line
         except (EOFError, gzip.BadGzipFile, zlib.error, zstd.ZstdError) as error:
-            self._torn = str(error)
+            self._truncation = str(error)
 
     def _open(self, path: Path) -> BinaryIO:
         raw = self._closing.enter_context(path.open("rb"))
@@ -128,7 +128,7 @@ class Recording:
         return raw
 
 
-def packing(path: Path, raw: BinaryIO) -> BinaryIO:
+def compressing_writer(path: Path, raw: BinaryIO) -> BinaryIO:
     """Return a writer into `raw`, compressed as the suffix of `path` requires; the bytes are reproducible."""
     if path.suffix == ".gz":
         return cast(BinaryIO, gzip.GzipFile("", "wb", 6, raw, mtime=0))

@@ -9,7 +9,7 @@ from gridctl.model.slurm import Reservation, SlurmAccess, SlurmJob, SlurmNode
 from gridctl.ports.slurm import shapes
 from gridctl.ports.slurm.commands import Commands
 from gridctl.ports.slurm.rest import Rest
-from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.ports.slurm.shapes import SlurmUnreachable
 
 T = TypeVar("T")
 
@@ -20,25 +20,25 @@ class Slurm(Commands):
     def __init__(self, access: SlurmAccess) -> None:
         super().__init__(access)
         self._rest = Rest(access, self.token) if access.rest else None
-        self.detour = ""  #: why it fell back from slurmrestd to the commands
+        self.fallback_reason = ""  #: why it fell back from slurmrestd to the commands
 
     async def nodes(self) -> list[SlurmNode]:
         switches = await self.switches()
-        found = await self._listed("nodes", shapes.node)
+        found = await self._list("nodes", shapes.node)
         return [replace(node, switches=switches.get(node.name, [])) for node in found]
 
     async def jobs(self) -> list[SlurmJob]:
         """Return all jobs, including those that ended recently."""
         steps = await self.steps()
-        return [replace(job, steps=steps.get(job.id, {})) for job in await self._listed("jobs", shapes.job)]
+        return [replace(job, steps=steps.get(job.id, {})) for job in await self._list("jobs", shapes.job)]
 
     async def reservations(self) -> list[Reservation]:
-        return await self._listed("reservations", shapes.reservation)
+        return await self._list("reservations", shapes.reservation)
 
-    async def _listed(self, what: str, one: Callable[[dict[str, Any]], T]) -> list[T]:
+    async def _list(self, what: str, parse_item: Callable[[dict[str, Any]], T]) -> list[T]:
         if self._rest:
             try:
-                return shapes.parsed(await self._rest.read(what), what, one)
-            except SlurmAway as error:
-                self._rest, self.detour = None, f"{error}; fell back to Slurm's commands"
-        return shapes.parsed(await self.read(what), what, one)
+                return shapes.parse_list(await self._rest.read(what), what, parse_item)
+            except SlurmUnreachable as error:
+                self._rest, self.fallback_reason = None, f"{error}; fell back to Slurm's commands"
+        return shapes.parse_list(await self.read(what), what, parse_item)

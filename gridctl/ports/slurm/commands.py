@@ -15,14 +15,14 @@ import msgspec
 from gridctl.errors import ConfigError, Refused
 from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import Reservation, SlurmAccess
-from gridctl.ports.slurm.shapes import SlurmAway
+from gridctl.ports.slurm.shapes import SlurmUnreachable
 
 #: Unset for commands: a user's defaults could hide jobs or narrow a signal, and jobs must not inherit ours.
 _PERSONAL = ("SINFO_", "SQUEUE_", "SCANCEL_", "SCONTROL_", "SBATCH_", "GRIDCTL_")
 _TIMES = {"TZ": "UTC", "SLURM_TIME_FORMAT": "%s"}
-_AWAY = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
+_UNREACHABLE = re.compile("Unable to contact|timed out|Zero Bytes|Connection re|standby mode", re.IGNORECASE)
 _FIELD = re.compile(r"(\w+)=(.*?)(?= \w+=|\s*$)")
-_OF_A_RESERVATION = {
+_RESERVATION_FIELDS = {
     "ReservationName": "name",
     "Nodes": "node_list",
     "StartTime": "start_time",
@@ -32,7 +32,7 @@ _OF_A_RESERVATION = {
 
 
 class Commands:
-    """Slurm's commands. Raises `SlurmAway`, `Refused` if Slurm refuses, `ConfigError` if not installed."""
+    """Slurm's commands. Raises `SlurmUnreachable`, `Refused` if Slurm refuses, `ConfigError` if not installed."""
 
     def __init__(self, access: SlurmAccess) -> None:
         self.access, self.user_id = access, os.getuid()
@@ -52,7 +52,7 @@ class Commands:
             return await self._run("squeue", "--all", "--json")
         if what == "reservations":
             rows = await self._rows("reservation", "ReservationName")
-            found = [{key: row.get(field) for field, key in _OF_A_RESERVATION.items()} for row in rows]
+            found = [{key: row.get(field) for field, key in _RESERVATION_FIELDS.items()} for row in rows]
             return msgspec.json.encode({what: found})
         if b" 22." in await self._run("sinfo", "--version"):
             return await self._run("sinfo", "--all", "--json")
@@ -120,15 +120,15 @@ class Commands:
         """Reboot nodes after their jobs end; keep them down, or Slurm would resume even drained ones."""
         await self._run("scontrol", "reboot", "ASAP", "nextstate=DOWN", f"reason={reason}", compress(names))
 
-    async def reserve(self, its: Reservation) -> None:
+    async def reserve(self, reservation: Reservation) -> None:
         """Create a reservation for the current account."""
         times = (
-            time.strftime("%FT%T", time.gmtime(t_unix_s)) for t_unix_s in (its.start_unix_s, its.end_unix_s)
+            time.strftime("%FT%T", time.gmtime(t_unix_s)) for t_unix_s in (reservation.start_unix_s, reservation.end_unix_s)
         )
         await self._run(
-            *("scontrol", "create", f"ReservationName={its.name}", f"Nodes={compress(its.nodes)}"),
+            *("scontrol", "create", f"ReservationName={reservation.name}", f"Nodes={compress(reservation.nodes)}"),
             *(f"StartTime={next(times)}", f"EndTime={next(times)}"),
-            *(f"Users={pwd.getpwuid(os.getuid()).pw_name}", f"Flags={','.join(its.flags)}"),
+            *(f"Users={pwd.getpwuid(os.getuid()).pw_name}", f"Flags={','.join(reservation.flags)}"),
         )
 
     async def unreserve(self, name: str) -> None:
@@ -153,7 +153,7 @@ class Commands:
         try:
             stdout, stderr = await asyncio.wait_for(child.communicate(), self._timeout_s)
         except TimeoutError:
-            raise SlurmAway(
+            raise SlurmUnreachable(
                 f"{words[0]} gave no answer within {self._timeout_s:g} s: is slurmctld up?"
             ) from None
         finally:
@@ -162,8 +162,8 @@ class Commands:
                     child.kill()
                 await child.communicate()
         why = f"{words[0]}: {(stderr or stdout[:400]).decode(errors='replace').strip()[-400:]}"
-        if stderr and _AWAY.search(why):
-            raise SlurmAway(why)
+        if stderr and _UNREACHABLE.search(why):
+            raise SlurmUnreachable(why)
         if child.returncode:
             raise Refused("slurm-refused", why)
         return stdout

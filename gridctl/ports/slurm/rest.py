@@ -12,7 +12,7 @@ from pathlib import Path
 
 from gridctl.errors import Refused
 from gridctl.model.slurm import SlurmAccess
-from gridctl.ports.slurm.shapes import SlurmAway, errors_in
+from gridctl.ports.slurm.shapes import SlurmUnreachable, errors_in
 
 #: API versions, from Slurm 25.11 back to 22.05; each server supports a few of them.
 _VERSIONS = [f"v0.0.{number}" for number in range(44, 37, -1)]
@@ -20,7 +20,7 @@ _JWT = re.compile(r"(?:SLURM_JWT=)?([A-Za-z0-9_.=-]+)")
 
 
 class Rest:
-    """A slurmrestd client. Raises `SlurmAway`. `mint` creates a token if no token file is configured."""
+    """A slurmrestd client. Raises `SlurmUnreachable`. `mint` creates a token if no token file is configured."""
 
     def __init__(self, access: SlurmAccess, mint: Callable[[], Awaitable[str]]) -> None:
         self._access, self._mint, self._minted = access, mint, ""
@@ -30,14 +30,14 @@ class Rest:
         """Return nodes, jobs or reservations as JSON."""
         for version in dict.fromkeys((self._version, *_VERSIONS)):
             self._version = version
-            status, content = await self._ask(what)
+            status, content = await self._get(what)
             if status != 404:
                 break
         if status != 200:  # 22.05 does not distinguish a bad token from a dead slurmctld
-            raise SlurmAway(f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?")
+            raise SlurmUnreachable(f"slurmrestd returned {status} ({errors_in(content)}): has the token expired?")
         return content
 
-    async def _ask(self, path: str) -> tuple[int, bytes]:
+    async def _get(self, path: str) -> tuple[int, bytes]:
         import httpx
 
         access = self._access
@@ -47,7 +47,7 @@ class Rest:
             else:
                 text = self._minted = self._minted or await self._mint()
             if not (token := _JWT.fullmatch(text.strip())):
-                raise SlurmAway(f"{access.token_file or 'scontrol'} has no token for slurmrestd")
+                raise SlurmUnreachable(f"{access.token_file or 'scontrol'} has no token for slurmrestd")
             headers = {"X-SLURM-USER-NAME": pwd.getpwuid(os.getuid()).pw_name, "X-SLURM-USER-TOKEN": token[1]}
             async with httpx.AsyncClient(
                 timeout=access.timeout_s, trust_env=False, verify=self._tls
@@ -55,5 +55,5 @@ class Rest:
                 url = f"{access.rest.rstrip('/')}/slurm/{self._version}/{path}"
                 response = await client.get(url, headers=headers)
         except (OSError, Refused, httpx.HTTPError, httpx.InvalidURL) as error:
-            raise SlurmAway(f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}") from None
+            raise SlurmUnreachable(f"slurmrestd at {access.rest}: {str(error) or type(error).__name__}") from None
         return response.status_code, response.content

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from gridctl.errors import Unanswered
+from gridctl.errors import ControllerUnavailable
 from gridctl.model.hostlist import expand
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State, parse_state
@@ -16,7 +16,7 @@ from gridctl.model.slurm_states import State, parse_state
 T = TypeVar("T")
 
 
-class SlurmAway(Unanswered):
+class SlurmUnreachable(ControllerUnavailable):
     """Slurm gave no reliable reply. A requested change may still have been made."""
 
 
@@ -29,57 +29,57 @@ def errors_in(content: bytes) -> str:
         return ascii(content[:100].decode(errors="replace"))
 
 
-def parsed(content: bytes, what: str, one: Callable[[dict[str, Any]], T]) -> list[T]:
-    """Parse each item of a listing with `one`. Raises `SlurmAway`.
+def parse_list(content: bytes, what: str, parse_item: Callable[[dict[str, Any]], T]) -> list[T]:
+    """Parse each item of a listing with `parse_item`. Raises `SlurmUnreachable`.
 
     Without slurmctld, sinfo exits 0 with an empty list; only `errors` shows the failure.
     """
     content = content.decode(errors="replace").encode()  # a job name may contain arbitrary bytes
     if errors := errors_in(content):
-        raise SlurmAway(f"cannot list Slurm's {what} ({errors}): is slurmctld up? Try `scontrol ping`")
+        raise SlurmUnreachable(f"cannot list Slurm's {what} ({errors}): is slurmctld up? Try `scontrol ping`")
     try:
-        return [one(entry) for entry in msgspec.json.decode(content)[what]]
+        return [parse_item(entry) for entry in msgspec.json.decode(content)[what]]
     except (LookupError, TypeError, ValueError, AttributeError) as error:
-        raise SlurmAway(f"Slurm returned its {what} in an unrecognized format: {error!r}") from None
+        raise SlurmUnreachable(f"Slurm returned its {what} in an unrecognized format: {error!r}") from None
 
 
-def node(told: dict[str, Any]) -> SlurmNode:
+def node(raw: dict[str, Any]) -> SlurmNode:
     """Parse a node. An unrecognised state becomes UNKNOWN, which never counts as available."""
     return SlurmNode(
-        name=told["name"],
-        state=parse_state(told["state"], told.get("state_flags")) or State("UNKNOWN"),
-        reason=told["reason"] or "",
-        reason_by=told.get("reason_set_by_user") or "",
-        comment=told["comment"] or "",
-        features=_words(told.get("active_features")),
-        gres=told.get("gres") or "",
-        partitions=_words(told.get("partitions")),
+        name=raw["name"],
+        state=parse_state(raw["state"], raw.get("state_flags")) or State("UNKNOWN"),
+        reason=raw["reason"] or "",
+        reason_by=raw.get("reason_set_by_user") or "",
+        comment=raw["comment"] or "",
+        features=_words(raw.get("active_features")),
+        gres=raw.get("gres") or "",
+        partitions=_words(raw.get("partitions")),
     )
 
 
-def job(told: dict[str, Any]) -> SlurmJob:
+def job(raw: dict[str, Any]) -> SlurmJob:
     """Parse a job, without its steps."""
     return SlurmJob(
-        id=told["job_id"],
-        name=told.get("name") or "",
-        user=told.get("user_name") or str(told.get("user_id", "")),
-        state="+".join(_words(told["job_state"])),
-        nodes=expand(told.get("nodes") or ""),
-        priority=_number(told.get("priority")),
-        end_unix_s=_number(told.get("end_time")) or None,
-        user_id=_number(told.get("user_id")),
-        batch_host=told.get("batch_host") or "",
+        id=raw["job_id"],
+        name=raw.get("name") or "",
+        user=raw.get("user_name") or str(raw.get("user_id", "")),
+        state="+".join(_words(raw["job_state"])),
+        nodes=expand(raw.get("nodes") or ""),
+        priority=_number(raw.get("priority")),
+        end_unix_s=_number(raw.get("end_time")) or None,
+        user_id=_number(raw.get("user_id")),
+        batch_host=raw.get("batch_host") or "",
     )
 
 
-def reservation(told: dict[str, Any]) -> Reservation:
+def reservation(raw: dict[str, Any]) -> Reservation:
     """Parse a reservation; one for licences only has no nodes."""
     return Reservation(
-        name=told["name"],
-        nodes=expand(told.get("node_list") or ""),
-        start_unix_s=_number(told["start_time"]) or 0,
-        end_unix_s=_number(told["end_time"]) or 0,
-        flags=_words(told.get("flags")),
+        name=raw["name"],
+        nodes=expand(raw.get("node_list") or ""),
+        start_unix_s=_number(raw["start_time"]) or 0,
+        end_unix_s=_number(raw["end_time"]) or 0,
+        flags=_words(raw.get("flags")),
     )
 
 

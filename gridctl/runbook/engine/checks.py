@@ -12,7 +12,7 @@ from gridctl.model.plans import Plan, Step
 from gridctl.model.runs import Incident
 from gridctl.runbook.engine import identity
 from gridctl.runbook.engine.events import OpEnded
-from gridctl.runbook.engine.preconditions import changes, of_report
+from gridctl.runbook.engine.preconditions import changes, report_facts
 
 OWNER = "gridctl"
 
@@ -43,11 +43,11 @@ class Context:
 Check = Callable[[Context], Problem | None]
 
 
-def _nothing(context: Context) -> Problem | None:
+def _no_check(context: Context) -> Problem | None:
     return None
 
 
-def _reports_hold(context: Context) -> Problem | None:
+def _reports_unchanged(context: Context) -> Problem | None:
     """Check that the sessions still report what they did when the plan was made."""
     for move, value in zip(context.plan.moves, context.values, strict=True):
         try:
@@ -63,7 +63,7 @@ def _reports_hold(context: Context) -> Problem | None:
             return Problem(
                 "stale-plan", f"new since the plan was made: {new}. Plan again (`{context.plan.command}`)"
             )
-        now = of_report(report)
+        now = report_facts(report)
         if changed := changes({key: context.plan.relied_on.get(key, "") for key in now}, now):
             return Problem("stale-plan", f"changed since the plan was made: {'; '.join(changed)}")
     return None
@@ -102,7 +102,7 @@ def _warm(context: Context) -> Problem | None:
             return Problem("not-possible", f"the spare on {move.target.node}: {fatal[0].text}")
         if differ := _script(context.plan, report, move.target.node):
             return Problem("not-possible", differ)
-        if differ := _numerics(context.plan, report) or _rehearsed(report):
+        if differ := _numerics(context.plan, report) or _loader_blockers(report):
             return Problem(
                 "not-possible",
                 f"the spare on {move.target.node} would not continue bit-identically as planned: {differ}",
@@ -146,7 +146,7 @@ def _script(plan: Plan, report: SessionReport, node: str) -> str:
 def _numerics(plan: Plan, report: SessionReport) -> str:
     """Return the facts affecting numerics that differ from the source's and that the plan did not list."""
     declared = {blocker.code for blocker in plan.blockers}
-    here = of_report(report)
+    here = report_facts(report)
     there = {key: value for key, value in plan.relied_on.items() if " fact " in key and key in here}
     return "; ".join(
         line
@@ -156,7 +156,7 @@ def _numerics(plan: Plan, report: SessionReport) -> str:
     )
 
 
-def _rehearsed(report: SessionReport) -> str:
+def _loader_blockers(report: SessionReport) -> str:
     """Return the blockers that only a warm spare can find: reopened data loaders that do not resume alike."""
     return "; ".join(blocker.text for blocker in report.blockers if blocker.code == "loader-reopened")
 
@@ -207,8 +207,8 @@ def _committed(context: Context) -> Problem | None:
             "target-lost", f"{text}; {_after_return(context.plan.standing)} in generation {report.epoch}"
         )
     if report.outcome == "abort":
-        goes_on = "the other ranks are still stalled" if context.plan.standing else "training continued"
-        return Problem("cut-aborted", f"{text}; {goes_on} in generation {report.epoch}")
+        outcome_text = "the other ranks are still stalled" if context.plan.standing else "training continued"
+        return Problem("cut-aborted", f"{text}; {outcome_text} in generation {report.epoch}")
     return Problem("job-lost", f"{text}; the job lost a rank it cannot train without and must be requeued")
 
 
@@ -223,8 +223,8 @@ def _released(context: Context) -> Problem | None:
 
 
 CHECKS: dict[str, Check] = {
-    "": _nothing,
-    "reports-hold": _reports_hold,
+    "": _no_check,
+    "reports-hold": _reports_unchanged,
     "cordoned": _cordoned,
     "warm": _warm,
     "hot": _hot,
@@ -234,7 +234,7 @@ CHECKS: dict[str, Check] = {
     "released": _released,
 }
 #: These checks use only the results of the step's calls and need no poll.
-OF_ANSWERS = frozenset({"joined", "committed"})
+RESULT_ONLY = frozenset({"joined", "committed"})
 
 
 def settled(context: Context, *, final: bool) -> Problem | None:
@@ -251,10 +251,10 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     survivors = [_find(context, m.session) for m in plan.members if m.role == "survivor"]
     sources = [_find(context, move.source.session) for move in plan.moves] or survivors
     targets = [_find(context, move.target.session) for move in plan.moves] or survivors
-    if all(_trains(rank, plan.epoch_to) for rank in targets):
+    if all(_is_training(rank, plan.epoch_to) for rank in targets):
         return Problem("committed", "the new process is training: the cutover was committed")
     old = sources + survivors
-    if all(_goes_on(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)):
+    if all(_has_rejoined(rank, plan.epoch_to + 1, plan.standing) for rank in (old if plan.standing else sources)):
         text = "the new process was lost before its first step"
         return Problem(
             "target-lost", f"{text}; {_after_return(plan.standing)} in generation {plan.epoch_to + 1}"
@@ -262,9 +262,9 @@ def settled(context: Context, *, final: bool) -> Problem | None:
     if all(_lost(context, member.session) for member in plan.members if member.role != "target"):
         return Problem("job-lost", "all training processes have exited: the job must be requeued")
     if final:
-        if any(_trains(rank, plan.epoch_to) for rank in survivors):
+        if any(_is_training(rank, plan.epoch_to) for rank in survivors):
             return Problem("committed", "the survivors are training in the new generation: cutover committed")
-        if all(_trains(rank, plan.epoch_from) for rank in sources):
+        if all(_is_training(rank, plan.epoch_from) for rank in sources):
             return Problem("cut-aborted", "the old members are still in the old generation: cutover aborted")
         if plan.standing and all(rank and rank.state == "standing" for rank in survivors):
             return Problem("cut-aborted", "the other ranks are still stalled: cutover aborted")
@@ -283,13 +283,13 @@ def _lost(context: Context, session: str) -> bool:
     return any((r.session, r.state) == (session, "lost") for status in nodes for r in status.ranks)
 
 
-def _trains(rank: Rank | None, epoch: int) -> bool:
+def _is_training(rank: Rank | None, epoch: int) -> bool:
     return rank is not None and rank.epoch == epoch and rank.state in ("training", "finished")
 
 
-def _goes_on(rank: Rank | None, epoch: int, standing: bool) -> bool:
+def _has_rejoined(rank: Rank | None, epoch: int, standing: bool) -> bool:
     """Return whether the rank has rejoined the job. With dead ranks it retries the step and blocks again."""
-    return _trains(rank, epoch) or (
+    return _is_training(rank, epoch) or (
         standing and rank is not None and rank.epoch == epoch and rank.state == "standing"
     )
 

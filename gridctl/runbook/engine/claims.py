@@ -17,17 +17,17 @@ class Claims(msgspec.Struct, frozen=True):
     def taken(self, spare: Spare) -> str:
         """Describe the run that has taken the spare, or return ""."""
         return next(
-            (_of(f"run {run}", plan) for run, plan in self.runs.items() if _moves_to(plan, spare)), ""
+            (_describe(f"run {run}", plan) for run, plan in self.runs.items() if _moves_to(plan, spare)), ""
         )
 
     def wanted(self, spare: Spare, job: str) -> str:
         """Describe another job's plan that chose the spare, or a run that uses its node, or return ""."""
         for plan in self.plans:
             if plan.job != job and _moves_to(plan, spare):
-                return f"{_of(f'plan {plan.id}', plan)} also chose it: the plan applied first gets it"
+                return f"{_describe(f'plan {plan.id}', plan)} also chose it: the plan applied first gets it"
         for run, plan in self.runs.items():
             if any(move.target.node == spare.node for move in plan.moves):
-                return f"{_of(f'run {run}', plan)} is moving a rank to that node: wait for it to finish"
+                return f"{_describe(f'run {run}', plan)} is moving a rank to that node: wait for it to finish"
         return ""
 
     def notes(self, chosen: Iterable[Spare], job: str) -> list[str]:
@@ -40,5 +40,5 @@ def _moves_to(plan: Plan, spare: Spare) -> bool:
     return any(move.target.session == spare.session for move in plan.moves)
 
 
-def _of(what: str, plan: Plan) -> str:
+def _describe(what: str, plan: Plan) -> str:
     return f"{what} ({plan.purpose})"

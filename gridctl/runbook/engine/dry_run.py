@@ -24,11 +24,11 @@ def dry_run(plan: Plan, urls: Mapping[str, str]) -> list[DryCall]:
     for step in plan.steps:
         shown += _forward(plan, step, urls)
     for step in reversed(plan.steps):
-        shown += _back(step, urls)
+        shown += _undo_calls(step, urls)
     return shown
 
 
-def dry_rest(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool) -> list[DryCall]:
+def dry_run_remaining(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: bool) -> list[DryCall]:
     """Return a run's remaining calls, forward or `back`, assuming that none fails."""
     shown: list[DryCall] = []
     if back or progress.undoing:
@@ -37,7 +37,7 @@ def dry_rest(plan: Plan, progress: Progress, urls: Mapping[str, str], *, back: b
                 continue
             if not progress.stays(step, plan):
                 left = [call for call in step.inverse if not progress.needless(call)]
-                shown += _back(msgspec.structs.replace(step, inverse=left), urls)
+                shown += _undo_calls(msgspec.structs.replace(step, inverse=left), urls)
         return shown
     for step in plan.steps:
         if step.name not in progress.done:
@@ -62,7 +62,7 @@ def _forward(plan: Plan, step: Step, urls: Mapping[str, str]) -> Iterator[DryCal
         yield from _calls(step.name, "do", call, urls)
 
 
-def _back(step: Step, urls: Mapping[str, str]) -> Iterator[DryCall]:
+def _undo_calls(step: Step, urls: Mapping[str, str]) -> Iterator[DryCall]:
     for call in step.inverse:
         yield from _calls(step.name, "undo", call, urls)
 
@@ -103,8 +103,8 @@ def _readable(value: Any) -> Any:
         if "$launch" in value:
             launch = value["$launch"]
             other = f", as rank {launch['as']['rank']}" if "as" in launch else ""
-            of = f"launch of rank {launch['rank']} from {launch['node']}{other}"
-            return f"({of}, sha256 {launch['sha256'][:12]})"
+            description = f"launch of rank {launch['rank']} from {launch['node']}{other}"
+            return f"({description}, sha256 {launch['sha256'][:12]})"
         if "$result" in value:
             step, index = value["$result"]
             return f"(result {index} of step {step})"

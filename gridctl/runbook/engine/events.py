@@ -52,7 +52,7 @@ class Watched:
 
 
 @dataclass(frozen=True)
-class Wanting:
+class WatchPending:
     """What a watch still waits for, to be reported if it times out."""
 
     text: str
@@ -66,7 +66,7 @@ class Deadline:
 
 
 @dataclass(frozen=True)
-class BackAsked:
+class RollbackRequested:
     """An operator wants everything undone. `end`: aborted or rolled-back."""
 
     who: str
@@ -82,7 +82,7 @@ class Halted:
     text: str
 
 
-Event = Started | Observed | OpEnded | Watched | Wanting | Deadline | BackAsked | Halted
+Event = Started | Observed | OpEnded | Watched | WatchPending | Deadline | RollbackRequested | Halted
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from gridctl.model.runs import Incident
 from gridctl.runbook.engine.checks import Problem
 
 #: A finding's action -> the evidence that it destroys. Other actions destroy none.
-LOST_BY: Mapping[str, str] = {
+DESTROYED_BY: Mapping[str, str] = {
     "collect_stacks_then_restart": "the ranks' stack traces and flight recorder data",
     "restart_app": "the ranks' stack traces and flight recorder data",
     "drain_and_reset_gpu": "the GPU's error counters since its last reset, and the driver's state",
@@ -28,11 +28,11 @@ LOST_BY: Mapping[str, str] = {
 
 def missing(incident: Incident, action: str) -> Problem | None:
     """Return a problem if the action would destroy evidence that has not been collected yet."""
-    if action not in LOST_BY or taken(incident):
+    if action not in DESTROYED_BY or taken(incident):
         return None
     return Problem(
         "no-evidence",
-        f"{action} discards {LOST_BY[action]}, and no evidence was collected for {incident.id}:"
+        f"{action} discards {DESTROYED_BY[action]}, and no evidence was collected for {incident.id}:"
         f" run `gridctl collect {incident.id}`, or plan with `--without-evidence WHY`",
     )
 

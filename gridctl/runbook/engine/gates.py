@@ -7,7 +7,7 @@ import msgspec
 
 from gridagent.plural import plural
 from gridctl.errors import Refused
-from gridctl.model.fleet import Node, several
+from gridctl.model.fleet import Node, join_names
 from gridctl.model.plans import Gate, Plan
 from gridctl.model.runs import Run
 from gridctl.runbook.engine import preconditions
@@ -27,12 +27,12 @@ def digest(plan: Plan) -> str:
     return hashlib.sha256(msgspec.json.encode(fields)).hexdigest()
 
 
-def seal(plan: Plan) -> Plan:
+def with_digest(plan: Plan) -> Plan:
     """Return the plan with its digest set."""
     return msgspec.structs.replace(plan, digest=digest(plan))
 
 
-def check_gate(plan: Plan, gate: Gate) -> None:
+def check_confirmation(plan: Plan, gate: Gate) -> None:
     """Raise `Refused` unless exactly this plan was confirmed, with a reason."""
     if digest(plan) != plan.digest or gate.digest != plan.digest:
         raise Refused(
@@ -40,7 +40,7 @@ def check_gate(plan: Plan, gate: Gate) -> None:
             f"plan {plan.id} has digest {plan.digest[:12]}, but the confirmed digest is"
             f" {gate.digest[:12] or 'none'}: review the plan again",
         )
-    check_meant(plan.name, gate)
+    check_confirmed(plan.name, gate)
 
 
 def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
@@ -61,7 +61,7 @@ def for_a_person(plan: Plan, steps_lost_max: int = 0) -> list[str]:
     return why
 
 
-def check_meant(name: str, gate: Gate) -> None:
+def check_confirmed(name: str, gate: Gate) -> None:
     """Raise `Refused` unless a reason was given and either `name` was typed or --yes passed."""
     if not gate.reason.strip():
         raise Refused("not-confirmed", "a reason is required (--reason): it is recorded in the journal")
@@ -84,9 +84,9 @@ def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> Non
             f" (`{plan.command}`)",
         )
     now = (
-        preconditions.of_nodes(plan.members, nodes)
+        preconditions.member_facts(plan.members, nodes)
         if plan.members
-        else preconditions.of_node(plan.node, nodes)
+        else preconditions.node_facts(plan.node, nodes)
     )
     before = {key: value for key, value in plan.relied_on.items() if key in now}
     if changed := preconditions.changes(before, now):
@@ -96,7 +96,7 @@ def check_fresh(plan: Plan, now_unix_s: float, nodes: Mapping[str, Node]) -> Non
         )
 
 
-def check_silent(plan: Plan, nodes: Mapping[str, Node]) -> None:
+def check_still_unreachable(plan: Plan, nodes: Mapping[str, Node]) -> None:
     """Raise `Refused` (`stale-plan`) if a node that was assumed dead answers again."""
     if plan.assume_dead and nodes[plan.node].reachable:
         raise Refused(
@@ -106,7 +106,7 @@ def check_silent(plan: Plan, nodes: Mapping[str, Node]) -> None:
         )
 
 
-def check_unsteered(holder: str, nodes: Iterable[Node]) -> None:
+def check_lease_free(holder: str, nodes: Iterable[Node]) -> None:
     """Raise `Refused` if a controller other than `holder` holds the lease on one of these nodes.
 
     Taking the lease would fail too, but by then the other's changes would have failed the plan as stale.
@@ -122,7 +122,7 @@ def check_unsteered(holder: str, nodes: Iterable[Node]) -> None:
             )
 
 
-def check_alone(node: str, job: str, runs: Iterable[Run]) -> None:
+def check_no_other_run(node: str, job: str, runs: Iterable[Run]) -> None:
     """Raise `Refused` while another run touches the same node or job."""
     for run in runs:
         same = run.node == node or (job and run.job == job)
@@ -144,7 +144,7 @@ def check_nodes(plan: Plan, claims: Claims) -> None:
             continue
         spares = {move.target.session: move.target.node for move in other.moves}
         shared = [spares[move.target.session] for move in plan.moves if move.target.session in spares]
-        why = f"is using {several(both)}, and a node serves one run at a time: wait for it to finish"
+        why = f"is using {join_names(both)}, and a node serves one run at a time: wait for it to finish"
         if shared:
             why = (
                 f"is using the spare on {shared[0]}: wait for it to finish, or make a new plan"

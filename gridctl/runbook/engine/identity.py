@@ -22,7 +22,7 @@ def merged(replies: Sequence[Any]) -> Joined:
     )
 
 
-def of_run(plan: Plan, replies: Sequence[Any]) -> Joined:
+def run_identity(plan: Plan, replies: Sequence[Any]) -> Joined:
     """Return what a committed run has verified, has left unverified, and knows to differ."""
     joined = merged(replies)
     return Joined(

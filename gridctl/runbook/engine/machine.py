@@ -17,7 +17,7 @@ from gridctl.runbook.engine import checks
 from gridctl.runbook.engine.checks import Context, Problem
 from gridctl.runbook.engine.events import (
     Arm,
-    BackAsked,
+    RollbackRequested,
     Deadline,
     Drop,
     Effect,
@@ -30,7 +30,7 @@ from gridctl.runbook.engine.events import (
     Send,
     Started,
     Stop,
-    Wanting,
+    WatchPending,
     Watch,
     Watched,
 )
@@ -65,7 +65,7 @@ class RunState(msgspec.Struct, frozen=True, kw_only=True):
     idle: frozenset[str] = frozenset()  #: operations that had no effect
     notes: tuple[str, ...] = ()  #: failures that the plan tolerates
     problem: Problem | None = None  #: why the verification does not hold yet
-    back: BackAsked | None = None
+    back: RollbackRequested | None = None
     accepted: str = ""  #: who continues although the commit step's outcome is unknown
 
 
@@ -78,17 +78,17 @@ def advance(state: RunState, event: Event) -> Advance:
         case Started():
             return _started(state, event)
         case Halted():
-            return _put(state, stage="stopped", problem=Problem(event.code, event.text)), [Stop()]
-        case BackAsked():
-            return _back_asked(state, event)
+            return _replace(state, stage="stopped", problem=Problem(event.code, event.text)), [Stop()]
+        case RollbackRequested():
+            return _rollback_requested(state, event)
         case OpEnded() if event.op in state.pending:
             return _op_ended(state, event)
         case Observed() if state.stage in ("precheck", "verify", "settle"):
             return _observed(state, event)
         case Watched() if state.stage == "calls":
             return _watched(state, event)
-        case Wanting() if state.stage == "calls":
-            return _wanting(state, event), []
+        case WatchPending() if state.stage == "calls":
+            return _watch_pending(state, event), []
         case Deadline() if event.token == _token(state):
             return _deadline(state)
     return state, []
@@ -99,7 +99,7 @@ def committed(state: RunState) -> bool:
     return any(step.commits and step.name in state.progress.done for step in state.plan.steps)
 
 
-def cutting(state: RunState) -> bool:
+def in_commit_step(state: RunState) -> bool:
     """Return whether the commit step has started and its outcome is not journaled yet."""
     return (
         any(
@@ -130,50 +130,50 @@ def operations(state: RunState, name: str) -> dict[str, Call]:
 def _started(state: RunState, event: Started) -> Advance:
     progress = state.progress
     if progress.ended:
-        return _put(state, stage="stopped"), [Stop()]
+        return _replace(state, stage="stopped"), [Stop()]
     held = progress.state == "held"
     if held and event.accept and progress.code == "outcome-unknown":
-        state = _put(state, accepted=event.who)
+        state = _replace(state, accepted=event.who)
     state, effects = _record_run(state, "running", who=event.who)
     if progress.undoing:
         if held:
-            return _then(effects, _turn_back(state, progress.code, progress.text, progress.end))
+            return _then(effects, _start_rollback(state, progress.code, progress.text, progress.end))
         return _then(effects, _undo_next(state))
     step = _next_step(state)
     if held and event.accept and step and step.watch_steps and progress.failed == step.name:
         text = f"accepted by {event.who}: {progress.text}"
-        return _then(effects, _complete(_put(state, step=step.name), [], text))
+        return _then(effects, _complete(_replace(state, step=step.name), [], text))
     return _then(effects, _enter(state))
 
 
-def _back_asked(state: RunState, event: BackAsked) -> Advance:
+def _rollback_requested(state: RunState, event: RollbackRequested) -> Advance:
     progress = state.progress
-    if progress.ended or committed(state) or cutting(state):
+    if progress.ended or committed(state) or in_commit_step(state):
         return state, []
     if state.stage in ("idle", "stopped"):
         state, effects = _record_run(state, "running", who=event.who)
         if progress.undoing:
-            return _then(effects, _turn_back(state, progress.code, progress.text, progress.end))
-        return _then(effects, _turn_back(state, "aborted", _asked(event), event.end))
+            return _then(effects, _start_rollback(state, progress.code, progress.text, progress.end))
+        return _then(effects, _start_rollback(state, "aborted", _request_text(event), event.end))
     if progress.undoing:
         return state, []
     if state.stage == "precheck" or _step(state.plan, state.step).hasty:
-        return _then([Drop()], _turn_back(state, "aborted", _asked(event), event.end))
-    return _put(state, back=event), []  # let the running step end, by its deadline; then roll back
+        return _then([Drop()], _start_rollback(state, "aborted", _request_text(event), event.end))
+    return _replace(state, back=event), []  # let the running step end, by its deadline; then roll back
 
 
 def _op_ended(state: RunState, event: OpEnded) -> Advance:
-    state = _put(state, pending=state.pending - {event.op})
+    state = _replace(state, pending=state.pending - {event.op})
     if event.code == NOT_TAKEN or not (event.began or state.progress.undoing):
-        state = _put(state, idle=state.idle | {event.op})
+        state = _replace(state, idle=state.idle | {event.op})
     if event.ok:
-        state = _put(state, values={**state.values, event.op: event.value})
+        state = _replace(state, values={**state.values, event.op: event.value})
     elif event.code in operations(state, state.step)[event.op].tolerate:
-        state = _put(state, notes=(*state.notes, event.text))
+        state = _replace(state, notes=(*state.notes, event.text))
     else:
-        state = _put(state, failures={**state.failures, event.op: event})
+        state = _replace(state, failures={**state.failures, event.op: event})
         if state.stage == "calls" and _step(state.plan, state.step).hasty:
-            return _then([Drop()], _all_ended(_put(state, pending=frozenset())))
+            return _then([Drop()], _all_ended(_replace(state, pending=frozenset())))
     return (state, []) if state.pending else _all_ended(state)
 
 
@@ -210,7 +210,7 @@ def _observed(state: RunState, event: Observed) -> Advance:
         return _begin(state, step) if state.stage == "precheck" else _complete(state, context.values)
     if problem.final or state.stage == "precheck":
         return _fail(state, problem)
-    return _put(state, problem=problem), [Observe(RECHECK_S)]
+    return _replace(state, problem=problem), [Observe(RECHECK_S)]
 
 
 def _watched(state: RunState, event: Watched) -> Advance:
@@ -228,22 +228,22 @@ def _watched(state: RunState, event: Watched) -> Advance:
     return _complete(state, [msgspec.to_builtins(verdict)])
 
 
-def _wanting(state: RunState, event: Wanting) -> RunState:
+def _watch_pending(state: RunState, event: WatchPending) -> RunState:
     text = f"step {state.step}: timed out after {_step(state.plan, state.step).deadline_s:g} s: {event.text}"
-    return _put(state, problem=Problem("rank-silent", text))
+    return _replace(state, problem=Problem("rank-silent", text))
 
 
 def _deadline(state: RunState) -> Advance:
     step = _step(state.plan, state.step)
     if state.stage == "settle":  # everything in flight has ended by now: poll one final time
-        return _put(state, problem=Problem("outcome-unknown", _unknown(state))), [Observe()]
+        return _replace(state, problem=Problem("outcome-unknown", _unknown_outcome_text(state))), [Observe()]
     if state.stage in ("calls", "undo") and state.pending:
         silent = {
-            op: OpEnded(op, False, code="rank-silent", text=_silent(call, step, state))
+            op: OpEnded(op, False, code="rank-silent", text=_timeout_text(call, step, state))
             for op, call in operations(state, state.step).items()
             if op in state.pending
         }
-        return _all_ended(_put(state, pending=frozenset(), failures={**state.failures, **silent}))
+        return _all_ended(_replace(state, pending=frozenset(), failures={**state.failures, **silent}))
     text = f"step {step.name}: not verified within {step.deadline_s:g} s"
     return _fail(state, state.problem or Problem("rank-silent", text))
 
@@ -254,17 +254,17 @@ def _deadline(state: RunState) -> Advance:
 
 def _enter(state: RunState) -> Advance:
     if state.back:
-        return _turn_back(state, "aborted", _asked(state.back), state.back.end)
+        return _start_rollback(state, "aborted", _request_text(state.back), state.back.end)
     step = _next_step(state)
     if step is None:
         code = next(
             (step_run.code for step_run in state.progress.steps.values() if step_run.code in MISSED), ""
         )
-        state, effects = _record_run(state, "failed" if code else "done", code=code, text=_left(state))
-        return _put(state, stage="stopped"), [*effects, Stop()]
+        state, effects = _record_run(state, "failed" if code else "done", code=code, text=_failed_steps_text(state))
+        return _replace(state, stage="stopped"), [*effects, Stop()]
     state = _fresh(state, step.name)
     if step.precheck and step.name not in state.progress.started:
-        state = _put(state, stage="precheck")
+        state = _replace(state, stage="precheck")
         return state, [Arm(_token(state), step.deadline_s), Observe()]
     return _begin(state, step)
 
@@ -273,7 +273,7 @@ def _begin(state: RunState, step: Step) -> Advance:
     effects: list[Effect] = []
     if step.name not in state.progress.started:
         state, effects = _record_step(state, "started")
-    state = _put(state, stage="calls", pending=frozenset(operations(state, step.name)))
+    state = _replace(state, stage="calls", pending=frozenset(operations(state, step.name)))
     arm = Arm(_token(state), step.deadline_s)
     if step.calls:
         sends = [Send(op, call) for op, call in operations(state, step.name).items()]
@@ -286,8 +286,8 @@ def _begin(state: RunState, step: Step) -> Advance:
 def _verify(state: RunState, step: Step) -> Advance:
     if not step.verify:
         return _complete(state, _values(state, step))
-    state = _put(state, stage="verify")
-    if step.verify in checks.OF_ANSWERS:
+    state = _replace(state, stage="verify")
+    if step.verify in checks.RESULT_ONLY:
         return _observed(state, Observed({}))
     return state, [Arm(_token(state), step.deadline_s), Observe()]
 
@@ -300,7 +300,7 @@ def _complete(state: RunState, values: Sequence[Any], text: str = "", code: str 
 
 def _settle(state: RunState, step: Step) -> Advance:
     """Start inferring the outcome from the ranks' states, since the commit call returned no report."""
-    state = _put(state, stage="settle")
+    state = _replace(state, stage="settle")
     return state, [Arm(_token(state), step.deadline_s), Observe()]
 
 
@@ -321,17 +321,17 @@ def _fail(state: RunState, problem: Problem) -> Advance:
     failed = {"code": problem.code, "text": problem.text, "values": values, "idle": _idle(state)}
     state, effects = _record_step(state, "failed", **failed)
     if committed(state) and problem.code == "job-lost":
-        return _then(effects, _let_go(state, problem))
+        return _then(effects, _skip_remaining(state, problem))
     if committed(state) and state.progress.fails[state.step] > 1:  # failed again: skip the step
         return _then(effects, _complete(state, [], f"left as is: {problem.text}", problem.code))
     if committed(state):
         return _then(effects, _hold(state, problem))
     if state.back:  # the step records its own failure; the run ends because an operator asked
-        return _then(effects, _turn_back(state, "aborted", _asked(state.back), state.back.end))
-    return _then(effects, _turn_back(state, problem.code, problem.text, "aborted"))
+        return _then(effects, _start_rollback(state, "aborted", _request_text(state.back), state.back.end))
+    return _then(effects, _start_rollback(state, problem.code, problem.text, "aborted"))
 
 
-def _let_go(state: RunState, problem: Problem) -> Advance:
+def _skip_remaining(state: RunState, problem: Problem) -> Advance:
     """Skip all but the last step. The moved ranks are dead, and a recovery may need the old processes."""
     effects: list[Effect] = []
     for step in state.plan.steps[:-1]:
@@ -344,17 +344,17 @@ def _let_go(state: RunState, problem: Problem) -> Advance:
 
 def _hold(state: RunState, problem: Problem) -> Advance:
     state, effects = _record_run(state, "held", code=problem.code, text=problem.text)
-    return _put(state, stage="stopped"), [*effects, Stop()]
+    return _replace(state, stage="stopped"), [*effects, Stop()]
 
 
 # --------------------------------------------------------------------------------------------------
 # Back
 
 
-def _turn_back(state: RunState, code: str, text: str, end: str) -> Advance:
+def _start_rollback(state: RunState, code: str, text: str, end: str) -> Advance:
     attempt = state.progress.attempt + 1
     state, effects = _record_run(state, "turning-back", code=code, text=text, end=end, attempt=attempt)
-    return _then(effects, _undo_next(_put(state, back=None)))
+    return _then(effects, _undo_next(_replace(state, back=None)))
 
 
 def _undo_next(state: RunState) -> Advance:
@@ -368,10 +368,10 @@ def _undo_next(state: RunState) -> Advance:
             continue
         if any(call.undoes and call.undoes[0] in progress.leftover for call in inverse):
             continue  # not known yet whether there is anything to undo
-        state = _put(_fresh(state, name), stage="undo")
+        state = _replace(_fresh(state, name), stage="undo")
         state, effects = _record_step(state, "undoing", attempt=progress.attempt)
         sends = [Send(op, call) for op, call in operations(state, name).items()]
-        state = _put(state, pending=frozenset(send.op for send in sends))
+        state = _replace(state, pending=frozenset(send.op for send in sends))
         if not sends:
             return _then(effects, _undone(state))
         return state, [*effects, Arm(_token(state), UNDO_DEADLINE_S), *sends]
@@ -393,13 +393,13 @@ def _undoing_ended(state: RunState) -> Advance:
     code, text = progress.code, progress.text
     if not progress.leftover:
         state, effects = _record_run(state, progress.end, code=code, text=text)
-        return _put(state, stage="stopped"), [*effects, Stop()]
+        return _replace(state, stage="stopped"), [*effects, Stop()]
     left = "; ".join(f"{step}: {why}" for step, why in progress.leftover.items())
     if progress.attempt == 1:
         text = f"{text}. Could not be undone: {left}. Retry with `gridctl run rollback {state.run}`"
         return _hold(state, Problem(code, text))
     state, effects = _record_run(state, "failed", code=code, text=f"{text}. Left as is: {left}")
-    return _put(state, stage="stopped"), [*effects, Stop()]
+    return _replace(state, stage="stopped"), [*effects, Stop()]
 
 
 # --------------------------------------------------------------------------------------------------
@@ -420,11 +420,11 @@ def _record_step(state: RunState, what: str, **more: Any) -> tuple[RunState, lis
 def _record(state: RunState, kind: str, data: dict[str, Any]) -> tuple[RunState, list[Effect]]:
     # No clock here: a run's times are those of its journal records (`progress.view`).
     progress = fold(state.progress, kind, data, 0.0)
-    return _put(state, progress=progress), [Record(kind, data)]
+    return _replace(state, progress=progress), [Record(kind, data)]
 
 
 def _fresh(state: RunState, step: str) -> RunState:
-    return _put(
+    return _replace(
         state,
         step=step,
         pending=frozenset(),
@@ -436,7 +436,7 @@ def _fresh(state: RunState, step: str) -> RunState:
     )
 
 
-def _put(state: RunState, **changes: Any) -> RunState:
+def _replace(state: RunState, **changes: Any) -> RunState:
     return msgspec.structs.replace(state, **changes)
 
 
@@ -465,23 +465,23 @@ def _token(state: RunState) -> str:
     return f"{state.step}:{state.stage}:{state.progress.attempt}"
 
 
-def _asked(event: BackAsked) -> str:
+def _request_text(event: RollbackRequested) -> str:
     what = f"{event.end.replace('-', ' ')} by {event.who}"  # aborted, or rolled back
     return f"{what}: {event.reason}" if event.reason else what
 
 
-def _left(state: RunState) -> str:
+def _failed_steps_text(state: RunState) -> str:
     """Describe the steps that failed in a run that still reached its end."""
     steps = state.progress.steps.values()
     return "; ".join(f"{step.name}: {step.error}" for step in steps if state.progress.fails.get(step.name))
 
 
-def _unknown(state: RunState) -> str:
-    of_ranks = f"the cutover outcome of handover {state.plan.handover} could not be determined from its ranks"
-    what = of_ranks if state.plan.handover else f"the outcome could not be determined ({state.plan.purpose})"
+def _unknown_outcome_text(state: RunState) -> str:
+    cutover_text = f"the cutover outcome of handover {state.plan.handover} could not be determined from its ranks"
+    what = cutover_text if state.plan.handover else f"the outcome could not be determined ({state.plan.purpose})"
     return f"{what}; `gridctl run resume {state.run}` checks again"
 
 
-def _silent(call: Call, step: Step, state: RunState) -> str:
+def _timeout_text(call: Call, step: Step, state: RunState) -> str:
     limit_s = UNDO_DEADLINE_S if state.progress.undoing else step.deadline_s
     return f"{call.kind} on {call.node} did not respond within {limit_s:g} s"

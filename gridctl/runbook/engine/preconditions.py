@@ -9,18 +9,18 @@ from gridagent.wire import Member, SessionReport
 from gridctl.model.fleet import Node, ranks_of, spares
 
 
-def of_nodes(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[str, str]:
+def member_facts(members: Iterable[Member], nodes: Mapping[str, Node]) -> dict[str, str]:
     """Return the session, generation and state of each member, and the facts of their nodes."""
     facts: dict[str, str] = {}
     for member in members:
-        facts |= of_node(member.node, nodes)
+        facts |= node_facts(member.node, nodes)
         node = nodes.get(member.node)
         if node and node.status and node.reachable:
             facts[f"{member.role} of rank {member.rank}"] = _process(member, node)
     return facts
 
 
-def of_node(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
+def node_facts(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
     """Return a node's identity and boot id, and its cordon, quarantine, attestation and freezes."""
     node = nodes.get(name)
     if node is None or node.status is None or not node.reachable:
@@ -35,7 +35,7 @@ def of_node(name: str, nodes: Mapping[str, Node]) -> dict[str, str]:
     }
 
 
-def of_report(report: SessionReport) -> dict[str, str]:
+def report_facts(report: SessionReport) -> dict[str, str]:
     """Return the facts in a rank's report that must not change before the boundary."""
     facts = {f"rank {report.rank} fact {key}": value for key, value in sorted(report.facts.items())}
     return {

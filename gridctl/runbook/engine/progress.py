@@ -143,8 +143,8 @@ def view(run: str, plan: Plan, progress: Progress, *, driven: bool) -> Run:
 
 def _identity(plan: Plan, progress: Progress) -> dict[str, Any]:
     """Return the fields of a `Run` about bit identity; none before a handover's commit."""
-    if not plan.cuts or not any(step.commits and step.name in progress.done for step in plan.steps):
+    if not plan.has_cutover or not any(step.commits and step.name in progress.done for step in plan.steps):
         return {}
-    found = identity.of_run(plan, progress.done.get("join", []))
+    found = identity.run_identity(plan, progress.done.get("join", []))
     verdict = "no" if found.differs or plan.identity == "no" else "unverified" if found.unverified else "yes"
     return {"identity": verdict, **msgspec.structs.asdict(found)}

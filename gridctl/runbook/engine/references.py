@@ -11,7 +11,7 @@ from gridagent.wire import LaunchSpec
 _canonical = msgspec.json.Encoder(order="deterministic").encode
 
 
-class Other(msgspec.Struct, frozen=True, kw_only=True):
+class RankOverrides(msgspec.Struct, frozen=True, kw_only=True):
     """The launch fields that differ between the ranks of a job."""
 
     rank: int
@@ -19,7 +19,7 @@ class Other(msgspec.Struct, frozen=True, kw_only=True):
     gpus: list[int]
 
 
-def launch_reference(node: str, spec: LaunchSpec, other: Other | None = None) -> dict[str, Any]:
+def launch_reference(node: str, spec: LaunchSpec, other: RankOverrides | None = None) -> dict[str, Any]:
     """Return a reference to `spec`, refetched from `node` at call time and adapted to `other` if given."""
     reference = {"node": node, "job": spec.job, "rank": spec.rank, "sha256": launch_digest(spec)}
     return {"$launch": reference | ({"as": msgspec.to_builtins(other)} if other else {})}

@@ -32,7 +32,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     step_s_after: float = 0.0
 
 
-class Told(NamedTuple):
+class RankReport(NamedTuple):
     """An agent's report on a rank of the new generation, from what the process itself sent."""
 
     state: str
@@ -40,18 +40,18 @@ class Told(NamedTuple):
     step: int  #: the newest finished step
 
 
-def wants(members: Iterable[Member], steps: int, heard: Mapping[int, int], told: Mapping[int, Told]) -> str:
+def describe_pending(members: Iterable[Member], steps: int, received: Mapping[int, int], reports: Mapping[int, RankReport]) -> str:
     """Describe what a watch of `steps` steps still lacks, to distinguish a stalled job from missing records.
 
-    `heard` maps a rank to the number of its steps of the new generation that the stream delivered.
+    `received` maps a rank to the number of its steps of the new generation that the stream delivered.
     """
     nodes = {member.rank: member.node for member in members if member.role != "source"}
     texts = []
-    for rank in sorted(rank for rank, count in heard.items() if count < steps):
-        seen = told.get(rank)
+    for rank in sorted(rank for rank, count in received.items() if count < steps):
+        seen = reports.get(rank)
         status = f"{seen.state}, generation {seen.epoch}, step {seen.step}" if seen else "nothing about it"
         texts.append(
-            f"rank {rank} on {nodes[rank]}: received {heard[rank]} of {plural(steps, 'step')}, its agent"
+            f"rank {rank} on {nodes[rank]}: received {received[rank]} of {plural(steps, 'step')}, its agent"
             f" reports {status}"
         )
     return "; ".join(texts)

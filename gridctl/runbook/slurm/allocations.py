@@ -9,7 +9,7 @@ from gridctl.runbook.swap.launchers import must_stay_up
 
 #: Name prefix of our one-node jobs, followed by the node's name.
 POOL = "gridctl-spare-"
-_LIVES = ("training", "standing", "frozen")
+_LIVE_STATES = ("training", "standing", "frozen")
 
 
 def allocations_in(nodes: Iterable[Node]) -> set[str]:
@@ -25,7 +25,7 @@ def in_use(node: Node | None, job: SlurmJob) -> str:
     if node is None or not (node.reachable and node.status and node.status.complete):
         return "no agent reports what is running there"
     for rank in node.status.ranks:
-        if rank.state in _LIVES and rank.seat.allocation == str(job.id):
+        if rank.state in _LIVE_STATES and rank.seat.allocation == str(job.id):
             return f"rank {rank.rank} of {rank.job} is {rank.state} there"
     for spare in node.status.spares:
         if spare.state not in ("parked", "spent") and spare.seat.allocation == str(job.id):
@@ -34,14 +34,14 @@ def in_use(node: Node | None, job: SlurmJob) -> str:
     return must_stay_up(node.status) if supervised else ""
 
 
-def keeps(job: SlurmJob, name: str) -> str:
+def why_node_needed(job: SlurmJob, name: str) -> str:
     """Return why the job cannot lose that node whatever its flags, or ""."""
     if job.nodes == [name]:
         return "it has no other node"
     return "its batch script runs there" if job.batch_host == name else ""
 
 
-def fears_down(script: str) -> str:
+def why_down_kills(script: str) -> str:
     """Return why a job with this script, or its steps, would end if one of its nodes is set DOWN, or "".
 
     Slurm shows --no-kill only in the script. Options on sbatch's command line are not visible.

@@ -15,22 +15,22 @@ from gridctl.model.slurm import Reservation, SlurmNode
 RESERVED = "gridctl-"
 _OURS = re.compile(r"(gridctl: .* \[.*) ([0-9a-f]{4})\](?: : [Rr]eboot [a-z ]{1,16})*")
 #: Slurm's own reasons, which it clears by itself.
-_NOBODYS = ("", "Not responding")
-_OF_A_CORDON = "gridctl: cordoned"
+_SLURM_REASONS = ("", "Not responding")
+_CORDON_PREFIX = "gridctl: cordoned"
 _SOON_S = 3600.0
 
 
 def reason_of(who: str, why: str, incident: str) -> str:
     """Return the reason for sinfo -R. It ends in a checksum, so an edited reason no longer counts as ours."""
     text = f"gridctl: {why[:160]} [{who[:64]} {incident or '-'}"
-    text = "".join(letter if letter.isprintable() and letter != '"' else " " for letter in text)
-    return f"{text} {_check(text)}]"
+    text = "".join(char if char.isprintable() and char != '"' else " " for char in text)
+    return f"{text} {_checksum(text)}]"
 
 
 def is_ours(node: SlurmNode) -> bool:
     """Return whether the node's reason is ours, ignoring the reboot progress that Slurm appends."""
     found = _OURS.fullmatch(node.reason)
-    return found is not None and _check(found[1]) == found[2]
+    return found is not None and _checksum(found[1]) == found[2]
 
 
 def is_out(node: SlurmNode) -> bool:
@@ -40,7 +40,7 @@ def is_out(node: SlurmNode) -> bool:
 
 def objection(verb: str, node: SlurmNode) -> str:
     """Return why gridctl may not drain, resume or reboot the node, or ""."""
-    if not is_ours(node) and node.reason not in (("",) if verb == "resume" else _NOBODYS):
+    if not is_ours(node) and node.reason not in (("",) if verb == "resume" else _SLURM_REASONS):
         return (
             f"{node.name} has a reason set by {node.reason_by or 'someone else'}, who must clear it:"
             f" {node.reason}"
@@ -56,7 +56,7 @@ def objection(verb: str, node: SlurmNode) -> str:
     return ""
 
 
-class Seen:
+class SlurmView:
     """Slurm's nodes and reservations at one point in time."""
 
     def __init__(self, nodes: Iterable[SlurmNode] = (), reservations: Iterable[Reservation] = ()) -> None:
@@ -70,7 +70,7 @@ class Seen:
         """Return why the node must be left alone, e.g. someone's drain or comment, or ""."""
         if (node := self.nodes.get(name)) is None:
             return ""
-        by_hand = is_ours(node) and not node.reason.startswith(_OF_A_CORDON)
+        by_hand = is_ours(node) and not node.reason.startswith(_CORDON_PREFIX)
         return objection("work", node) or f"someone took {name} out of service: {node.reason}" * by_hand
 
     def reserved(self, name: str, from_unix_s: float, until_unix_s: float) -> Reservation | None:
@@ -78,10 +78,10 @@ class Seen:
         found = self._reserved.get(name, [])
         return next((r for r in found if r.start_unix_s <= until_unix_s and r.end_unix_s > from_unix_s), None)
 
-    def bar(self, name: str, now_unix_s: float) -> str:
+    def why_barred(self, name: str, now_unix_s: float) -> str:
         """Return why no rank should move there, or "". Non-MAINT reservations may well be the job's own."""
         node = self.nodes.get(name)
-        if node and is_out(node) and not node.reason.startswith(_OF_A_CORDON):  # cordons: trust the agent
+        if node and is_out(node) and not node.reason.startswith(_CORDON_PREFIX):  # cordons: trust the agent
             return f"{name} is out of service in Slurm: {node.reason or 'no reason'}"
         for reservation in self._reserved.get(name, []):
             if (
@@ -92,5 +92,5 @@ class Seen:
         return ""
 
 
-def _check(text: str) -> str:
+def _checksum(text: str) -> str:
     return f"{zlib.crc32(text.encode()) & 0xFFFF:04x}"

@@ -14,12 +14,12 @@ from gridctl.runbook.swap.selection import Selection
 LEAD_STEPS = 3
 WARMUP_STEPS = 3
 #: In a stalled job, only as many as DDP needs to find its buckets: all ranks wait for each extra step.
-WARMUP_STEPS_STANDING = 2
+WARMUP_STEPS_STALLED = 2
 #: Two durable records, five rounds of messages, and a gather over the new groups.
 SWITCH_S = 0.1
 
 
-def price(
+def estimate_cost(
     selection: Selection,
     reports: Sequence[SessionReport],
     policy: Policy,
@@ -46,7 +46,7 @@ def price(
     usd = None
     if policy.price_usd_per_gpu_h and gpus:
         usd = pause_s / 3600 * gpus * policy.price_usd_per_gpu_h
-    weighed = compare(
+    comparison = compare(
         Situation(
             job_gpus=gpus or len(ranks),  # on CPU a rank counts as one device
             spare_gpus=0,  # a parked spare costs the same whether it is used today or tomorrow
@@ -54,7 +54,7 @@ def price(
             defer_h=policy.window_h,
             recovery_h=policy.recovery_h or None,
             usd_per_gpu_h=policy.price_usd_per_gpu_h or None,
-            **_chances(selection, policy.window_h, forecasts),
+            **_fault_probabilities(selection, policy.window_h, forecasts),
         ),
         priors(),
     )
@@ -68,31 +68,31 @@ def price(
         state_bytes=state_bytes,
         usd=usd,
         basis=why,
-        now_gpu_h=weighed.now.gpu_h,
-        deferred_gpu_h=weighed.deferred.gpu_h,
+        now_gpu_h=comparison.now.gpu_h,
+        deferred_gpu_h=comparison.deferred.gpu_h,
         defer_h=policy.window_h,
-        p_fault=weighed.p_fault,
-        p_fault_basis=weighed.p_fault_basis,
-        comparison=_lines(weighed, policy.window_h),
+        p_fault=comparison.p_fault,
+        p_fault_basis=comparison.p_fault_basis,
+        comparison=_lines(comparison, policy.window_h),
     )
 
 
-def _lines(weighed: Comparison, window_h: float) -> list[str]:
+def _lines(comparison: Comparison, window_h: float) -> list[str]:
     lines = [
         f"{when}: {part.name} {part.gpu_h:.3g} GPU-h ({part.how}; {part.basis})"
-        for when, cost in (("now", weighed.now), (f"in {window_h:g} h", weighed.deferred))
+        for when, cost in (("now", comparison.now), (f"in {window_h:g} h", comparison.deferred))
         for part in cost.parts
     ]
-    return lines + ["a close call: within the range of P(fault) either could be cheaper"] * weighed.uncertain
+    return lines + ["a close call: within the range of P(fault) either could be cheaper"] * comparison.uncertain
 
 
-def _chances(selection: Selection, hours: float, forecasts: Mapping[str, Forecast]) -> dict[str, Any]:
+def _fault_probabilities(selection: Selection, hours: float, forecasts: Mapping[str, Forecast]) -> dict[str, Any]:
     """Return the fault probabilities of the source node and the first target, if they have forecasts."""
-    chances: dict[str, Any] = {}
+    probabilities: dict[str, Any] = {}
     if source := forecasts.get(selection.request.node):
-        chances |= {"p_fault": source.p(hours), "p_fault_basis": source.basis}
+        probabilities |= {"p_fault": source.p(hours), "p_fault_basis": source.basis}
         if hours == DAY_H:
-            chances["p_fault_range"] = source.p_24h_range
+            probabilities["p_fault_range"] = source.p_24h_range
     if selection.moves and (target := forecasts.get(selection.moves[0].target.node)):
-        chances |= {"p_after": target.p(hours), "p_after_basis": target.basis}
-    return chances
+        probabilities |= {"p_after": target.p(hours), "p_after_basis": target.basis}
+    return probabilities

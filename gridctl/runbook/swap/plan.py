@@ -23,11 +23,11 @@ from gridctl.model.fleet import Node
 from gridctl.model.plans import Cost, Move, Plan
 from gridctl.model.policy import Policy
 from gridctl.runbook.engine import preconditions
-from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.engine.gates import with_digest
 from gridctl.runbook.swap import preflight
-from gridctl.runbook.swap.cost import price
+from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.selection import Selection, refuse_if_fatal, status_of
-from gridctl.runbook.swap.sources import has_all
+from gridctl.runbook.swap.sources import is_caught_up
 from gridctl.runbook.swap.steps import Steps
 
 
@@ -57,19 +57,19 @@ def build(
     """
     plan_id, handover, incident = ids
     reports = [
-        _about(speaker, report, selection)
-        for speaker, report in zip(selection.speakers, reports, strict=True)
+        _adapt_report(reporter, report, selection)
+        for reporter, report in zip(selection.reporters, reports, strict=True)
     ]
-    selection = selection.shadowed() if _by_shadow(selection, reports, policy) else selection
+    selection = selection.with_hot_standbys() if _uses_hot_standby(selection, reports, policy) else selection
     request, job = selection.request, selection.job
     blockers = [*selection.blockers, *_blockers(selection, reports, launches)]
     refuse_if_fatal(blockers)
-    relied_on = preconditions.of_nodes(selection.members, nodes)
-    relied_on.update(fact for report in reports for fact in preconditions.of_report(report).items())
-    cost = price(selection, reports, policy, rates, forecasts or {})
+    relied_on = preconditions.member_facts(selection.members, nodes)
+    relied_on.update(fact for report in reports for fact in preconditions.report_facts(report).items())
+    cost = estimate_cost(selection, reports, policy, rates, forecasts or {})
     unverified = list(dict.fromkeys(text for report in reports for text in report.unverified))
-    notes = [*_risks(selection, launches), *_of_shadows(selection, cost), *_notes(selection, nodes)]
-    return seal(
+    notes = [*_risks(selection, launches), *_standby_notes(selection, cost), *_notes(selection, nodes)]
+    return with_digest(
         Plan(
             id=plan_id,
             runbook=selection.runbook,
@@ -105,27 +105,27 @@ def build(
 def _further_notes(selection: Selection, reports: Sequence[SessionReport]) -> list[str]:
     """Return the notes of the sessions and those about Slurm, each once."""
     notes = [note for report in reports for note in report.notes]
-    return list(dict.fromkeys([*notes, *_of_slurm(selection)]))
+    return list(dict.fromkeys([*notes, *_slurm_notes(selection)]))
 
 
-def _about(speaker: Member, report: SessionReport, selection: Selection) -> SessionReport:
+def _adapt_report(reporter: Member, report: SessionReport, selection: Selection) -> SessionReport:
     """Adapt a donor replica's report to the rank that it reports for, dropping what does not apply."""
     pairs = zip(selection.moves, selection.spares, strict=True)
-    spare = next((spare for move, spare in pairs if move.dead and move.rank == speaker.rank), None)
+    spare = next((spare for move, spare in pairs if move.dead and move.rank == reporter.rank), None)
     needless: tuple[str, ...] = ()
-    if selection.way.back or not (spare or speaker.adopts >= 0 or selection.moves):
+    if selection.way.back or not (spare or reporter.adopts >= 0 or selection.moves):
         needless = ("state-lost", "called-before")
-    elif speaker.state_from and has_all(spare, selection.job):
+    elif reporter.state_from and is_caught_up(spare, selection.job):
         needless = ("state-lost",)
     return msgspec.structs.replace(
         report,
-        rank=speaker.rank,
-        inventory="" if spare and speaker.state_from else report.inventory,  # its shard may differ
+        rank=reporter.rank,
+        inventory="" if spare and reporter.state_from else report.inventory,  # its shard may differ
         blockers=[blocker for blocker in report.blockers if blocker.code not in needless],
     )
 
 
-def _by_shadow(selection: Selection, reports: Sequence[SessionReport], policy: Policy) -> bool:
+def _uses_hot_standby(selection: Selection, reports: Sequence[SessionReport], policy: Policy) -> bool:
     request = selection.request
     large = any(sum(report.state_bytes.values()) > policy.shadow_above_bytes for report in reports)
     wanted = request.runbook == "standby-add" or (large if request.shadow is None else request.shadow)
@@ -137,16 +137,16 @@ def _blockers(
 ) -> Iterator[Blocker]:
     if not selection.moves:
         yield from (blocker for report in reports for blocker in report.blockers)
-    to_come = iter(launches)
+    remaining_launches = iter(launches)
     for spare, report in zip(selection.spares, reports, strict=False):
-        yield from preflight.of_reports(report, spare.facts, spare.node)
+        yield from preflight.report_blockers(report, spare.facts, spare.node)
         if not spare.following:  # a standby has run the script, and its own plan checked all this
-            launch = next(to_come)
-            yield from preflight.of_launch(report, launch)
-            yield from preflight.of_environment(report, launch, spare)
+            launch = next(remaining_launches)
+            yield from preflight.launch_blockers(report, launch)
+            yield from preflight.environment_blockers(report, launch, spare)
 
 
-def _of_shadows(selection: Selection, cost: Cost) -> Iterator[str]:
+def _standby_notes(selection: Selection, cost: Cost) -> Iterator[str]:
     if cost.shadow_bytes_per_step:
         step_s = max(rank.step_s_median for rank in selection.job.ranks)
         rate = f" ({cost.shadow_bytes_per_step / 1e6 / step_s:.1f} MB/s)" if step_s else ""
@@ -163,7 +163,7 @@ def _of_shadows(selection: Selection, cost: Cost) -> Iterator[str]:
         )
 
 
-def _of_slurm(selection: Selection) -> Iterator[str]:
+def _slurm_notes(selection: Selection) -> Iterator[str]:
     for move, spare in zip(selection.moves, selection.spares, strict=True):
         if move.allocation and selection.runbook in ("hot-swap", "recover-node"):
             yield (
@@ -175,7 +175,7 @@ def _of_slurm(selection: Selection) -> Iterator[str]:
             yield f"{held}: the rank exits when that job ends"
 
 
-def _has_died(move: Move, selection: Selection) -> str:
+def _death_text(move: Move, selection: Selection) -> str:
     taken = selection.request.assume_dead and move.origin == selection.request.node
     return "is assumed dead" if taken else "has died"
 
@@ -207,9 +207,9 @@ def _risks(selection: Selection, launches: Sequence[LaunchSpec]) -> Iterator[str
 
 def _notes(selection: Selection, nodes: Mapping[str, Node]) -> list[str]:
     notes = [
-        f"the process of rank {move.rank} on {move.origin} {_has_died(move, selection)}, and the other ranks"
+        f"the process of rank {move.rank} on {move.origin} {_death_text(move, selection)}, and the other ranks"
         " are stalled in the aborted step; parameters and optimizer come from donor replica rank"
-        f" {selection.deputy(move).rank}, and the loader position, random state and buffers"
+        f" {selection.donor(move).rank}, and the loader position, random state and buffers"
         " from that rank's memory"
         for move in selection.moves
         if move.dead and not move.source.state_from

@@ -6,9 +6,9 @@ A fatal `Blocker` makes the swap impossible; one that is not fatal makes it not 
 from collections.abc import Iterable, Iterator, Mapping
 
 from gridagent.plural import plural
-from gridagent.script import script_of
+from gridagent.script import script_args
 from gridagent.wire import WIRE_VERSION, Blocker, LaunchSpec, NodeStatus, SessionReport
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, several
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, join_names
 from gridctl.model.policy import Policy
 
 Rates = Iterable[tuple[int, float]]
@@ -19,7 +19,7 @@ def fatal(code: str, text: str) -> Blocker:
     return Blocker(code=code, text=text, fatal=True)
 
 
-def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
+def node_blockers(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
     """Yield what forbids any action on a participating node, whatever its role."""
     status = node.status
     if not node.reachable or status is None:
@@ -54,7 +54,7 @@ def of_node(node: Node, job: str, policy: Policy) -> Iterator[Blocker]:
         )
 
 
-def of_job(job: Job) -> Iterator[Blocker]:
+def job_blockers(job: Job) -> Iterator[Blocker]:
     """Yield what forbids a swap in a job. Every rank must be known and, unless the job stalls, training."""
     if job.absent:
         yield fatal("shrunk", f"{job.name} has shrunk: requeue from its next checkpoint to restore all ranks")
@@ -95,7 +95,7 @@ def of_job(job: Job) -> Iterator[Blocker]:
             )
 
 
-def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Policy) -> Iterator[Blocker]:
+def spare_blockers(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Policy) -> Iterator[Blocker]:
     """Yield what forbids moving a rank with `gpus` devices from the source node to this spare."""
     status = node.status
     if status is None or not node.reachable:
@@ -129,10 +129,10 @@ def of_spare(source: NodeStatus, gpus: int, spare: Spare, node: Node, policy: Po
             f"the spare on {node.name} has {plural(len(spare.gpus), 'GPU')}, the rank uses {gpus}: park a"
             " matching spare",
         )
-    yield from _alike(source, status, policy)
+    yield from _mismatch_blockers(source, status, policy)
 
 
-def of_seat(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
+def seat_blockers(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]:
     """Yield blockers for another job's spare or a fractional GPU. `mig`: a driver reports MIG on either."""
     if spare.seat.slot_of not in ("", rank.job):
         yield fatal(
@@ -150,7 +150,7 @@ def of_seat(rank: Rank, spare: Spare, *, mig: bool = False) -> Iterator[Blocker]
         yield Blocker(code="fraction", text=f"{text}: {why}", fatal=False)
 
 
-def _alike(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Blocker]:
+def _mismatch_blockers(source: NodeStatus, spare: NodeStatus, policy: Policy) -> Iterator[Blocker]:
     if source.gpu_model != spare.gpu_model:
         yield fatal(
             "spare-size",
@@ -182,7 +182,7 @@ SET_BY_SCRIPT = frozenset(
 )
 
 
-def of_reports(source: SessionReport, facts: Mapping[str, str], spare_node: str) -> Iterator[Blocker]:
+def report_blockers(source: SessionReport, facts: Mapping[str, str], spare_node: str) -> Iterator[Blocker]:
     """Yield the source's own blockers, and one for each fact affecting numerics that differs at the spare."""
     yield from source.blockers
     yield from _agent_code(source, facts.get("agent_code", ""), spare_node)
@@ -197,9 +197,9 @@ def of_reports(source: SessionReport, facts: Mapping[str, str], spare_node: str)
             )
 
 
-def of_launch(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
+def launch_blockers(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
     """Yield a blocker if a spare cannot run the rank's command line."""
-    if launch.argv and not script_of(launch.argv):
+    if launch.argv and not script_args(launch.argv):
         started = " ".join(launch.argv[:2])
         yield fatal(
             "command-line",
@@ -209,7 +209,7 @@ def of_launch(source: SessionReport, launch: LaunchSpec) -> Iterator[Blocker]:
         )
 
 
-def of_environment(source: SessionReport, launch: LaunchSpec, spare: Spare) -> Iterator[Blocker]:
+def environment_blockers(source: SessionReport, launch: LaunchSpec, spare: Spare) -> Iterator[Blocker]:
     """Yield a blocker if the spare's environment differs from the rank's beyond what `launch` passes on."""
     here, there = source.environment, spare.environment
     script = f"the script of rank {source.rank} would run on {spare.node}"
@@ -220,7 +220,7 @@ def of_environment(source: SessionReport, launch: LaunchSpec, spare: Spare) -> I
         return
     names = {name for name in here.keys() | there.keys() if here.get(name) != there.get(name)}
     if differ := names - launch.env.keys():
-        shown = several(
+        shown = join_names(
             "too many to list" if name == "=" else ascii(name)[1:-1][:ENV_NAME_CHARS_MAX] for name in differ
         )
         yield Blocker(

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from gridagent.wire import Blocker, Member, NodeStatus
 from gridctl.assess.spares import Candidate
 from gridctl.errors import Refused
-from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, several
+from gridctl.model.fleet import GIVEN_UP, Job, Node, Rank, Spare, jobs, ranks_of, join_names
 from gridctl.model.plans import ROLLBACK, Move, Request
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Ranked
@@ -16,11 +16,11 @@ from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.swap import preflight
 from gridctl.runbook.swap.launchers import launcher_blockers, launcher_notes
 from gridctl.runbook.swap.preflight import fatal
-from gridctl.runbook.swap.sources import Shelves, Way, going_back, has_all, keeper, without_loss
-from gridctl.runbook.swap.spares import NOBODY, Chosen, choose, standbys_of
+from gridctl.runbook.swap.sources import StoredSnapshots, StateSources, choose_snapshot, is_caught_up, live_buddy, choose_live_sources
+from gridctl.runbook.swap.spares import NO_CLAIMS, Chosen, choose, standbys_of
 
 #: States of a rank whose job is running or stalled.
-GOING = ("training", "standing")
+LIVE_STATES = ("training", "standing")
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,11 +34,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     chair: Member
     blockers: list[Blocker]
     notes: list[str] = []
-    way: Way = Way()
+    way: StateSources = StateSources()
     ranking: list[Ranked] = []
 
     @property
-    def speakers(self) -> list[Member]:
+    def reporters(self) -> list[Member]:
         """The members whose state is described for the plan: one per move, if there are moves."""
         adopters = [member for member in self.members if member.adopts >= 0]
         return [move.source for move in self.moves] or adopters or [self.chair]
@@ -57,7 +57,7 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
             return "recover-node"
         return "evacuate-device" if self.request.devices else "hot-swap"
 
-    def shadowed(self) -> "Selection":
+    def with_hot_standbys(self) -> "Selection":
         """Return a copy in which the spares follow their ranks as hot standbys before the cutover."""
         members = [replace(m, state_from="shadow") if m.role == "source" else m for m in self.members]
         moves = [replace(move, source=replace(move.source, state_from="shadow")) for move in self.moves]
@@ -74,67 +74,67 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
         dead = {move.rank for move in self.moves if move.dead}
         return [member for member in self.members if not (member.role == "source" and member.rank in dead)]
 
-    def deputy(self, move: Move) -> Member:
+    def donor(self, move: Move) -> Member:
         """Return the donor replica of a dead rank, as a surviving member with its own rank."""
         return next(m for m in self.members if (m.role, m.session) == ("survivor", move.source.session))
 
 
-def located(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
+def resolve_request(request: Request, nodes: Mapping[str, Node]) -> tuple[Request, Job]:
     """Fill in the request's missing node or job, and return it with the job. Raises `Refused`."""
     for name in filter(None, (request.node, request.to)):
         if name not in nodes:
-            raise Refused("unknown-node", f"the fleet has no node {name}; it has {several(nodes)}")
+            raise Refused("unknown-node", f"the fleet has no node {name}; it has {join_names(nodes)}")
     if request.node:
         job = _job(request, nodes[request.node], nodes)
         return replace(request, job=job.name), job
-    live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in GOING for rank in job.ranks)}
+    live = {job.name: job for job in jobs(nodes.values()) if any(rank.state in LIVE_STATES for rank in job.ranks)}
     if request.job not in live:
-        raise Refused("unknown-job", f"no live job {request.job}; live jobs: {several(live) or 'none'}")
+        raise Refused("unknown-job", f"no live job {request.job}; live jobs: {join_names(live) or 'none'}")
     job = live[request.job]
     ranks = [rank for rank in job.ranks if request.rank in (-1, rank.rank)]
     if not ranks:
         raise Refused(
             "nothing-to-move", f"{job.name} has no rank {request.rank}: its world size is {job.world_size}"
         )
-    return replace(request, node=min(ranks, key=lambda rank: rank.state in GOING).node), job
+    return replace(request, node=min(ranks, key=lambda rank: rank.state in LIVE_STATES).node), job
 
 
 def select(
     request: Request,
     nodes: Mapping[str, Node],
     policy: Policy,
-    claims: Claims = NOBODY,
-    shelves: Shelves | None = None,
+    claims: Claims = NO_CLAIMS,
+    snapshots: StoredSnapshots | None = None,
     known: Mapping[str, Candidate] | None = None,
 ) -> Selection:
     """Choose ranks, spares and coordinator. Raises `Refused` with all blockers.
 
-    With `shelves`, all ranks roll back to a snapshot. Without, a swap that needs one raises `state-lost`.
+    With `snapshots`, all ranks roll back to a snapshot. Without, a swap that needs one raises `state-lost`.
     """
-    request = request if request.node in nodes else located(request, nodes)[0]
-    nodes = _taken_for_dead(request, nodes) if request.assume_dead else nodes
+    request = request if request.node in nodes else resolve_request(request, nodes)[0]
+    nodes = _assume_dead(request, nodes) if request.assume_dead else nodes
     source = nodes[request.node]
-    refuse_if_fatal(list(preflight.of_node(source, request.job, policy)) + _offer(source, nodes))
-    job = located(request, nodes)[1]
+    refuse_if_fatal(list(preflight.node_blockers(source, request.job, policy)) + _assume_dead_hint(source, nodes))
+    job = resolve_request(request, nodes)[1]
     leaving = _leaving(request, source, job)
     staying = [rank for rank in job.ranks if rank not in leaving]
-    chosen = _takers(request, job, leaving, nodes, policy, claims, known or {})
-    blockers = [*_of_job(request, job, staying, nodes, policy), *chosen.blockers]
+    chosen = _choose_spares(request, job, leaving, nodes, policy, claims, known or {})
+    blockers = [*_job_blockers(request, job, staying, nodes, policy), *chosen.blockers]
     refuse_if_fatal(blockers)
-    takers = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
+    spare_by_rank = dict(zip((rank.rank for rank in leaving), chosen.spares, strict=False))
     dead = [rank for rank in leaving if rank.state in GIVEN_UP]
-    way = going_back(request, job, dead, shelves) if shelves else without_loss(request, job, dead, takers)
-    moves = [_move(rank, job, takers[rank.rank], way, nodes) for rank in leaving if takers]
+    way = choose_snapshot(request, job, dead, snapshots) if snapshots else choose_live_sources(request, job, dead, spare_by_rank)
+    moves = [_move(rank, job, spare_by_rank[rank.rank], way, nodes) for rank in leaving if spare_by_rank]
     survivors = [member_of("survivor", rank.rank, rank, nodes) for rank in staying]
     if request.shrink:
         survivors = [
             replace(m, adopts=r.ward if r.ward in way.live else -1)
             for m, r in zip(survivors, staying, strict=True)
         ]
-        blockers.append(_shrinks(job, dead))
+        blockers.append(_shrink_blocker(job, dead))
     elif not way.back:
         blockers += [
-            _unproven(rank, job) for rank in dead if not _is_known(rank, job, takers[rank.rank], way)
+            _unproven(rank, job) for rank in dead if not _is_verifiable(rank, job, spare_by_rank[rank.rank], way)
         ]
     involved = {member.node for move in moves for member in (move.source, move.target)}
     # If its target has the state, a donor replica sends nothing and, as coordinator, needs no channel to it.
@@ -154,7 +154,7 @@ def select(
     )
 
 
-def _takers(
+def _choose_spares(
     request: Request,
     job: Job,
     leaving: list[Rank],
@@ -167,26 +167,26 @@ def _takers(
     if not leaving or request.shrink:
         return Chosen()
     source, beside = nodes[request.node], request.runbook in ("recover-rank", "evacuate-device")
-    chosen = choose(leaving, source, nodes, policy, request.to, claims, beside=beside, known=known)
+    chosen = choose(leaving, source, nodes, policy, request.to, claims, allow_same_node=beside, known=known)
     if chosen.blockers:
-        return Chosen([], [*chosen.blockers, *_or_shrink(job)])
+        return Chosen([], [*chosen.blockers, *_shrink_hint(job)])
     split = {(name, gpu) for name, candidate in known.items() for gpu in candidate.place.mig_gpus}
     differ: list[Blocker] = []
     for rank, spare in zip(leaving, chosen.spares, strict=True):
-        differ += preflight.of_spare(
+        differ += preflight.spare_blockers(
             status_of(source), len(leaving[0].gpus), spare, nodes[spare.node], policy
         )
         mig = any((process.node, gpu) in split for process in (rank, spare) for gpu in process.gpus)
-        differ += preflight.of_seat(rank, spare, mig=mig)
+        differ += preflight.seat_blockers(rank, spare, mig=mig)
     return replace(chosen, blockers=[b for b in differ if not b.fatal or b.code == "spare-size"])
 
 
-def _of_job(
+def _job_blockers(
     request: Request, job: Job, staying: list[Rank], nodes: Mapping[str, Node], policy: Policy
 ) -> Iterator[Blocker]:
-    yield from preflight.of_job(job)
+    yield from preflight.job_blockers(job)
     for name in sorted({rank.node for rank in job.ranks}):
-        yield from preflight.of_node(nodes[name], job.name, policy)
+        yield from preflight.node_blockers(nodes[name], job.name, policy)
     if request.runbook.startswith("recover-") and job.state != "standing":
         yield fatal(
             "not-now",
@@ -218,12 +218,12 @@ def _of_job(
             yield fatal("not-now", f"rank {request.rank} of {job.name} has a standby on {has.node}")
 
 
-def _or_shrink(job: Job) -> Iterator[Blocker]:
+def _shrink_hint(job: Job) -> Iterator[Blocker]:
     if job.state == "standing" and all(r.protection.shrinks for r in job.ranks if r.state == "standing"):
         yield fatal("job-stands", f"to continue without a spare: `gridctl recover rank {job.name} --shrink`")
 
 
-def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
+def _shrink_blocker(job: Job, dead: list[Rank]) -> Blocker:
     return Blocker(
         code="shrunk",
         text=f"{job.name} continues without rank {', '.join(str(rank.rank) for rank in dead)}: same global"
@@ -234,7 +234,7 @@ def _shrinks(job: Job, dead: list[Rank]) -> Blocker:
     )
 
 
-def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str, Node]:
+def _assume_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str, Node]:
     """Return the nodes with all ranks on the request's node marked lost. Raises `Refused`.
 
     Safe while the job is stalled: the other ranks have dropped their generation's process groups, no step of
@@ -249,7 +249,7 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
             else "has not reported to this controller yet: what ran on it is unknown"
         )
         raise Refused("bad-request", f"{source.name} {why}; --assume-dead is for nodes that stop responding")
-    if not _stand_for(source, nodes):
+    if not _jobs_stalled_on(source, nodes):
         raise Refused(
             "not-now",
             f"no job is stalled waiting for a rank on {source.name}: ranks on an unreachable node are not"
@@ -261,15 +261,15 @@ def _taken_for_dead(request: Request, nodes: Mapping[str, Node]) -> Mapping[str,
     return {**nodes, source.name: dead}
 
 
-def _stand_for(source: Node, nodes: Mapping[str, Node]) -> list[str]:
+def _jobs_stalled_on(source: Node, nodes: Mapping[str, Node]) -> list[str]:
     """Return the stalled jobs that are known to have a rank on the node."""
     standing = [job for job in jobs(nodes.values()) if job.state == "standing"]
     return [job.name for job in standing if any(rank.node == source.name for rank in job.ranks)]
 
 
-def _offer(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
+def _assume_dead_hint(source: Node, nodes: Mapping[str, Node]) -> list[Blocker]:
     """Return a blocker that suggests --assume-dead if a job is stalled on this unreachable node."""
-    if source.reachable or not (stalled := _stand_for(source, nodes)):
+    if source.reachable or not (stalled := _jobs_stalled_on(source, nodes)):
         return []
     text = f"stalled meanwhile: {', '.join(stalled)}. If you know that {source.name} is dead, run"
     return [
@@ -281,14 +281,14 @@ def _job(request: Request, source: Node, nodes: Mapping[str, Node]) -> Job:
     found = {job.name: job for job in jobs(nodes.values())}
     here = {r.job for r in ranks_of(source) if r.job in found and r.state != "finished"}
     # A job with only dead ranks left is over, whatever else is remembered of it.
-    live = sorted(name for name in here if any(r.state in (*GOING, "unknown") for r in found[name].ranks))
+    live = sorted(name for name in here if any(r.state in (*LIVE_STATES, "unknown") for r in found[name].ranks))
     if request.job and request.job not in live:
         raise Refused(
             "unknown-job",
             f"job {request.job} has no live rank on {source.name}; jobs there: {', '.join(live) or 'none'}",
         )
     # On a silent node the ranks of long-gone jobs are unknown too.
-    live = [name for name in live if any(r.state in GOING for r in found[name].ranks)] or live
+    live = [name for name in live if any(r.state in LIVE_STATES for r in found[name].ranks)] or live
     if not request.job and len(live) > 1:
         raise Refused(
             "bad-request",
@@ -305,7 +305,7 @@ def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
         return [rank for rank in job.ranks if rank.state in GIVEN_UP]
     here = [rank for rank in job.ranks if rank.node == source.name and request.rank in (-1, rank.rank)]
     if job.state == "standing":
-        return _of_standing(source, job)
+        return _ranks_to_replace(source, job)
     if request.devices:
         here = [rank for rank in here if any(f"gpu:{gpu}" in request.devices for gpu in rank.gpus)]
     if not here:
@@ -314,7 +314,7 @@ def _leaving(request: Request, source: Node, job: Job) -> list[Rank]:
     return here
 
 
-def _of_standing(source: Node, job: Job) -> list[Rank]:
+def _ranks_to_replace(source: Node, job: Job) -> list[Rank]:
     """Return the ranks to replace in a stalled job: all dead ones, since each needs a new process.
 
     If none has died, a connection broke; then return the ranks on the source node.
@@ -330,9 +330,9 @@ def _of_standing(source: Node, job: Job) -> list[Rank]:
     return dead or [rank for rank in job.ranks if rank.node == source.name]
 
 
-def _is_known(rank: Rank, job: Job, spare: Spare, way: Way) -> bool:
+def _is_verifiable(rank: Rank, job: Job, spare: Spare, way: StateSources) -> bool:
     """Return whether the state that replaces a dead rank's can be verified against what that rank had."""
-    if way.live[rank.rank] == "standby" and has_all(spare, job):
+    if way.live[rank.rank] == "standby" and is_caught_up(spare, job):
         return True
     return rank.mark.partition(" ")[0] == str(job.step) and not rank.protection.sharded
 
@@ -350,21 +350,21 @@ def _unproven(rank: Rank, job: Job) -> Blocker:
     )
 
 
-def _move(rank: Rank, job: Job, spare: Spare, way: Way, nodes: Mapping[str, Node]) -> Move:
-    speaker, mark = rank, ""
+def _move(rank: Rank, job: Job, spare: Spare, way: StateSources, nodes: Mapping[str, Node]) -> Move:
+    reporter, mark = rank, ""
     if rank.state in GIVEN_UP:  # if the target has the state, any survivor can represent the rank
-        speaker = keeper(rank, job) or next(r for r in job.ranks if r.state == "standing")
+        reporter = live_buddy(rank, job) or next(r for r in job.ranks if r.state == "standing")
         mark = rank.mark
     follows = spare.following is not None and way.live.get(rank.rank) != "replica"
     state_from = "snapshot" if way.back else "shadow" if follows else ""
     return Move(
         rank=rank.rank,
-        source=replace(member_of("source", rank.rank, speaker, nodes), mark=mark, state_from=state_from),
+        source=replace(member_of("source", rank.rank, reporter, nodes), mark=mark, state_from=state_from),
         target=member_of("target", rank.rank, spare, nodes),
         origin=rank.node,
         origin_url=nodes[rank.node].url,
         holder="" if rank.state == "lost" else rank.session,
-        dead=speaker is not rank,
+        dead=reporter is not rank,
         gpus=rank.gpus,
         allocation=rank.seat.allocation,
     )

@@ -25,14 +25,14 @@ class Copy(msgspec.Struct, frozen=True):
     snapshot: Snapshot
 
 
-class Shelves(msgspec.Struct, frozen=True):
+class StoredSnapshots(msgspec.Struct, frozen=True):
     """A job's snapshots on the nodes, and why they are needed."""
 
     copies: Sequence[Copy]
     because: str
 
 
-class Way(msgspec.Struct, frozen=True, kw_only=True):
+class StateSources(msgspec.Struct, frozen=True, kw_only=True):
     """The chosen sources of state."""
 
     live: dict[int, str] = {}  #: dead rank -> one of `LIVE`
@@ -41,68 +41,68 @@ class Way(msgspec.Struct, frozen=True, kw_only=True):
     sources: list[Source] = []
 
 
-def keeper(rank: Rank, job: Job) -> Rank | None:
+def live_buddy(rank: Rank, job: Job) -> Rank | None:
     """Return the rank's live buddy, which holds its small state: random states, buffers, loader."""
     return next((r for r in job.ranks if r.ward == rank.rank and r.state == "standing"), None)
 
 
-def has_all(standby: Spare | None, job: Job) -> bool:
+def is_caught_up(standby: Spare | None, job: Job) -> bool:
     """Return whether the standby is known to have its rank's state at the step where the job stalled."""
     return standby is not None and standby.following is not None and standby.following.step >= job.step
 
 
-def without_loss(request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]) -> Way:
+def choose_live_sources(request: Request, job: Job, dead: Sequence[Rank], standbys: Mapping[int, Spare]) -> StateSources:
     """Choose each dead rank's standby or replica. Raises `Refused` (`state-lost`) if a snapshot is needed."""
     if request.runbook == ROLLBACK or request.source in TIERS or request.step >= 0:
         raise Refused("state-lost", "a snapshot was requested")
     live, sources = {}, []
     for rank in dead:
-        hindrances = {
+        obstacles = {
             "standby": _no_standby(rank, job, standbys.get(rank.rank)),
             "replica": _no_replica(rank, job),
         }
-        usable = [name for name, why in hindrances.items() if not why and request.source in ("", name)]
+        usable = [name for name, why in obstacles.items() if not why and request.source in ("", name)]
         if not usable:
-            why = "; ".join(filter(None, hindrances.values()))
+            why = "; ".join(filter(None, obstacles.values()))
             raise Refused("state-lost", f"rank {rank.rank} of {job.name} died: {why}")
         live[rank.rank] = usable[0]
         sources += [
             Source(name, name == usable[0], None if why else 0, f"rank {rank.rank}: {why or 'available'}")
-            for name, why in hindrances.items()
+            for name, why in obstacles.items()
         ]
-    return Way(live=live, sources=[*sources, *_not_needed(job)] if dead else [])
+    return StateSources(live=live, sources=[*sources, *_not_needed(job)] if dead else [])
 
 
-def going_back(request: Request, job: Job, dead: Sequence[Rank], shelves: Shelves) -> Way:
+def choose_snapshot(request: Request, job: Job, dead: Sequence[Rank], stored: StoredSnapshots) -> StateSources:
     """Choose the requested step, or the newest of which every rank has a snapshot. Raises `Refused`."""
     # While a job trains, snapshots in memory are replaced before anyone has read the plan.
     order = TIERS if job.state == "standing" else (*TIERS[1:], TIERS[0])
     homes = {rank.rank: rank.node for rank in job.ranks}
     copies = sorted(
-        (c for c in shelves.copies if _is_past(c.snapshot, job)),
+        (c for c in stored.copies if _is_in_history(c.snapshot, job)),
         key=lambda c: (order.index(c.snapshot.tier), c.node != homes.get(c.snapshot.rank), c.node),
     )
-    needy = {rank.rank for rank in dead or job.ranks}
+    ranks_to_restore = {rank.rank for rank in dead or job.ranks}
     by_tier = {
-        tier: _whole([c for c in copies if c.snapshot.tier == tier or c.snapshot.rank not in needy], job)
+        tier: _complete_sets([c for c in copies if c.snapshot.tier == tier or c.snapshot.rank not in ranks_to_restore], job)
         for tier in TIERS
     }
-    offered = [] if request.source in LIVE else by_tier.get(request.source, _whole(copies, job))
+    offered = [] if request.source in LIVE else by_tier.get(request.source, _complete_sets(copies, job))
     if job.state != "standing" and not request.source and request.step < 0:
         offered = by_tier["disk"] or by_tier["remote"] or offered
     back = next((copy_set for copy_set in offered if request.step in (-1, _step(copy_set))), None)
     if back is None:
-        raise Refused("state-lost", f"{shelves.because}; {_none(request, job, offered)}")
-    used = {back[rank].snapshot.tier for rank in needy}
-    sources = [Source(" or ".join(LIVE), False, None, shelves.because)]
+        raise Refused("state-lost", f"{stored.because}; {_no_snapshot_text(request, job, offered)}")
+    used = {back[rank].snapshot.tier for rank in ranks_to_restore}
+    sources = [Source(" or ".join(LIVE), False, None, stored.because)]
     for tier, sets in by_tier.items():
         best = back if tier in used else next(iter(sets), None)
         text = f"has steps {_steps(sets)}" if sets else "has no step that covers all ranks"
         sources.append(Source(tier, tier in used, _lost(job, best) if best else None, text))
-    return Way(back=back, steps_lost=_lost(job, back), sources=sources)
+    return StateSources(back=back, steps_lost=_lost(job, back), sources=sources)
 
 
-def _is_past(snapshot: Snapshot, job: Job) -> bool:
+def _is_in_history(snapshot: Snapshot, job: Job) -> bool:
     """Return whether the snapshot is not of a step that was rolled back, perhaps for having diverged."""
     rewinds = [*(job.replication.rewinds if job.replication else []), [job.epoch - 1, job.step]]
     return not any(snapshot.epoch <= epoch and snapshot.step > step for epoch, step in rewinds)
@@ -113,11 +113,11 @@ def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:
         return "it has no standby"
     following = standby.following
     # A standby that is still hot has not noticed the death: it is at this step or within the previous one.
-    if has_all(standby, job) or following.state == "hot":
+    if is_caught_up(standby, job) or following.state == "hot":
         return ""
     if (
         following.step == job.step - 1
-        and (buddy := keeper(rank, job))
+        and (buddy := live_buddy(rank, job))
         and (following.tail or not buddy.protection.sharded)
     ):
         return ""
@@ -125,7 +125,7 @@ def _no_standby(rank: Rank, job: Job, standby: Spare | None) -> str:
 
 
 def _no_replica(rank: Rank, job: Job) -> str:
-    buddy = keeper(rank, job)
+    buddy = live_buddy(rank, job)
     if buddy is None:
         return (
             "no live rank holds its loader position, random state and buffers (its buddy died too, or no"
@@ -145,7 +145,7 @@ def _not_needed(job: Job) -> Iterator[Source]:
         )
 
 
-def _whole(copies: Sequence[Copy], job: Job) -> list[dict[int, Copy]]:
+def _complete_sets(copies: Sequence[Copy], job: Job) -> list[dict[int, Copy]]:
     """Return {rank: first copy} for each boundary of which all ranks have a snapshot, newest first."""
     sets: dict[tuple[int, int], dict[int, Copy]] = {}
     for copy in copies:
@@ -166,7 +166,7 @@ def _steps(sets: Sequence[Mapping[int, Copy]]) -> str:
     return ", ".join(str(_step(copies)) for copies in sets[:_STEPS_NAMED])
 
 
-def _none(request: Request, job: Job, offered: Sequence[Mapping[int, Copy]]) -> str:
+def _no_snapshot_text(request: Request, job: Job, offered: Sequence[Mapping[int, Copy]]) -> str:
     if offered:
         return f"no snapshot of step {request.step}; available steps: {_steps(offered)}"
     if request.source:

@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from gridagent.plural import plural
 from gridagent.wire import Blocker
 from gridctl.assess.spares import Candidate, rank
-from gridctl.model.fleet import WAITING, Node, Rank, Spare, several, spares
+from gridctl.model.fleet import WAITING, Node, Rank, Spare, join_names, spares
 from gridctl.model.policy import Policy
 from gridctl.model.topology import Place, Ranked
 from gridctl.runbook.engine.claims import Claims
-from gridctl.runbook.swap.preflight import fatal, of_node, of_seat, of_spare
+from gridctl.runbook.swap.preflight import fatal, node_blockers, seat_blockers, spare_blockers
 
-NOBODY = Claims()
+NO_CLAIMS = Claims()
 #: Number of nodes in the ranking that a plan shows.
 RANKED_MAX = 5
 
@@ -45,9 +45,9 @@ def choose(
     nodes: Mapping[str, Node],
     policy: Policy,
     to: str = "",
-    claims: Claims = NOBODY,
+    claims: Claims = NO_CLAIMS,
     *,
-    beside: bool = False,
+    allow_same_node: bool = False,
     known: Mapping[str, Candidate] | None = None,
 ) -> Chosen:
     """Choose a spare for each rank, preferring the rank's own standby.
@@ -59,7 +59,7 @@ def choose(
     candidates = known or {}
 
     def objections(spare: Spare) -> list[Blocker]:
-        found = [*_claimed(spare, claims), *_objections(ranks, source, spare, nodes[spare.node], policy)]
+        found = [*_claimed(spare, claims), *_spare_blockers(ranks, source, spare, nodes[spare.node], policy)]
         # A barred node is better than none for a stalled job, and whoever passes --to has seen the reason.
         if (
             spare.node in candidates
@@ -68,7 +68,7 @@ def choose(
             and ranks[0].state == "training"
         ):
             found.append(fatal("spare-barred", f"{why}; pass --to {spare.node} to use it anyway"))
-        apart = beside and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
+        apart = allow_same_node and not any(set(rank.gpus) & set(spare.gpus) for rank in ranks if rank.state != "lost")
         return [blocker for blocker in found if not (apart and blocker.code == "same-host")]
 
     own = {
@@ -89,7 +89,7 @@ def _parked(
     ranks: Sequence[Rank],
     source: Node,
     nodes: Mapping[str, Node],
-    against: Callable[[Spare], list[Blocker]],
+    blockers_for: Callable[[Spare], list[Blocker]],
     to: str,
     claims: Claims,
     known: Mapping[str, Candidate],
@@ -97,8 +97,8 @@ def _parked(
     """Choose parked spares, ranked by `gridctl.assess.spares`; only unclaimed ones if there are enough."""
     parked = [s for s in spares(nodes.values()) if s.state in WAITING and to in ("", s.node)]
     if not parked:
-        return Chosen([], [_none(nodes, to)])
-    objections = {spare.session: against(spare) for spare in parked}
+        return Chosen([], [_no_spare_blocker(nodes, to)])
+    objections = {spare.session: blockers_for(spare) for spare in parked}
     free = [spare for spare in parked if not objections[spare.session]]
     if not free:
         return Chosen([], [blocker for spare in parked for blocker in objections[spare.session]])
@@ -110,11 +110,11 @@ def _parked(
     for spare in unwanted if len(unwanted) >= len(ranks) else free:
         by_node.setdefault(spare.node, []).append(spare)
 
-    def of(node: Node, processes: int) -> Candidate:
+    def candidate_for(node: Node, processes: int) -> Candidate:
         return replace(known.get(node.name) or candidate(node), processes=processes)
 
     ranked = rank(
-        of(source, len(ranks)), (of(nodes[name], len(on_node)) for name, on_node in by_node.items())
+        candidate_for(source, len(ranks)), (candidate_for(nodes[name], len(on_node)) for name, on_node in by_node.items())
     )
     return Chosen(
         [spare for entry in ranked for spare in by_node[entry.node]][: len(ranks)], [], ranked[:RANKED_MAX]
@@ -138,17 +138,17 @@ def _claimed(spare: Spare, claims: Claims) -> Iterator[Blocker]:
         )
 
 
-def _objections(
+def _spare_blockers(
     ranks: Sequence[Rank], source: Node, spare: Spare, node: Node, policy: Policy
 ) -> list[Blocker]:
     assert source.status is not None
-    found = list(of_node(node, ranks[0].job, policy))
-    found += of_spare(source.status, len(ranks[0].gpus), spare, node, policy)
-    found += of_seat(ranks[0], spare)
+    found = list(node_blockers(node, ranks[0].job, policy))
+    found += spare_blockers(source.status, len(ranks[0].gpus), spare, node, policy)
+    found += seat_blockers(ranks[0], spare)
     return [blocker for blocker in found if blocker.fatal]
 
 
-def _none(nodes: Mapping[str, Node], to: str) -> Blocker:
+def _no_spare_blocker(nodes: Mapping[str, Node], to: str) -> Blocker:
     silent = [node.name for node in nodes.values() if not node.reachable]
     where = f"on {to}" if to else "in the fleet"
     text = f"no spare is parked {where}: run `gridagent park` on a free node"
@@ -158,5 +158,5 @@ def _none(nodes: Mapping[str, Node], to: str) -> Blocker:
             lease = f", {status.lease_holder} holds the lease there" if status and status.lease_holder else ""
             text += f"; the one on {spare.node} is {spare.state}{lease}"
     if silent:
-        text += f"; could not reach {several(silent)}"
+        text += f"; could not reach {join_names(silent)}"
     return fatal("no-spare", text)

@@ -26,8 +26,8 @@ from gridctl.model.plans import NOT_TAKEN, ROLLBACK, Call, Move, Step
 from gridctl.model.policy import Policy
 from gridctl.runbook import checkpointing, replication
 from gridctl.runbook.engine.calls import ENDING, LEFT, to_node, to_session
-from gridctl.runbook.engine.references import Other, launch_reference, result_reference
-from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STANDING
+from gridctl.runbook.engine.references import RankOverrides, launch_reference, result_reference
+from gridctl.runbook.swap.cost import LEAD_STEPS, WARMUP_STEPS, WARMUP_STEPS_STALLED
 from gridctl.runbook.swap.selection import Selection, status_of
 
 #: An operation of a rolled-back run may keep running on the node for this long.
@@ -65,26 +65,26 @@ class Steps:
         self.move_s = math.ceil(state_bytes / _BYTES_PER_S)
         self.warm_s = 120.0 + 30.0 * (WARMUP_STEPS + 1) * step_s
         self.join_s = 60.0 + 4.0 * step_s + (self.move_s if selection.way.back else 0)
-        self.cut = HandoverCut(
+        self.cutover = HandoverCut(
             handover=handover,
             lead_steps=LEAD_STEPS,
             arm_deadline_s=20.0 + 8.0 * step_s,
             cut_deadline_s=10.0 + self.move_s,
             resume_deadline_s=10.0,
         )
-        self.cut_s = self.cut.arm_deadline_s + self.cut.cut_deadline_s + 2 * self.cut.resume_deadline_s + 5.0
+        self.cutover_s = self.cutover.arm_deadline_s + self.cutover.cut_deadline_s + 2 * self.cutover.resume_deadline_s + 5.0
         self.watch_s = 60.0 + 10.0 * policy.watch_steps * step_s
 
     def all(self) -> list[Step]:
         """Return the steps in order."""
         steps = [self._preflight(), self._engage(), self._cordon(), *self._fetch()]
         if self.parked:
-            steps += [self._startup(), self._reserve(), self._specialise(), self._shadow()]
+            steps += [self._startup(), self._reserve(), self._specialise(), self._hot_standby()]
         if self.selection.runbook != "standby-add":
             steps += [
                 self._open(),
                 self._join(),
-                self._cut(),
+                self._cutover(),
                 *self._replicate(),
                 *self._checkpoint(),
                 self._watch(),
@@ -179,7 +179,7 @@ class Steps:
                     launch=launch,
                     epoch=self.epoch,
                     step=report.step,
-                    warmup_steps=WARMUP_STEPS_STANDING if self.selection.standing else WARMUP_STEPS,
+                    warmup_steps=WARMUP_STEPS_STALLED if self.selection.standing else WARMUP_STEPS,
                     buckets=report.buckets,
                 )
             )
@@ -199,7 +199,7 @@ class Steps:
             hasty=True,
         )
 
-    def _shadow(self) -> Step | None:
+    def _hot_standby(self) -> Step | None:
         """Return the step that syncs hot standbys. Undoing `specialise` ends them; their ranks train on."""
         calls, ttl_s = [], min(3000.0, self.warm_s + 16 * self.move_s)
         standby = self.selection.runbook == "standby-add"
@@ -226,7 +226,7 @@ class Steps:
         deadline_s = min(3000.0, 30.0 + 8 * self.move_s)
         senders: dict[str, set[str]] = {}
         fetch = []
-        for member in self._afterwards():
+        for member in self._new_members():
             copy = back[member.rank]
             args = {"snapshot": plain(copy.snapshot), "node": member.node, "url": member.url}
             fetch.append(to_node(self.nodes[copy.node], "snapshot.fetch", job, args, deadline_s))
@@ -249,7 +249,7 @@ class Steps:
             return []
         if back:
             settings = replace(settings, rewinds=[*settings.rewinds, [job.epoch, back[0].snapshot.step]])
-        return replication.steps(job.name, self._afterwards(), self.nodes, settings)
+        return replication.steps(job.name, self._new_members(), self.nodes, settings)
 
     def _checkpoint(self) -> list[Step]:
         """Reconfigure checkpointing, for the same reason as `_replicate`."""
@@ -258,13 +258,13 @@ class Steps:
             return []
         if back:
             settings = replace(settings, rewinds=[*settings.rewinds, (0, job.epoch, back[0].snapshot.step)])
-        return checkpointing.steps(job.name, self._afterwards(), self.nodes, settings, strict=False)
+        return checkpointing.steps(job.name, self._new_members(), self.nodes, settings, strict=False)
 
-    def _afterwards(self) -> list[Member]:
+    def _new_members(self) -> list[Member]:
         return [member for member in self.selection.members if member.role != "source"]
 
     def _open(self) -> Step:
-        chair = self.selection.chair
+        coordinator = self.selection.chair
         order = HandoverOpen(
             handover=self.handover,
             job=self.selection.job.name,
@@ -275,8 +275,8 @@ class Steps:
         )
         return Step(
             name="open",
-            text=f"rank {chair.rank} on {chair.node} coordinates and hosts the new generation's store",
-            calls=[self._call(chair, "handover.open", plain(order))],
+            text=f"rank {coordinator.rank} on {coordinator.node} coordinates and hosts the new generation's store",
+            calls=[self._call(coordinator, "handover.open", plain(order))],
             inverse=[
                 msgspec.structs.replace(
                     self._call(
@@ -309,9 +309,9 @@ class Steps:
                     standing=selection.standing,
                     back_to=back.snapshot if (back := selection.way.back.get(member.rank)) else None,
                     ttl_s=self._ttl_s(),
-                    arm_deadline_s=self.cut.arm_deadline_s,
-                    cut_deadline_s=self.cut.cut_deadline_s,
-                    resume_deadline_s=self.cut.resume_deadline_s,
+                    arm_deadline_s=self.cutover.arm_deadline_s,
+                    cut_deadline_s=self.cutover.cut_deadline_s,
+                    resume_deadline_s=self.cutover.resume_deadline_s,
                 )
             )
             order["store"] = result_reference("open")
@@ -326,17 +326,17 @@ class Steps:
             hasty=True,
         )
 
-    def _cut(self) -> Step:
+    def _cutover(self) -> Step:
         how = "move the state" if self.selection.standing else "stop at one boundary, move the state"
         if self.selection.way.back:
             how = f"stop, roll all ranks back to step {self.selection.way.back[0].snapshot.step}"
         return Step(
             name="cut",
             text=f"arm, {how}, verify, commit: generation {self.epoch + 1}",
-            calls=[self._call(self.selection.chair, "handover.cut", plain(self.cut), self.cut_s)],
+            calls=[self._call(self.selection.chair, "handover.cut", plain(self.cutover), self.cutover_s)],
             precheck="" if self.selection.standing else "all-training",  # the join saw all ranks blocked
             verify="committed",
-            deadline_s=self.cut_s + 15.0,
+            deadline_s=self.cutover_s + 15.0,
             commits=True,
         )
 
@@ -376,7 +376,7 @@ class Steps:
 
     def _ttl_s(self) -> float:
         """Return the lifetime of prepared state, which must outlast the join and the whole cutover."""
-        return max(120.0, self.join_s + self.cut_s + 60.0)
+        return max(120.0, self.join_s + self.cutover_s + 60.0)
 
 
 def _launch(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any]:
@@ -384,5 +384,5 @@ def _launch(selection: Selection, move: Move, spec: LaunchSpec) -> dict[str, Any
     if spec.rank == move.rank:
         return launch_reference(move.origin, spec)
     there = sorted(rank.rank for rank in selection.job.ranks if rank.node == move.origin)
-    other = Other(rank=move.rank, local_rank=there.index(move.rank), gpus=move.gpus)
-    return launch_reference(selection.deputy(move).node, spec, other)
+    other = RankOverrides(rank=move.rank, local_rank=there.index(move.rank), gpus=move.gpus)
+    return launch_reference(selection.donor(move).node, spec, other)

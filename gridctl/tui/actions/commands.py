@@ -14,24 +14,24 @@ from gridctl.tui.views.registry import ABOUT
 
 _ABOUT = tuple(view.name for view in ABOUT)
 #: Action name -> the kinds of subject that it applies to.
-_ACTS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
+_SUBJECT_KINDS = {verb.name: [other.on for other in VERBS if other.name == verb.name] for verb in VERBS}
 
 
 class Commands:
     """Completes and runs commands. Actions are delegated to `ActionFlow`."""
 
-    def __init__(self, app: ActionHost, acting: ActionFlow) -> None:
-        self._acting = acting
+    def __init__(self, app: ActionHost, flow: ActionFlow) -> None:
+        self._flow = flow
         self._app = app
-        self._with: dict[str, Callable[[str], None]] = {
+        self._with_argument: dict[str, Callable[[str], None]] = {
             "theme": self._theme,
             "mode": self._mode,
-            "sort": lambda value: self._list("sort").put("sort", value),
-            "columns": lambda value: self._list("columns").put("columns", value),
+            "sort": lambda value: self._list("sort").set_layout("sort", value),
+            "columns": lambda value: self._list("columns").set_layout("columns", value),
             "replay": app.replay,
             "seek": app.seek,
         }
-        self._alone: dict[str, Callable[[], None]] = {
+        self._without_argument: dict[str, Callable[[], None]] = {
             "ascii": lambda: app.draw_ascii(not View.ascii),
             "live": app.live,
             "quit": app.exit,
@@ -43,12 +43,12 @@ class Commands:
         verb, space, prefix = text.partition(" ")
         if space:
             return next((f"{verb} {name}" for name in self._names(verb) if name.startswith(prefix)), "")
-        known = (*self._app.places, *_ABOUT, *self._with, *self._alone, "arm", "disarm", *_ACTS)
+        known = (*self._app.places, *_ABOUT, *self._with_argument, *self._without_argument, "arm", "disarm", *_SUBJECT_KINDS)
         return next((word for word in known if verb and word.startswith(verb)), "")
 
     def _names(self, verb: str) -> Iterable[str]:
         """Return the possible arguments of a command."""
-        picture, view = self._app.picture, self._app.seen
+        picture, view = self._app.picture, self._app.current_view
         known: dict[str, Iterable[str]] = {
             "node": picture.nodes,
             "job": (job.name for job in picture.jobs),
@@ -59,7 +59,7 @@ class Commands:
             "theme": self._app.themes,
             "list": (column.key for column in view.shown) if isinstance(view, ListView) else (),
         }
-        kinds = {"runbook": ["run"], "sort": ["list"], "columns": ["list"]}.get(verb) or _ACTS.get(
+        kinds = {"runbook": ["run"], "sort": ["list"], "columns": ["list"]}.get(verb) or _SUBJECT_KINDS.get(
             verb, [verb]
         )
         return chain.from_iterable(known.get(kind, ()) for kind in kinds)
@@ -68,23 +68,23 @@ class Commands:
         """Run a command. Raises `UsageError` if it is invalid."""
         verb, _, value = text.partition(" ")
         value = value.strip()
-        if not verb or self._acting.command(text):
+        if not verb or self._flow.command(text):
             return
         if verb in _ABOUT and value:
-            self._about(verb, value)
+            self._open_subject(verb, value)
         elif verb in self._app.views and verb not in _ABOUT and not value:
             self._app.action_view(verb)
-        elif verb in self._with:
-            self._with[verb](value)
-        elif verb in self._alone and not value:
-            self._alone[verb]()
+        elif verb in self._with_argument:
+            self._with_argument[verb](value)
+        elif verb in self._without_argument and not value:
+            self._without_argument[verb]()
         else:
             known = [f"{name} NAME" if name in _ABOUT else name for name in self._app.views]
             known += ["theme NAME", "mode NAME", "sort COLUMN [desc]", "columns A,B", "replay FILE|INCIDENT"]
             known += ["seek +10m", "live", "ascii", "arm [MINUTES]", "quit"]
             raise UsageError(f"unknown command {text!r}; try :{' :'.join(known)}; press a for actions")
 
-    def _about(self, verb: str, name: str) -> None:
+    def _open_subject(self, verb: str, name: str) -> None:
         if verb == "node" and name not in self._app.picture.nodes:
             raise UsageError(f"unknown node {name!r}")
         self._app.go(verb, name)
@@ -100,6 +100,6 @@ class Commands:
         self._app.colour_by(mode)
 
     def _list(self, verb: str) -> ListView:
-        if not isinstance(self._app.seen, ListView):
-            raise UsageError(f"{verb}: only lists have columns; this is the {self._app.seen.name} view")
-        return self._app.seen
+        if not isinstance(self._app.current_view, ListView):
+            raise UsageError(f"{verb}: only lists have columns; this is the {self._app.current_view.name} view")
+        return self._app.current_view

@@ -19,13 +19,13 @@ GUARD_S = 0.3
 
 @dataclass(frozen=True)
 class Field:
-    """An input field. `wanted` lists the valid answers (empty: any text); `begins` is the initial text."""
+    """An input field. `wanted` lists the valid answers (empty: any text); `initial` is the initial text."""
 
     name: str
     label: str
     wanted: tuple[str, ...] = ()
-    begins: str = ""
-    unwanted: str = ""  #: a user name that is rejected, on any host
+    initial: str = ""
+    rejected_user: str = ""  #: a user name that is rejected, on any host
 
     def wrong(self, text: str) -> str:
         """Return what is wrong with an answer, or "" if it is valid."""
@@ -33,7 +33,7 @@ class Field:
         if not text:
             choices = f" ({' or '.join(self.wanted)})" if len(self.wanted) > 1 else ""
             return f"{self.label}: required{choices}"
-        if self.unwanted and text.partition("@")[0].casefold() == self.unwanted.casefold():
+        if self.rejected_user and text.partition("@")[0].casefold() == self.rejected_user.casefold():
             return f"{self.label}: must not be your own"
         if self.wanted and text not in self.wanted:
             return f"{self.label}: expected {' or '.join(self.wanted)}"
@@ -44,7 +44,7 @@ class Field:
 class Question:
     """The content of a confirmation dialog.
 
-    `lines` describes the action and the current state of its subjects, and `age` how old that is. `twin`
+    `lines` describes the action and the current state of its subjects, and `age` how old that is. `cli_command`
     returns the equivalent command for the answers so far. `why_not` returns what blocks the action now, or
     "".
     """
@@ -52,8 +52,8 @@ class Question:
     title: str
     lines: Callable[[], Sequence[str]]
     fields: tuple[Field, ...]
-    does: str  #: the button's label
-    twin: Callable[[dict[str, str]], str]
+    button_label: str  #: the button's label
+    cli_command: Callable[[dict[str, str]], str]
     age: Callable[[], str]
     why_not: Callable[[], str] = str
 
@@ -87,7 +87,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
     def __init__(self, question: Question) -> None:
         super().__init__()
         self.question = question
-        self.listens = False  #: `GUARD_S` has passed
+        self.accepts_input = False  #: `GUARD_S` has passed
 
     def compose(self) -> ComposeResult:
         question = self.question
@@ -104,19 +104,19 @@ class Confirm(ModalScreen[dict[str, str] | None]):
             yield Static("", id="twin", markup=False)
             yield Static("", id="wrong", markup=False)
             with Horizontal(id="buttons"):
-                yield Button(question.does, id="do", disabled=True, compact=True)
+                yield Button(question.button_label, id="do", disabled=True, compact=True)
                 yield Button("Cancel", id="cancel", disabled=True, compact=True)
 
     def on_mount(self) -> None:
-        self._look()
-        self.set_timer(GUARD_S, self._listen)
-        self.set_interval(1.0, self._look)
+        self._refresh_dialog()
+        self.set_timer(GUARD_S, self._enable_input)
+        self.set_interval(1.0, self._refresh_dialog)
 
-    def _listen(self) -> None:
-        self.listens = True
+    def _enable_input(self) -> None:
+        self.accepts_input = True
         for widget in self.query("Input, #cancel"):
             widget.disabled = False
-        self._look()
+        self._refresh_dialog()
         self.set_focus(self.query_one("#cancel"))
 
     @property
@@ -125,22 +125,22 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         names = [field.name for field in self.question.fields]
         return {name: self.query_one(f"#field-{name}", Input).value.strip() for name in names}
 
-    def _wrong(self) -> list[str]:
+    def _problems(self) -> list[str]:
         answers = self.answers
         found = [field.wrong(answers[field.name]) for field in self.question.fields]
         return [text for text in (self.question.why_not(), *found) if text]
 
-    def _look(self) -> None:
-        wrong = self._wrong()
+    def _refresh_dialog(self) -> None:
+        wrong = self._problems()
         self.query_one("#lines", Static).update("\n".join(map(visible, self.question.lines())))
-        self.query_one("#do").disabled = bool(wrong) or not self.listens
-        self.query_one("#twin", Static).update(visible(f"$ {self.question.twin(self.answers)}"))
+        self.query_one("#do").disabled = bool(wrong) or not self.accepts_input
+        self.query_one("#twin", Static).update(visible(f"$ {self.question.cli_command(self.answers)}"))
         hint = wrong[0] if wrong else "Tab to the button, then Enter confirms; Esc cancels."
-        hint = hint if self.listens else "one moment ..."
+        hint = hint if self.accepts_input else "one moment ..."
         self.query_one("#wrong", Static).update(visible(f"{hint}   [{self.question.age()}]"))
 
     def on_input_changed(self, _: Input.Changed) -> None:
-        self._look()
+        self._refresh_dialog()
 
     def action_go(self, by: int) -> None:
         """Focus the next field or button, or (-1) the previous one, and select its text."""
@@ -159,7 +159,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         pressed.stop()
         if self.focused is not pressed.button:
             return  # letters typed before this Enter moved the focus to a field
-        confirmed = pressed.button.id == "do" and self.listens and not self._wrong()
+        confirmed = pressed.button.id == "do" and self.accepts_input and not self._problems()
         self._end(self.answers if confirmed else None)
 
     def _end(self, answers: dict[str, str] | None) -> None:
@@ -171,7 +171,7 @@ class Confirm(ModalScreen[dict[str, str] | None]):
         """Send text typed while a button has the focus to the first invalid field."""
         wrong = [field.name for field in self.question.fields if field.wrong(self.answers[field.name])]
         line = self.query_one(f"#field-{wrong[0]}") if wrong else self.focused
-        if self.listens and event.is_printable and event.character and isinstance(line, Input):
+        if self.accepts_input and event.is_printable and event.character and isinstance(line, Input):
             event.stop()
             line.select_on_focus = False  # otherwise the next letter replaces this one
             self.set_focus(line)  # immediately: the next key may already be queued

@@ -14,9 +14,9 @@ from gridctl.tui.actions.registry import (
     BULK_MAX,
     DISRUPTIVE,
     FLEET,
-    LOOKS,
+    READ_ONLY,
     VERBS,
-    Said,
+    Answers,
     Verb,
     find,
     words,
@@ -63,12 +63,12 @@ class ActionFlow:
 
     def menu(self) -> None:
         """Show the actions for the marked rows, or else for the row under the cursor."""
-        subjects = self._app.seen.subjects()
-        offers = self.offers(self._app.seen)
+        subjects = self._app.current_view.subjects()
+        offers = self.offers(self._app.current_view)
         if not offers:
             self._app.say("no actions available here")
             return
-        title = f"{_several([subject.name for subject in subjects])}: choose an action"
+        title = f"{_abbreviate([subject.name for subject in subjects])}: choose an action"
 
         def chosen(verb: Verb | None) -> None:
             if verb is not None:
@@ -94,12 +94,12 @@ class ActionFlow:
         elif verb == "disarm":
             self.disarm()
         elif any(known.name == verb for known in VERBS):
-            self._named(verb, rest)
+            self._run_named(verb, rest)
         else:
             return False
         return True
 
-    def _named(self, word: str, rest: list[str]) -> None:
+    def _run_named(self, word: str, rest: list[str]) -> None:
         if not rest:
             raise UsageError(f"{word}: missing name; usage: :{word} NAME")
         name, value = rest[0], " ".join(rest[1:])
@@ -123,7 +123,7 @@ class ActionFlow:
         ):
             if name in rows:
                 return Subject(kind, name)
-        if (selected := self._app.seen.subject()) and selected.name == name:
+        if (selected := self._app.current_view.subject()) and selected.name == name:
             return selected
         if name.startswith("p-"):
             raise UsageError(f"review the plan first: :runbook {name}")
@@ -133,24 +133,24 @@ class ActionFlow:
         """Prompt for what the action needs and run it, or show why it is unavailable."""
         if why := self._why_not(verb, subjects):
             self._app.say(f"{verb.name}: {why}")
-        elif verb.level == LOOKS:
-            self._look(verb, subjects[0], value)
+        elif verb.level == READ_ONLY:
+            self._open_plan(verb, subjects[0], value)
         elif self.arming.left_s:
             self._confirm(verb, subjects, value)
         else:
-            self._offer(lambda: self._confirm(verb, subjects, value))
+            self._offer_arming(lambda: self._confirm(verb, subjects, value))
 
     def _why_not(self, verb: Verb, subjects: Sequence[Subject]) -> str:
         if self._app.replaying:
             return "actions are not available in a replay"
         if len(subjects) > BULK_MAX:
             return f"{len(subjects)} rows marked; the limit for one action is {BULK_MAX}"
-        if verb.level == LOOKS and len(subjects) > 1:
+        if verb.level == READ_ONLY and len(subjects) > 1:
             return "one at a time: unmark the rows"
         wrong = [why for subject in subjects if (why := verb.unless(self._app.picture, subject.name))]
         return "; ".join(wrong[:3])
 
-    def _look(self, verb: Verb, subject: Subject, value: str) -> None:
+    def _open_plan(self, verb: Verb, subject: Subject, value: str) -> None:
         if not verb.value or value:
             self._app.go("runbook", verb.opens.format(name=subject.name, value=value).strip())
             return
@@ -158,32 +158,32 @@ class ActionFlow:
             title=f"{verb.name} {subject.name}",
             lines=lambda: [verb.text],
             fields=(Field("value", verb.value),),
-            does="Plan",
-            twin=lambda answers: verb.twin(subject.name, Said(who=self._who, value=answers["value"])),
+            button_label="Plan",
+            cli_command=lambda answers: verb.cli_command(subject.name, Answers(who=self._who, value=answers["value"])),
             age=self._age,
         )
 
-        def answered(said: dict[str, str] | None) -> None:
-            if said is not None:
-                self._look(verb, subject, said["value"])
+        def answered(entered: dict[str, str] | None) -> None:
+            if entered is not None:
+                self._open_plan(verb, subject, entered["value"])
 
         self._app.push_screen(Confirm(question), answered)
 
-    def _offer(self, then: Callable[[], None]) -> None:
-        if why := self._never():
+    def _offer_arming(self, then: Callable[[], None]) -> None:
+        if why := self._arming_refusal():
             self._app.say(why)
             return
         question = Question(
             title="This console is read-only.",
             lines=lambda: [f"Arming allows actions for {MINUTES} minutes; each still needs confirmation."],
             fields=(),
-            does=f"Arm for {MINUTES} minutes",
-            twin=lambda _: f":arm {MINUTES}",
+            button_label=f"Arm for {MINUTES} minutes",
+            cli_command=lambda _: f":arm {MINUTES}",
             age=self._age,
         )
 
-        def answered(said: dict[str, str] | None) -> None:
-            if said is None:
+        def answered(entered: dict[str, str] | None) -> None:
+            if entered is None:
                 self._app.say("read-only: nothing was done")
                 return
             self.arm()
@@ -192,7 +192,7 @@ class ActionFlow:
 
         self._app.push_screen(Confirm(question), answered)
 
-    def _never(self) -> str:
+    def _arming_refusal(self) -> str:
         try:
             self.arming.arm()
         except GridctlError as error:
@@ -207,25 +207,25 @@ class ActionFlow:
         level = verb.level_of(names)
         phrase = self._phrase(verb, subjects) if len(names) > 1 or level == BLAST else ""
         question = Question(
-            title=f"{verb.name} {_several(names)}  ({level})",
-            lines=lambda: [verb.text, *(line for subject in subjects for line in self._told(subject))],
+            title=f"{verb.name} {_abbreviate(names)}  ({level})",
+            lines=lambda: [verb.text, *(line for subject in subjects for line in self._describe(subject))],
             fields=self._fields(verb, subjects, level, phrase, value),
-            does=verb.name.capitalize(),
-            twin=lambda answers: (
-                verb.twin(names[0], self._said(subjects[0], answers, phrase))
+            button_label=verb.name.capitalize(),
+            cli_command=lambda answers: (
+                verb.cli_command(names[0], self._build_answers(subjects[0], answers, phrase))
                 + (f"   and so on, {len(names)} times" if len(names) > 1 else "")
             ),
             age=self._age,
             why_not=lambda: self._why_not(verb, subjects) if self.arming.left_s else "arming has expired",
         )
 
-        def answered(said: dict[str, str] | None) -> None:
-            if said is None or not self.arming.left_s:
+        def answered(entered: dict[str, str] | None) -> None:
+            if entered is None or not self.arming.left_s:
                 self._app.say("nothing was done")
                 return
             self._app.say(f"{verb.name} ...")
             self._app.ask(
-                lambda client: _do(client, verb, [(s.name, self._said(s, said, phrase)) for s in subjects]),
+                lambda client: _run_all(client, verb, [(s.name, self._build_answers(s, entered, phrase)) for s in subjects]),
                 self._app.say,
             )
 
@@ -236,7 +236,7 @@ class ActionFlow:
     ) -> tuple[Field, ...]:
         fields = []
         if verb.value:
-            fields.append(Field("value", verb.value, wanted=verb.choices, begins=value))
+            fields.append(Field("value", verb.value, wanted=verb.choices, initial=value))
         if phrase:
             fields.append(Field("phrase", f'type "{phrase}"', wanted=(phrase,)))
         elif level == DISRUPTIVE:
@@ -244,9 +244,9 @@ class ActionFlow:
             fields.append(Field("typed", f"type {typed}", wanted=(typed,)))
         if level == BLAST:
             user = self._who.partition("@")[0]
-            fields.append(Field("second", "second person's name", unwanted=user))
-        if verb.noted:
-            fields.append(Field("reason", verb.noted))
+            fields.append(Field("second", "second person's name", rejected_user=user))
+        if verb.reason_label:
+            fields.append(Field("reason", verb.reason_label))
         return tuple(fields)
 
     def _phrase(self, verb: Verb, subjects: Sequence[Subject]) -> str:
@@ -255,16 +255,16 @@ class ActionFlow:
             return f"{verb.name} {len(self._app.picture.nodes)} nodes"
         return f"{verb.name} {len(subjects)} {kind}s"
 
-    def _said(self, subject: Subject, said: dict[str, str], phrase: str) -> Said:
-        reason = said.get("reason", "")
-        if second := said.get("second", ""):
+    def _build_answers(self, subject: Subject, entered: dict[str, str], phrase: str) -> Answers:
+        reason = entered.get("reason", "")
+        if second := entered.get("second", ""):
             reason = f"{reason} (with {second} as second person)"
-        typed = "" if phrase else said.get("typed", "")
-        return Said(
-            who=self._who, reason=reason, typed=typed, value=said.get("value", ""), digest=subject.digest
+        typed = "" if phrase else entered.get("typed", "")
+        return Answers(
+            who=self._who, reason=reason, typed=typed, value=entered.get("value", ""), digest=subject.digest
         )
 
-    def _told(self, subject: Subject) -> list[str]:
+    def _describe(self, subject: Subject) -> list[str]:
         """Describe the subject's location and state."""
         picture = self._app.picture
         name = subject.typed if subject.kind in ("plan", "reset", "run") else subject.name
@@ -285,14 +285,14 @@ class ActionFlow:
         return f"data is {self._app.age_s:.0f} s old{lost}"
 
 
-def _do(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Said]]) -> str:
+def _run_all(client: "Client", verb: Verb, wanted: Sequence[tuple[str, Answers]]) -> str:
     """Run the action on each subject in turn; a refusal for one does not stop the others."""
     if len(wanted) == 1:
         return verb.do(client, *wanted[0])
     refused = []
-    for name, said in wanted:
+    for name, entered in wanted:
         try:
-            verb.do(client, name, said)
+            verb.do(client, name, entered)
         except Refused as error:
             refused.append(f"{name}: {error}")
     done = f"{verb.name}: {len(wanted) - len(refused)} of {len(wanted)} done"
@@ -303,6 +303,6 @@ def _targets(verb: Verb, subjects: Sequence[Subject]) -> Sequence[Subject]:
     return [Subject(FLEET, FLEET)] if verb.on == FLEET else subjects
 
 
-def _several(names: Sequence[str]) -> str:
+def _abbreviate(names: Sequence[str]) -> str:
     more = f" and {len(names) - _SHOWN_MAX} more" if len(names) > _SHOWN_MAX else ""
     return ", ".join(names[:_SHOWN_MAX]) + more

@@ -23,18 +23,18 @@ class PaletteProvider(Provider):
 
     async def discover(self) -> Hits:
         for words, text in self._commands(nodes=False):
-            yield DiscoveryHit(Content(words), self._does(words), text=words, help=text)
+            yield DiscoveryHit(Content(words), self._callback(words), text=words, help=text)
 
     async def search(self, query: str) -> Hits:
         matcher, found = self.matcher(query), 0
         for words, text in self._commands(nodes=True):
             if (score := matcher.match(words)) > 0:
-                yield Hit(score, matcher.highlight(words), self._does(words), text=words, help=text)
+                yield Hit(score, matcher.highlight(words), self._callback(words), text=words, help=text)
                 found += 1
             if found == _HITS_MAX:
                 return
 
-    def _does(self, words: str) -> Callable[[], None]:
+    def _callback(self, words: str) -> Callable[[], None]:
         return partial(self._console.command, words)
 
     def _commands(self, *, nodes: bool) -> Iterator[tuple[str, str]]:

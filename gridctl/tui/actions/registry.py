@@ -10,10 +10,10 @@ from shlex import quote, split
 from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
-from gridctl.model.evidence import Wanted
+from gridctl.model.evidence import EvidenceRequest
 from gridctl.model.live_state import Picture
 from gridctl.model.plans import Gate
-from gridctl.model.runs import ENDS, Act, Run
+from gridctl.model.runs import ENDS, IncidentAction, Run
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -25,7 +25,7 @@ DISRUPTIVE = "disruptive"
 #: Affects many subjects at once. Needs a typed phrase with their number, and a second person's name.
 BLAST = "blast"
 #: Changes nothing. Needs no confirmation and no arming.
-LOOKS = "looks"
+READ_ONLY = "looks"
 
 #: With this many subjects or more, an action that changes anything is `BLAST`.
 BLAST_FROM = 6
@@ -35,7 +35,7 @@ FLEET = "fleet"
 
 
 @dataclass(frozen=True)
-class Said:
+class Answers:
     """What the operator entered in the confirmation dialog."""
 
     who: str
@@ -51,9 +51,9 @@ class Said:
         return Gate(who=self.who, reason=self.reason, typed=self.typed, yes=yes, digest=self.digest)
 
     @property
-    def act(self) -> Act:
+    def act(self) -> IncidentAction:
         """Return the request for an action on an incident."""
-        return Act(who=self.who, reason=self.reason, value=self.value)
+        return IncidentAction(who=self.who, reason=self.reason, value=self.value)
 
 
 @dataclass(frozen=True)
@@ -68,17 +68,17 @@ class Verb:
     on: str
     text: str
     level: str
-    do: "Callable[[Client, str, Said], str]"
-    twin: Callable[[str, Said], str]
+    do: "Callable[[Client, str, Answers], str]"
+    cli_command: Callable[[str, Answers], str]
     unless: Callable[[Picture, str], str]  #: why it is unavailable now, or ""
     value: str = ""  #: label of an extra value to ask for
     choices: tuple[str, ...] = ()
-    noted: str = "reason"  #: label of the reason field, which `LOOKS` actions do not show
+    reason_label: str = "reason"  #: label of the reason field, which `READ_ONLY` actions do not show
     opens: str = ""  #: the view that shows its progress; {name} and {value} are filled in
 
     def level_of(self, names: Sequence[str]) -> str:
         """Return the confirmation level for acting on all of these at once."""
-        return self.level if self.level == LOOKS or len(names) < BLAST_FROM else BLAST
+        return self.level if self.level == READ_ONLY or len(names) < BLAST_FROM else BLAST
 
 
 def find(word: str, on: str) -> Verb | None:
@@ -120,7 +120,7 @@ def _uncordoned(picture: Picture, name: str) -> str:
     return _node(picture, name)
 
 
-def _leaves(picture: Picture, name: str) -> str:
+def _swappable(picture: Picture, name: str) -> str:
     row = picture.nodes.get(name)
     if row is None:
         return _node(picture, name)
@@ -162,102 +162,102 @@ def _unapplied(picture: Picture, name: str) -> str:
 # Handlers
 
 
-def _on_incident(verb: str, came: str) -> "Callable[[Client, str, Said], str]":
-    def do(client: "Client", name: str, said: Said) -> str:
-        found = client.act(name, verb, said.act)
-        return f"{name}: " + came.format(found=found, value=said.value)
+def _on_incident(verb: str, result: str) -> "Callable[[Client, str, Answers], str]":
+    def do(client: "Client", name: str, entered: Answers) -> str:
+        found = client.act(name, verb, entered.act)
+        return f"{name}: " + result.format(found=found, value=entered.value)
 
     return do
 
 
-def _steer(verb: str) -> "Callable[[Client, str, Said], str]":
-    def do(client: "Client", name: str, said: Said) -> str:
+def _run_control(verb: str) -> "Callable[[Client, str, Answers], str]":
+    def do(client: "Client", name: str, entered: Answers) -> str:
         calls = {"abort": client.abort, "rollback": client.rollback, "resume": client.resume}
-        return f"{name}: {calls[verb](name, said.gate).state}"
+        return f"{name}: {calls[verb](name, entered.gate).state}"
 
     return do
 
 
-def _apply(client: "Client", name: str, said: Said) -> str:
-    return f"run {client.apply(name, said.gate).id} started"
+def _apply(client: "Client", name: str, entered: Answers) -> str:
+    return f"run {client.apply(name, entered.gate).id} started"
 
 
-def _freeze(client: "Client", name: str, said: Said) -> str:
-    return _reached(f"{name}: frozen", client.freeze(name, said.gate))
+def _freeze(client: "Client", name: str, entered: Answers) -> str:
+    return _with_missed_nodes(f"{name}: frozen", client.freeze(name, entered.gate))
 
 
-def _thaw(client: "Client", name: str, said: Said) -> str:
-    return _reached(f"{name}: thawed", client.thaw(name, said.gate))
+def _thaw(client: "Client", name: str, entered: Answers) -> str:
+    return _with_missed_nodes(f"{name}: thawed", client.thaw(name, entered.gate))
 
 
-def _reached(done: str, answers: list[dict[str, str]]) -> str:
+def _with_missed_nodes(done: str, answers: list[dict[str, str]]) -> str:
     lacking = sorted(answer["node"] for answer in answers if answer["answer"] != "ok")
     return (
         f"{done}, but NOT on {', '.join(lacking[:6])}{' and more' * (len(lacking) > 6)}" if lacking else done
     )
 
 
-def _uncordon(client: "Client", name: str, said: Said) -> str:
-    client.uncordon(name, said.gate)
+def _uncordon(client: "Client", name: str, entered: Answers) -> str:
+    client.uncordon(name, entered.gate)
     return f"{name}: uncordoned"
 
 
-def _collect(client: "Client", name: str, said: Said) -> str:
-    found = client.collect(Wanted(target=name, folder=said.value, who=said.who))
-    return f"{found.node}: evidence saved to {found.file}; {len(found.lacking)} of {len(found.items)} missing"
+def _collect(client: "Client", name: str, entered: Answers) -> str:
+    found = client.collect(EvidenceRequest(target=name, folder=entered.value, who=entered.who))
+    return f"{found.node}: evidence saved to {found.file}; {len(found.missing_items)} of {len(found.items)} missing"
 
 
-def _nothing(_: "Client", __: str, ___: Said) -> str:
+def _nothing(_: "Client", __: str, ___: Answers) -> str:
     return ""
 
 
 # Equivalent CLI commands
 
 
-def _twin(command: str, option: str = "") -> Callable[[str, Said], str]:
+def _confirmed_command(command: str, option: str = "") -> Callable[[str, Answers], str]:
     """Return a formatter of the CLI command; `option` precedes the value."""
 
-    def twin(name: str, said: Said) -> str:
-        value = [*option.split(), quote(said.value)] if said.value else []
+    def cli_command(name: str, entered: Answers) -> str:
+        value = [*option.split(), quote(entered.value)] if entered.value else []
         return " ".join(
-            ["gridctl", command, quote(name), *value, "--yes --reason", quote(said.reason or "...")]
+            ["gridctl", command, quote(name), *value, "--yes --reason", quote(entered.reason or "...")]
         )
 
-    return twin
+    return cli_command
 
 
-def _bare(command: str, option: str = "") -> Callable[[str, Said], str]:
-    def twin(name: str, said: Said) -> str:
-        value = [*option.split(), quote(said.value)] if said.value else []
+def _plain_command(command: str, option: str = "") -> Callable[[str, Answers], str]:
+    def cli_command(name: str, entered: Answers) -> str:
+        value = [*option.split(), quote(entered.value)] if entered.value else []
         return " ".join(["gridctl", command, quote(name), *value])
 
-    return twin
+    return cli_command
 
 
-def _note_twin(name: str, said: Said) -> str:
-    return f"gridctl incident note {quote(name)} {quote(said.reason or '...')}"
+def _note_command(name: str, entered: Answers) -> str:
+    return f"gridctl incident note {quote(name)} {quote(entered.reason or '...')}"
 
 
-def _reset_twin(name: str, said: Said) -> str:
-    what = "--reboot" if said.value == "reboot" else f"--gpu {quote(said.value or 'N')}"
+def _reset_command(name: str, entered: Answers) -> str:
+    what = "--reboot" if entered.value == "reboot" else f"--gpu {quote(entered.value or 'N')}"
     return f"gridctl reset plan {quote(name)} {what}"
 
 
-def _about(
-    name: str, key: str, text: str, states: str, came: str, value: str = "", choices: tuple[str, ...] = ()
+def _incident_verb(
+    name: str, key: str, text: str, states: str, result: str, value: str = "", choices: tuple[str, ...] = ()
 ) -> Verb:
     option = {"close": "--verdict", "merge": "--into"}.get(name, "")
     unless = _incident(states) if states else _always
-    twin = _note_twin if name == "note" else _twin(f"incident {name}", option)
-    noted = "note" if name == "note" else "reason"
+    cli_command = _note_command if name == "note" else _confirmed_command(f"incident {name}", option)
+    reason_label = "note" if name == "note" else "reason"
     return Verb(
-        name, key, "incident", text, REVERSIBLE, _on_incident(name, came), twin, unless, value, choices, noted
+        name, key, "incident", text, REVERSIBLE, _on_incident(name, result), cli_command, unless, value, choices, reason_label
     )
 
 
-def _plans(name: str, key: str, on: str, text: str, command: str) -> Verb:
+def _planning_verb(name: str, key: str, on: str, text: str, command: str) -> Verb:
     text = f"{text}; plan only"
-    return Verb(name, key, on, text, LOOKS, _nothing, _bare(command), _always, opens=f"{name} {{name}}")
+    return Verb(name, key, on, text, READ_ONLY, _nothing, _plain_command(command), _always, opens=f"{name} {{name}}")
 
 
 VERDICTS = ("true_fault", "false_alarm", "unknown")
@@ -269,10 +269,10 @@ VERBS: tuple[Verb, ...] = (
         "s",
         "node",
         "move its ranks to a warm spare; plan only",
-        LOOKS,
+        READ_ONLY,
         _nothing,
-        _bare("swap plan"),
-        _leaves,
+        _plain_command("swap plan"),
+        _swappable,
         opens="swap {name}",
     ),
     Verb(
@@ -280,16 +280,16 @@ VERBS: tuple[Verb, ...] = (
         "r",
         "node",
         "reset a GPU or reboot the node; plan only",
-        LOOKS,
+        READ_ONLY,
         _nothing,
-        _reset_twin,
+        _reset_command,
         _node,
         value="GPU number, or reboot",
         opens="reset {name} {value}",
     ),
-    _plans("fence", "h", "node", "stop a hung job from waiting for this node", "recover fence"),
-    _plans("recover", "r", "job", "replace its dead ranks with new processes", "recover rank"),
-    _plans("rewind", "b", "job", "roll back to its newest snapshot", "recover rollback"),
+    _planning_verb("fence", "h", "node", "stop a hung job from waiting for this node", "recover fence"),
+    _planning_verb("recover", "r", "job", "replace its dead ranks with new processes", "recover rank"),
+    _planning_verb("rewind", "b", "job", "roll back to its newest snapshot", "recover rollback"),
     Verb(
         "collect",
         "c",
@@ -297,10 +297,10 @@ VERBS: tuple[Verb, ...] = (
         "collect evidence; training is not disturbed",
         REVERSIBLE,
         _collect,
-        _bare("collect", "--out"),
+        _plain_command("collect", "--out"),
         _node,
         value="folder",
-        noted="",
+        reason_label="",
     ),
     Verb(
         "uncordon",
@@ -309,7 +309,7 @@ VERBS: tuple[Verb, ...] = (
         "return the repaired node to service",
         DISRUPTIVE,
         _uncordon,
-        _twin("uncordon"),
+        _confirmed_command("uncordon"),
         _uncordoned,
     ),
     Verb(
@@ -319,7 +319,7 @@ VERBS: tuple[Verb, ...] = (
         "apply this plan as shown",
         DISRUPTIVE,
         _apply,
-        _twin("swap apply"),
+        _confirmed_command("swap apply"),
         _unapplied,
     ),
     Verb(
@@ -329,7 +329,7 @@ VERBS: tuple[Verb, ...] = (
         "apply this plan as shown; cannot be undone",
         DISRUPTIVE,
         _apply,
-        _twin("reset apply"),
+        _confirmed_command("reset apply"),
         _unapplied,
     ),
     Verb(
@@ -338,8 +338,8 @@ VERBS: tuple[Verb, ...] = (
         "run",
         "stop before the commit; the original ranks keep training",
         DISRUPTIVE,
-        _steer("abort"),
-        _twin("run abort"),
+        _run_control("abort"),
+        _confirmed_command("run abort"),
         _abortable,
     ),
     Verb(
@@ -348,24 +348,24 @@ VERBS: tuple[Verb, ...] = (
         "run",
         "undo its steps, newest first",
         DISRUPTIVE,
-        _steer("rollback"),
-        _twin("run rollback"),
+        _run_control("rollback"),
+        _confirmed_command("run rollback"),
         _undoable,
     ),
-    Verb("resume", "e", "run", "continue the run", DISRUPTIVE, _steer("resume"), _twin("run resume"), _held),
-    _about(
+    Verb("resume", "e", "run", "continue the run", DISRUPTIVE, _run_control("resume"), _confirmed_command("run resume"), _held),
+    _incident_verb(
         "ack",
         "a",
         "acknowledge it; nobody else is paged for it",
         "open",
         "acknowledged by {found.acked_by}",
     ),
-    _about("assign", "s", "assign it to someone", "", "assigned to {found.assigned_to}", "assignee"),
-    _about("note", "n", "add a note to its timeline", "", "noted"),
-    _about("link", "l", "link a ticket, dashboard or document", "", "linked", "https://..."),
-    _about("close", "c", "close it with a verdict", "", "closed, {value}", "verdict", VERDICTS),
-    _about("reopen", "o", "open it again", "closed", "open"),
-    _about(
+    _incident_verb("assign", "s", "assign it to someone", "", "assigned to {found.assigned_to}", "assignee"),
+    _incident_verb("note", "n", "add a note to its timeline", "", "noted"),
+    _incident_verb("link", "l", "link a ticket, dashboard or document", "", "linked", "https://..."),
+    _incident_verb("close", "c", "close it with a verdict", "", "closed, {value}", "verdict", VERDICTS),
+    _incident_verb("reopen", "o", "open it again", "closed", "open"),
+    _incident_verb(
         "merge",
         "m",
         "merge it into another incident",
@@ -380,10 +380,10 @@ VERBS: tuple[Verb, ...] = (
         "stop all actions on this job; training continues",
         DISRUPTIVE,
         _freeze,
-        _twin("freeze"),
+        _confirmed_command("freeze"),
         _always,
     ),
-    Verb("thaw", "t", "job", "lift this job's freeze", DISRUPTIVE, _thaw, _twin("thaw"), _always),
+    Verb("thaw", "t", "job", "lift this job's freeze", DISRUPTIVE, _thaw, _confirmed_command("thaw"), _always),
     Verb(
         "freeze",
         "f",
@@ -391,8 +391,8 @@ VERBS: tuple[Verb, ...] = (
         "stop all actions on all nodes; training continues",
         DISRUPTIVE,
         _freeze,
-        _twin("freeze"),
+        _confirmed_command("freeze"),
         _always,
     ),
-    Verb("thaw", "t", FLEET, "lift the fleet's freeze", BLAST, _thaw, _twin("thaw"), _always),
+    Verb("thaw", "t", FLEET, "lift the fleet's freeze", BLAST, _thaw, _confirmed_command("thaw"), _always),
 )

@@ -16,7 +16,7 @@ from gridctl.model.live import Live
 T = TypeVar("T")
 
 #: Delay before reconnecting to a lost controller.
-AGAIN_S = 2.0
+RECONNECT_S = 2.0
 #: Within this time after a key, another one is likely.
 TYPING_S = 0.2
 
@@ -37,7 +37,7 @@ class Lost(Message):
         self.feed, self.why = feed, why
 
 
-class Lull:
+class KeyPriority:
     """Gives keys priority over updates.
 
     While the user types, an update waits until the next key has been painted. That leaves it the most time:
@@ -66,10 +66,10 @@ class Feed:
     """Posts the updates that `listen` yields, and calls it again when it ends or raises `GridctlError`."""
 
     def __init__(
-        self, app: App[None], listen: Callable[[], Iterator[Live]], lull: Lull | None = None
+        self, app: App[None], listen: Callable[[], Iterator[Live]], key_priority: KeyPriority | None = None
     ) -> None:
-        self._app, self._listen, self._lull = app, listen, lull
-        self._over = threading.Event()
+        self._app, self._listen, self._key_priority = app, listen, key_priority
+        self._stopped = threading.Event()
         # A daemon, so that a hung controller does not block exit.
         self._thread = threading.Thread(target=self._follow, name="feed", daemon=True)
 
@@ -79,36 +79,36 @@ class Feed:
 
     def end(self) -> None:
         """Stop posting updates."""
-        self._over.set()
+        self._stopped.set()
 
     def _follow(self) -> None:
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             why = "the controller has stopped"
             try:
                 for line in self._listen():
-                    if self._lull:
-                        self._lull.wait()
-                    if self._over.is_set():
+                    if self._key_priority:
+                        self._key_priority.wait()
+                    if self._stopped.is_set():
                         return
                     self._app.post_message(Told(self, line))
             except GridctlError as error:
                 why = str(error)
-            if not self._over.is_set():
+            if not self._stopped.is_set():
                 self._app.post_message(Lost(self, why))
-            self._over.wait(AGAIN_S)
+            self._stopped.wait(RECONNECT_S)
 
 
 def in_thread(
-    app: App[None], call: Callable[[], T], then: Callable[[T], None], no: Callable[[GridctlError], None]
+    app: App[None], call: Callable[[], T], then: Callable[[T], None], on_error: Callable[[GridctlError], None]
 ) -> None:
-    """Run `call` in a thread. If the app still runs, pass the result to `then` or the error to `no` there."""
+    """Run `call` in a thread. If the app still runs, pass the result to `then` or the error to `on_error` there."""
 
     def work() -> None:
         callback: Callable[[], None]
         try:
             callback = partial(then, call())
         except GridctlError as error:
-            callback = partial(no, error)
+            callback = partial(on_error, error)
         with contextlib.suppress(RuntimeError):
             app.call_later(callback)
 

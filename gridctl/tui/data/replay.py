@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 
 from gridctl.errors import UsageError
 from gridctl.model.live import Live
-from gridctl.model.live_state import Picture, line_between
+from gridctl.model.live_state import Picture, update_between
 from gridctl.tui.data.times import utc
 
 if TYPE_CHECKING:  # imports all of detection, which only a replay needs
-    from gridctl.replay.player import Story
+    from gridctl.replay.player import SeekableReplay
 
 SPEEDS = (1, 10, 60, 600)
 #: Interval between updates; a seek is sent immediately.
@@ -23,7 +23,7 @@ _CLOCK = re.compile(r"([0-9]+):([0-9]{2})(?::([0-9]{2}))?")
 END_S = float("inf")
 
 
-def moment(text: str, now_s: float) -> float:
+def parse_offset(text: str, now_s: float) -> float:
     """Return the offset for start, end, +10m, -30s, 90s, 2:14 or 1:02:14. Raises `UsageError`."""
     text = text.strip()
     if text in ("start", "end"):
@@ -43,7 +43,7 @@ class Player:
 
     def __init__(
         self,
-        story: "Story",
+        timeline: "SeekableReplay",
         name: str,
         clock: Callable[[], float] = time.monotonic,
         done: Callable[[], object] = lambda: None,
@@ -52,8 +52,8 @@ class Player:
         self.name = name
         self._done = done
         self.speed, self.paused = SPEEDS[0], False
-        self._story, self._clock = story, clock
-        self._orders: queue.Queue[Callable[[], None] | None] = queue.Queue()
+        self._timeline, self._clock = timeline, clock
+        self._commands: queue.Queue[Callable[[], None] | None] = queue.Queue()
 
     def pause(self) -> None:
         """Pause or resume."""
@@ -65,16 +65,16 @@ class Player:
 
     def seek(self, text: str) -> None:
         """Jump to a time. Raises `UsageError` if `text` is not one."""
-        to_s = moment(text, self._story.t_s)
-        self._orders.put(lambda: self._story.to(to_s))
+        to_s = parse_offset(text, self._timeline.t_s)
+        self._commands.put(lambda: self._timeline.seek(to_s))
 
     def event(self, by: int) -> None:
         """Jump to the next finding or decision, or (-1) the previous one."""
-        self._orders.put(self._story.to_next if by > 0 else lambda: self._story.to(self._story.before()))
+        self._commands.put(self._timeline.seek_next_event if by > 0 else lambda: self._timeline.seek(self._timeline.previous_event_s()))
 
     def end(self) -> None:
         """Stop the replay."""
-        self._orders.put(None)
+        self._commands.put(None)
 
     def listen(self) -> Iterator[Live]:
         """Yield updates until `end`. A slow machine falls behind the set speed rather than skip any."""
@@ -82,32 +82,32 @@ class Player:
         at_s = self._clock()
         try:
             while True:
-                now = self._story.picture()
-                yield line_between(before, now)
+                now = self._timeline.picture()
+                yield update_between(before, now)
                 before = now
                 try:
-                    order = self._orders.get(timeout=TICK_S)
+                    command = self._commands.get(timeout=TICK_S)
                 except queue.Empty:
-                    order = self._on
-                if order is None:
+                    command = self._advance
+                if command is None:
                     return
                 self._passed_s, at_s = self._clock() - at_s, self._clock()
-                order()
+                command()
         finally:
-            self._story.close()
+            self._timeline.close()
             self._done()
 
     _passed_s = 0.0
 
-    def _on(self) -> None:
-        if not self.paused and not self._story.ended:
-            self._story.to(self._story.t_s + self._passed_s * self.speed)
+    def _advance(self) -> None:
+        if not self.paused and not self._timeline.ended:
+            self._timeline.seek(self._timeline.t_s + self._passed_s * self.speed)
 
     @property
-    def told(self) -> str:
+    def status_text(self) -> str:
         """Return the status text: the recording's time, the offset, and the speed or state."""
-        story = self._story
-        how = "ENDED" if story.ended else "PAUSED" if self.paused else f"x{self.speed}"
-        clock = utc(story.start_unix_s + story.t_s)
-        minutes, seconds = divmod(int(story.t_s), 60)
+        timeline = self._timeline
+        how = "ENDED" if timeline.ended else "PAUSED" if self.paused else f"x{self.speed}"
+        clock = utc(timeline.start_unix_s + timeline.t_s)
+        minutes, seconds = divmod(int(timeline.t_s), 60)
         return f"REPLAY {clock}  +{minutes}:{seconds:02}  {how}"

@@ -29,9 +29,9 @@ class NodeFigures:
 
     def __init__(self) -> None:
         self._rings: dict[str, tuple[int, int, array[int]]] = {}  # last tick, entry length, all entries
-        self._deaf: deque[int] = deque(maxlen=KEPT)  # ticks without an update from the controller
+        self._gap_ticks: deque[int] = deque(maxlen=KEPT)  # ticks without an update from the controller
 
-    def take(self, row: NodeRow, t_unix_s: float) -> None:
+    def record(self, row: NodeRow, t_unix_s: float) -> None:
         """Record a node's row; only the first of each `EVERY_S` is kept."""
         tick = int(t_unix_s // EVERY_S)
         last, length, ring = self._rings.get(row.name, _NONE)
@@ -49,16 +49,16 @@ class NodeFigures:
                 del ring[: len(ring) - KEPT * width]
         self._rings[row.name] = (tick, width, ring)
 
-    def deaf(self, from_unix_s: float, to_unix_s: float) -> None:
+    def record_gap(self, from_unix_s: float, to_unix_s: float) -> None:
         """Record that no updates arrived between these two times."""
         first, end = int(from_unix_s // EVERY_S) + 1, int(to_unix_s // EVERY_S)
-        self._deaf.extend(range(max(first, end - KEPT), end))
+        self._gap_ticks.extend(range(max(first, end - KEPT), end))
 
     def keep(self, names: Collection[str]) -> None:
         """Drop all nodes except `names`."""
         self._rings = {name: ring for name, ring in self._rings.items() if name in names}
 
-    def of(self, row: NodeRow, t_unix_s: float) -> dict[str, list[list[int | None]]]:
+    def history_for(self, row: NodeRow, t_unix_s: float) -> dict[str, list[list[int | None]]]:
         """Return the history of each figure and GPU until now, oldest first; None marks a gap."""
         gpus = min(row.gpus, GPUS_MAX)
         width = gpus * len(FIGURES)
@@ -77,7 +77,7 @@ class NodeFigures:
         """Return entries for the ticks between `last` and `tick`, in which the row had no update."""
         unknown, between = array("H", [_UNKNOWN] * len(held)), array("H")
         for missed in range(max(last + 1, tick - KEPT), tick):
-            between.extend(unknown if missed in self._deaf else held)
+            between.extend(unknown if missed in self._gap_ticks else held)
         return between
 
 
@@ -113,7 +113,7 @@ class JobPoints:
         self.events: deque[tuple[float, str]] = deque(maxlen=EVENTS_MAX)
         self._row: JobRow | None = None
 
-    def take(self, row: JobRow, t_unix_s: float) -> None:
+    def record(self, row: JobRow, t_unix_s: float) -> None:
         """Record a job's row; the same step is kept once."""
         before, self._row = self._row, row
         if before is not None:
@@ -121,7 +121,7 @@ class JobPoints:
         if before is None or (before.step, before.loss) != (row.step, row.loss):
             self._add(JobPoint(t_unix_s, row.step, row.loss, row.step_s or None))
 
-    def deaf(self, t_unix_s: float) -> None:
+    def record_gap(self, t_unix_s: float) -> None:
         """Record a gap in the updates that ends now, so that plots draw no line across it."""
         if self.points:
             self._add(JobPoint(t_unix_s, self.points[-1].step, None, None))

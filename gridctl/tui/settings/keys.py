@@ -19,7 +19,7 @@ from gridctl.errors import ConfigError
 
 #: Keys that may never reach the console: tmux (ctrl+b), screen (ctrl+a), suspend (ctrl+z), flow control
 #: (ctrl+s, ctrl+q), Enter (ctrl+j), and one that terminals discard (ctrl+o).
-TAKEN = frozenset(f"ctrl+{letter}" for letter in "basqjoz")
+RESERVED = frozenset(f"ctrl+{letter}" for letter in "basqjoz")
 
 
 def bindings(kinds: Iterable[type[DOMNode]]) -> dict[str, Binding]:
@@ -50,7 +50,7 @@ def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
         for key in _split(keys):
             if not _is_key(key):
                 raise ConfigError(f'{file}: "{name}": invalid key {key[:60]!a}; use "x", "f2" or "ctrl+x"')
-            if key in TAKEN:
+            if key in RESERVED:
                 raise ConfigError(
                     f'{file}: "{name}": {key} is reserved by terminals, tmux or screen: choose another'
                 )
@@ -58,12 +58,12 @@ def keymap(file: Path, known: Mapping[str, Binding]) -> dict[str, str]:
     return {name: ",".join(_split(keys)) for name, keys in overrides.items()}
 
 
-def _refuse_clash(file: Path, known: Mapping[str, Binding], said: Mapping[str, str]) -> None:
+def _refuse_clash(file: Path, known: Mapping[str, Binding], configured: Mapping[str, str]) -> None:
     """Raise `ConfigError` if two bindings of one group, or a global one and any other, share a key."""
     owners: dict[tuple[str, str], str] = {}
     for name, binding in known.items():
         group = _group(name)
-        for key in _split(said.get(name, binding.key)):
+        for key in _split(configured.get(name, binding.key)):
             for other in (group, *({_group(binding_id) for binding_id in known} if group == "" else {""})):
                 if (owner := owners.get((other, key))) is not None:
                     raise ConfigError(f"{file}: {key} is bound to both {owner} and {name}")

@@ -12,14 +12,14 @@ def copy(app: App[None], text: str) -> str:
     """Copy the text and return a status message."""
     if not text:
         return "nothing to copy here"
-    fits = cut(text)
+    fits = truncate(text)
     app.copy_to_clipboard(fits)
     name = f"{len(text)} characters" if "\n" in text else text[:60]
     rest = f", truncated to {len(fits)} characters" if fits != text else ""
     return f"copied: {name}{rest}{_hint()}"
 
 
-def cut(text: str) -> str:
+def truncate(text: str) -> str:
     """Truncate the text to `BYTES_MAX`, at a character boundary."""
     return text.encode()[:BYTES_MAX].decode(errors="ignore")
 

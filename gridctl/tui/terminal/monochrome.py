@@ -22,14 +22,14 @@ class Colourless(LineFilter):
         ]
 
 
-class Letters(LineFilter):
+class AsciiFilter(LineFilter):
     """Replaces non-ASCII symbols with ASCII, whichever widget drew them."""
 
-    _SIGNS: ClassVar[dict[int, int | str]] = {
+    _REPLACEMENTS: ClassVar[dict[int, int | str]] = {
         **str.maketrans("…╭╮╰╯─│▔▁▂▃▄▅▆▇█", ">++++-|-        "),
         ord("🔎"): "> ",
     }
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
         """Return the translated segments, which keep their width."""
-        return [Segment(text.translate(self._SIGNS), style, control) for text, style, control in segments]
+        return [Segment(text.translate(self._REPLACEMENTS), style, control) for text, style, control in segments]

@@ -24,7 +24,7 @@ from textual.strip import Strip
 Piece = tuple[int, int, Strip]
 
 #: Characters whose width a terminal may compute differently: all but Latin ones and our own symbols.
-_UNSURE = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
+_AMBIGUOUS_WIDTH = re.compile("[^ -~¡-¬®-ɏ…─-▟▲▼\u2800-\u28ff]")
 _TEXT = itemgetter(0)
 
 
@@ -49,7 +49,7 @@ class ScreenDiff:
             newest, self._newest[y] = self._newest.get(y), (begin, strip)
             if newest and newest[1] is strip and newest[0] == begin:
                 continue
-            if _UNSURE.search("".join(map(_TEXT, strip))):
+            if _AMBIGUOUS_WIDTH.search("".join(map(_TEXT, strip))):
                 self._lines.pop(y, None)
                 in_order += _placed(y, begin, strip)
                 continue
@@ -98,12 +98,12 @@ def _to(y: int, x: int) -> str:
 class _Difference(CompositorUpdate):
     """An update that reaches the `ScreenDiff` only when it is rendered, because Textual drops some."""
 
-    def __init__(self, glass: ScreenDiff, update: ChopsUpdate | LayoutUpdate) -> None:
-        self._glass, self._update = glass, update
+    def __init__(self, diff: ScreenDiff, update: ChopsUpdate | LayoutUpdate) -> None:
+        self._screen_diff, self._update = diff, update
 
     def render_segments(self, console: Console) -> str:
         update = self._update
-        return self._glass.send(
+        return self._screen_diff.send(
             _parts(update) if isinstance(update, ChopsUpdate) else _whole(update), console
         )
 
@@ -131,7 +131,7 @@ class ScreenDiffApp(App[None], inherit_bindings=False):
 
     def __init__(self) -> None:
         super().__init__()
-        self._glass = ScreenDiff()
+        self._screen_diff = ScreenDiff()
 
     def on_resize(self) -> None:
         """Repaint even if the size is unchanged, which Textual ignores: it may have been 1x1 in between."""
@@ -139,14 +139,14 @@ class ScreenDiffApp(App[None], inherit_bindings=False):
 
     def action_repaint(self) -> None:
         """Repaint the whole screen, for example after another program wrote to it."""
-        self._glass.forget()
+        self._screen_diff.forget()
         for screen in self.screen_stack:
             screen.refresh()
 
     def _display(self, screen: Screen[object], renderable: RenderableType | None) -> None:
         if screen.outer_size != self.size:
             # Laid out for an earlier terminal size, so where the output lands is unknown.
-            self._glass.forget()
+            self._screen_diff.forget()
         elif isinstance(renderable, ChopsUpdate | LayoutUpdate):
-            renderable = _Difference(self._glass, renderable)  # type: ignore[assignment]
+            renderable = _Difference(self._screen_diff, renderable)  # type: ignore[assignment]
         super()._display(screen, renderable)

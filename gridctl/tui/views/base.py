@@ -10,7 +10,7 @@ from textual.containers import Vertical
 from gridctl.errors import GridctlError
 from gridctl.model.live import Live
 from gridctl.model.live_state import Picture
-from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.preferences import Preferences
 
 if TYPE_CHECKING:
     from gridctl.client.api import Client
@@ -42,11 +42,11 @@ class Change:
     rows: set[str]  #: those of `nodes` in which more than `Figures` changed
 
     @classmethod
-    def by(cls, line: Live, before: Picture, *, anew: bool) -> "Change":
-        """Apply an update to a state. `anew` means that the state on screen was marked stale."""
-        whole, rows = anew or line.whole, {row.name for row in line.nodes} | set(line.gone)
+    def by(cls, line: Live, before: Picture, *, was_stale: bool) -> "Change":
+        """Apply an update to a state. `was_stale` means that the state on screen was marked stale."""
+        whole, rows = was_stale or line.whole, {row.name for row in line.nodes} | set(line.gone)
         nodes = None if whole else rows.union(map(attrgetter("name"), line.figures))
-        return cls(before, before.told(line), nodes, whole, rows)
+        return cls(before, before.updated(line), nodes, whole, rows)
 
     def touches(self, *fields: str) -> bool:
         """Return whether a node came, went, or changed in one of `fields`, which are not `Figures`."""
@@ -61,19 +61,19 @@ class Host(Protocol):
 
     picture: Picture
     lost: str
-    seat: Seat
+    seat: Preferences
     client: "Callable[[], Client]"
     views: "dict[str, View]"
 
     @property
-    def seen(self) -> "View": ...
+    def current_view(self) -> "View": ...
     @property
     def age_s(self) -> float: ...
     @property
     def replaying(self) -> str: ...
     def go(self, name: str, about: str = "") -> None: ...
     def say(self, text: str) -> None: ...
-    def show_foot(self) -> None: ...
+    def show_footer(self) -> None: ...
     def filter(self, text: str) -> None: ...
     def why_not(self, action: str) -> str: ...
     def offers(self, view: "View") -> list[tuple[str, str, str]]: ...
@@ -81,7 +81,7 @@ class Host(Protocol):
         self,
         call: "Callable[[Client], T]",
         then: Callable[[T], None],
-        no: Callable[[GridctlError], None] | None = None,
+        on_error: Callable[[GridctlError], None] | None = None,
     ) -> None: ...
 
 
@@ -108,11 +108,11 @@ class View(Vertical):
         return self.console.picture
 
     @property
-    def in_sight(self) -> bool:
+    def is_current(self) -> bool:
         """Return whether the view is visible. A hidden view need not paint or sort."""
-        return self.console.seen is self
+        return self.console.current_view is self
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         """Return the CLI command that prints what is shown."""
         raise NotImplementedError
 
@@ -131,7 +131,7 @@ class View(Vertical):
     def open(self, about: str) -> None:
         """Handle the view being opened on the subject `about` ("": none)."""
 
-    def told(self, change: Change) -> None:
+    def apply_change(self, change: Change) -> None:
         """Handle an update of the fleet state. Also called while the view is hidden."""
 
     def lost(self) -> None:
@@ -143,7 +143,7 @@ class View(Vertical):
     def read_ahead(self) -> None:
         """Prepare for a filter that is being typed."""
 
-    def nothing(self) -> str:
+    def empty_text(self) -> str:
         """Return why the view is empty and what to do about it, or "" if it is not empty."""
         return ""
 
@@ -151,11 +151,11 @@ class View(Vertical):
         """Return the view's notes for the footer."""
         return []
 
-    def point(self) -> None:
+    def take_focus(self) -> None:
         """Take the focus immediately; doing so later would steal it from a user who types ahead."""
         self.screen.set_focus(self)
 
-    def visit(self, subject: Subject) -> None:
+    def open_subject(self, subject: Subject) -> None:
         """Open the subject's view, or else the list that contains it."""
         name = _SHOWN_BY.get(subject.kind, subject.kind)
         if name in self.console.views:
@@ -167,7 +167,7 @@ class View(Vertical):
         self,
         call: Callable[["Client"], T],
         then: Callable[[T], None],
-        no: Callable[[GridctlError], None] | None = None,
+        on_error: Callable[[GridctlError], None] | None = None,
     ) -> None:
-        """Call the controller in a thread. `then` gets the result, `no` an error (default: the footer)."""
-        self.console.ask(call, then, no)
+        """Call the controller in a thread. `then` gets the result, `on_error` an error (default: the footer)."""
+        self.console.ask(call, then, on_error)

@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 #: Maximum widths in cells of a word, a sentence and a log line.
 WORD, SENTENCE, RAW = 60, 400, 1100
-SEEN_MAX = 50
+FINDINGS_MAX = 50
 
 
-class Seen(msgspec.Struct, frozen=True, kw_only=True):
+class ReportedFinding(msgspec.Struct, frozen=True, kw_only=True):
     """A finding, effective or suppressed, as the journal and the controller report it."""
 
     type: str = "finding"
@@ -61,32 +61,32 @@ def _cost(cost: "Cost") -> str:
     return f"{cost.gpu_h:.3g} GPU-h" + ("" if cost.usd is None else f", {cost.usd:.2f} USD")
 
 
-def seen_lines(found: Sequence[Seen]) -> Iterator[str]:
+def finding_lines(found: Sequence[ReportedFinding]) -> Iterator[str]:
     """Yield the newest finding of each device, kind and rule, worst first, with its log lines."""
-    newest: dict[tuple[str, str, str, str], list[Seen]] = {}
+    newest: dict[tuple[str, str, str, str], list[ReportedFinding]] = {}
     for finding in found:
         newest.setdefault((finding.type, finding.device, finding.kind, finding.rule), []).append(finding)
     ordered = sorted(newest.values(), key=lambda same: (same[-1].type != "finding", -_weight(same[-1])))
-    for same in ordered[:SEEN_MAX]:
-        yield from _seen(same[-1], len(same))
-    if len(ordered) > SEEN_MAX:
-        yield f"  and {len(ordered) - SEEN_MAX} more of equal or lower priority"
+    for same in ordered[:FINDINGS_MAX]:
+        yield from _format_finding(same[-1], len(same))
+    if len(ordered) > FINDINGS_MAX:
+        yield f"  and {len(ordered) - FINDINGS_MAX} more of equal or lower priority"
 
 
-def _seen(its: Seen, times: int) -> Iterator[str]:
-    suppressed = "" if its.type == "finding" else f" ({short(its.type, WORD)}: not acted on)"
-    decisive = ", decisive" if its.preempt_job else ""
-    when = f"{clock(its.t_unix_s)}  " if its.t_unix_s else ""
+def _format_finding(entry: ReportedFinding, times: int) -> Iterator[str]:
+    suppressed = "" if entry.type == "finding" else f" ({short(entry.type, WORD)}: not acted on)"
+    decisive = ", decisive" if entry.preempt_job else ""
+    when = f"{clock(entry.t_unix_s)}  " if entry.t_unix_s else ""
     repeats = f", reported {times} times" if times > 1 else ""
-    what = f"{short(its.device, WORD)}: {short(its.kind, WORD)}: {short(its.severity, WORD).upper()}"
+    what = f"{short(entry.device, WORD)}: {short(entry.kind, WORD)}: {short(entry.severity, WORD).upper()}"
     yield f"  {when}{what}{decisive}{suppressed}{repeats}"
-    for line in its.why:
+    for line in entry.why:
         yield f"      {short(line, SENTENCE)}"
-    for line in its.raw:
+    for line in entry.raw:
         yield f"      | {short(line, RAW)}"
-    if its.rule:
-        yield f"      by rule {short(its.rule, WORD)}"
+    if entry.rule:
+        yield f"      by rule {short(entry.rule, WORD)}"
 
 
-def _weight(its: Seen) -> int:
-    return SEVERITIES.index(its.severity) if its.severity in SEVERITIES else len(SEVERITIES)
+def _weight(entry: ReportedFinding) -> int:
+    return SEVERITIES.index(entry.severity) if entry.severity in SEVERITIES else len(SEVERITIES)

@@ -14,7 +14,7 @@ from gridctl.tui.views.base import Change, View
 from gridctl.tui.views.chooser import Chooser
 from gridctl.tui.views.related import related
 
-_FURTHER_IN = 4
+_HANGING_INDENT = 4
 
 
 class Page(VerticalScroll, can_focus=True, inherit_bindings=False):
@@ -60,7 +60,7 @@ class PageView(View):
     def __init__(self) -> None:
         super().__init__(id=self.name)
         self.about = ""
-        self._told: list[str | Content] = []
+        self._shown_lines: list[str | Content] = []
         self._lines = Static("", markup=False)  # kept, not queried: it is still updated during shutdown
 
     def compose(self) -> ComposeResult:
@@ -72,12 +72,12 @@ class PageView(View):
         """Return the lines to show."""
         raise NotImplementedError
 
-    def old(self) -> str:
+    def stale_reason(self) -> str:
         """Return why the content is outdated, or "". An outdated page is dimmed, and its lines say why."""
         return ""
 
     @property
-    def room(self) -> int:
+    def line_width(self) -> int:
         """Return the width of a line in cells, excluding the scrollbar."""
         return max(1, self.app.size.width - 2)  # the view's own width is 0 until it has been shown
 
@@ -87,38 +87,38 @@ class PageView(View):
             self.query_one(Page).scroll_home(animate=False)
         self.show()
 
-    def told(self, change: Change) -> None:
-        if self.in_sight:
+    def apply_change(self, change: Change) -> None:
+        if self.is_current:
             self.show()
 
     def lost(self) -> None:
-        if self.in_sight:
+        if self.is_current:
             self.show()
 
     def on_resize(self) -> None:
         """Rewrap the lines for the new width."""
-        if self.in_sight:
-            self._told = []
+        if self.is_current:
+            self._shown_lines = []
             self.show()
 
-    def point(self) -> None:
+    def take_focus(self) -> None:
         self.query_one(Chooser).hide()
         self.screen.set_focus(self.query_one(Page))
 
     def show(self) -> None:
         """Repaint the lines if they have changed."""
         now = list(self.lines())
-        self.set_class(bool(self.old()), "old")
-        if now != self._told:
-            self._told = now
-            self._lines.update(_joined(now, self.room))
+        self.set_class(bool(self.stale_reason()), "old")
+        if now != self._shown_lines:
+            self._shown_lines = now
+            self._lines.update(_joined(now, self.line_width))
 
     def action_section(self, by: int) -> None:
         """Scroll to the next section, or (-1) the previous one."""
         page = self.query_one(Page)
         width = max(1, self._lines.size.width)
-        heads = [at for at, line in enumerate(self._told) if at and isinstance(line, Heading)]
-        tops = [0, *(_joined(self._told[:at], self.room).get_height({}, width) for at in heads)]
+        heads = [at for at, line in enumerate(self._shown_lines) if at and isinstance(line, Heading)]
+        tops = [0, *(_joined(self._shown_lines[:at], self.line_width).get_height({}, width) for at in heads)]
         beyond = [top for top in tops if (top > page.scroll_y if by > 0 else top < page.scroll_y)]
         if beyond:
             page.scroll_to(y=beyond[0] if by > 0 else beyond[-1], animate=False, immediate=True)
@@ -133,9 +133,9 @@ class PageView(View):
             self.console.say("no related items found")
 
     def on_chooser_closed(self, closed: Chooser.Closed) -> None:
-        self.point()
+        self.take_focus()
         if closed.chosen is not None:
-            self.visit(closed.chosen)
+            self.open_subject(closed.chosen)
 
     def copied(self) -> str:
         return self.text
@@ -143,19 +143,19 @@ class PageView(View):
     @property
     def text(self) -> str:
         """Return the page as plain text."""
-        return "\n".join(_content(line).plain for line in self._told)
+        return "\n".join(_content(line).plain for line in self._shown_lines)
 
 
-def _joined(lines: Sequence[str | Content], room: int) -> Content:
+def _joined(lines: Sequence[str | Content], line_width: int) -> Content:
     """Join the lines for painting, wrapping long ones with a hanging indent."""
-    return Content("\n").join(_content(_folded(line, room)) for line in lines)
+    return Content("\n").join(_content(_folded(line, line_width)) for line in lines)
 
 
-def _folded(line: str | Content, room: int) -> str | Content:
-    if isinstance(line, Heading | Content) or len(line) <= room:
+def _folded(line: str | Content, line_width: int) -> str | Content:
+    if isinstance(line, Heading | Content) or len(line) <= line_width:
         return line
-    indent = min(len(line) - len(line.lstrip()) + _FURTHER_IN, room // 2)
-    return "\n".join(wrap(line, room, subsequent_indent=" " * indent, break_on_hyphens=False))
+    indent = min(len(line) - len(line.lstrip()) + _HANGING_INDENT, line_width // 2)
+    return "\n".join(wrap(line, line_width, subsequent_indent=" " * indent, break_on_hyphens=False))
 
 
 def _content(line: str | Content) -> Content:

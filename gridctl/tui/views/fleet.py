@@ -25,16 +25,16 @@ class FleetView(View):
     def compose(self) -> ComposeResult:
         yield self.heat
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return "gridctl fleet"
 
     def subject(self) -> Subject | None:
         return Subject("node", self.heat.cursor) if self.heat.cursor else None
 
-    def told(self, change: Change) -> None:
+    def apply_change(self, change: Change) -> None:
         if change.touches("rack", "gpus"):
             self._placed = False
-        if self.in_sight and (change.nodes != set() or change.now.jobs is not change.before.jobs):
+        if self.is_current and (change.nodes != set() or change.now.jobs is not change.before.jobs):
             self._show()
 
     def open(self, about: str) -> None:
@@ -43,13 +43,13 @@ class FleetView(View):
     def draw_ascii(self, only: bool) -> None:
         self.heat.ascii = only
 
-    def nothing(self) -> str:
+    def empty_text(self) -> str:
         return "" if self.picture.nodes else NodesView.none
 
     def notes(self) -> list[str]:
         return [f"colours: {self.mode}, {self._legend}"]
 
-    def point(self) -> None:
+    def take_focus(self) -> None:
         self.screen.set_focus(self.heat)
 
     def on_heat_opened(self, opened: Heat.Opened) -> None:

@@ -10,13 +10,13 @@ from gridctl.tui.widgets.status_bar import key_word
 from gridctl.tui.widgets.wrapping import hanging
 from gridctl.visible import visible
 
-_SIGNS = """\
+_LEGEND = """\
 GPU symbols: . no findings   i w c f finding: info, warning, critical, fatal   ? unmonitored
 A row that ends with ~ is stale: it may be out of date.
 Filters: regex, !regex, ~fuzzy (letters in order), or risk>60 & rack~=r1, like --where on the command line.
 The console starts read-only. Every action asks for confirmation and shows its command.
 """
-_KEY_ROOM = 16
+_KEY_WIDTH = 16
 
 
 class HelpView(PageView):
@@ -28,17 +28,17 @@ class HelpView(PageView):
     def __init__(self) -> None:
         super().__init__()
         self._keys: list[tuple[str, str, str]] = []  #: key, what it does, why it does nothing
-        self._acts: list[tuple[str, str, str]] = []
+        self._actions: list[tuple[str, str, str]] = []
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return "gridctl --help"
 
-    def take(self, view: View) -> None:
+    def capture(self, view: View) -> None:
         """Capture the bindings and actions of `view`, which must still be visible."""
-        self._keys = self._said(self.screen.active_bindings.values())
-        self._acts = self.console.offers(view)
+        self._keys = self._describe_keys(self.screen.active_bindings.values())
+        self._actions = self.console.offers(view)
 
-    def _said(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:
+    def _describe_keys(self, found: Iterable[ActiveBinding]) -> list[tuple[str, str, str]]:
         """Return one line per action, with all its keys."""
         lines: dict[tuple[str, str], list[str]] = {}
         for active in found:
@@ -51,17 +51,17 @@ class HelpView(PageView):
 
     def lines(self) -> list[str]:
         lines: list[str] = []
-        if self._acts:
-            lines += [Heading("Actions for the selection"), *self._table(self._acts), ""]
+        if self._actions:
+            lines += [Heading("Actions for the selection"), *self._table(self._actions), ""]
         lines += [Heading(f"Keys in {self.about or 'this view'}")]
         lines += self._table([key for key in self._keys if not key[2]])
         lines += ["", Heading("Keys that do nothing here")]
         lines += self._table([key for key in self._keys if key[2]])
-        return [*lines, "", *(line for text in _SIGNS.splitlines() for line in hanging("", text, self.room))]
+        return [*lines, "", *(line for text in _LEGEND.splitlines() for line in hanging("", text, self.line_width))]
 
     def _table(self, found: list[tuple[str, str, str]]) -> list[str]:
         lines = []
         for keys, text, why in found:
             words = f"{text} (unavailable: {why})" if why else text
-            lines += hanging(f" {keys:<{_KEY_ROOM}} ", visible(words), self.room)
+            lines += hanging(f" {keys:<{_KEY_WIDTH}} ", visible(words), self.line_width)
         return lines

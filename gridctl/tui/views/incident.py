@@ -11,15 +11,15 @@ from gridctl.model.findings import SEVERITIES
 from gridctl.model.live import IncidentRow
 from gridctl.model.live_state import Picture
 from gridctl.model.runs import Incident, Run
-from gridctl.tui.data.times import clock, day, length, moment
+from gridctl.tui.data.times import clock, day, format_duration, moment
 from gridctl.tui.views.base import Change, Subject
-from gridctl.tui.views.decision import SENTENCE, WORD, Seen, choice_lines, seen_lines
+from gridctl.tui.views.decision import SENTENCE, WORD, ReportedFinding, choice_lines, finding_lines
 from gridctl.tui.views.detail import Heading, PageView
 from gridctl.tui.views.query import Answer
 from gridctl.tui.widgets.text import short
 
 #: How many of the newest timeline entries and notes are shown.
-MOMENTS_MAX, NOTES_MAX = 400, 100
+TIMELINE_MAX, NOTES_MAX = 400, 100
 
 
 class IncidentView(PageView):
@@ -31,33 +31,33 @@ class IncidentView(PageView):
         super().__init__()
         self.answer: Answer[Incident] = Answer(self, self.show)
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return f"gridctl incident show {quote(short(self.about, WORD))}"
 
     def subject(self) -> Subject | None:
         return Subject("incident", self.about) if self.about else None
 
-    def told(self, change: Change) -> None:
+    def apply_change(self, change: Change) -> None:
         if change.whole:
-            self.answer.void()
-        super().told(change)
+            self.answer.invalidate()
+        super().apply_change(change)
 
-    def old(self) -> str:
-        return self.answer.old if self.console.lost or self.answer.refused else ""
+    def stale_reason(self) -> str:
+        return self.answer.stale_reason if self.console.lost or self.answer.refused else ""
 
     def show(self) -> None:
         health, name = self.picture.health, self.about
         row = _row(self.picture, name)
-        self.answer.want(
+        self.answer.refresh(
             name,
             lambda client: client.one("incident", name, Incident),
-            at_once=row,
-            now_and_then=health.journal_seq if health else 0,
+            urgent_key=row,
+            lazy_key=health.journal_seq if health else 0,
         )
         super().show()
 
     def lines(self) -> list[str]:
-        why_old = self.answer.old
+        why_old = self.answer.stale_reason
         notice = [why_old, ""] if why_old else []
         if self.answer.value is not None:
             return [*notice, *incident_lines(self.answer.value, self.picture)]
@@ -92,7 +92,7 @@ def incident_lines(incident: Incident, picture: Picture) -> list[str]:
 
 
 def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
-    severity = max((finding.severity for finding in _seen(incident)[0]), key=_severity, default="")
+    severity = max((finding.severity for finding in _decode_findings(incident)[0]), key=_severity, default="")
     facts = (
         ("incident", incident.id),
         ("state", incident.state.upper() if incident.state == "open" else incident.state),
@@ -108,7 +108,7 @@ def _head(incident: Incident, now_unix_s: float) -> Iterator[str]:
         ("reopened by", incident.reopened_by),
         ("verdict", incident.verdict.replace("_", " ")),
         ("merged into", incident.merged_into),
-        ("includes", " ".join(incident.merged[:MOMENTS_MAX])),
+        ("includes", " ".join(incident.merged[:TIMELINE_MAX])),
     )
     return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
 
@@ -120,25 +120,25 @@ def _severity(word: str) -> int:
 def _ago(t_unix_s: float, now_unix_s: float) -> str:
     """Format an age; from two minutes on in whole minutes, to avoid a repaint every second."""
     past_s = now_unix_s - t_unix_s
-    return f"{length(past_s if past_s < 120 else past_s - past_s % 60)} ago"
+    return f"{format_duration(past_s if past_s < 120 else past_s - past_s % 60)} ago"
 
 
-def _seen(incident: Incident) -> tuple[list[Seen], int]:
+def _decode_findings(incident: Incident) -> tuple[list[ReportedFinding], int]:
     """Return the findings, and the number that could not be decoded."""
     found = []
     for data in incident.findings:
         try:
-            found.append(msgspec.convert(data, Seen))
+            found.append(msgspec.convert(data, ReportedFinding))
         except msgspec.ValidationError:
             continue
     return found, len(incident.findings) - len(found)
 
 
 def _findings(incident: Incident) -> Iterator[str]:
-    found, unread = _seen(incident)
+    found, unread = _decode_findings(incident)
     if not incident.findings:
         yield "  none: opened manually"
-    yield from seen_lines(found)
+    yield from finding_lines(found)
     if unread:
         yield f"  {unread} more cannot be read: gridctl incident show {short(incident.id, WORD)} -o json"
 
@@ -218,7 +218,7 @@ def _notes(incident: Incident) -> Iterator[str]:
         yield f"  {_moment(entry, 't_unix_s')}  {kind} by {short(str(entry.get('who', '')), WORD)}"
         if kind == "link":
             yield f"      {short(str(entry.get('value', '')), SENTENCE)}"
-        for line in str(entry.get("reason", "")).splitlines()[:MOMENTS_MAX]:
+        for line in str(entry.get("reason", "")).splitlines()[:TIMELINE_MAX]:
             yield f"      {short(line, SENTENCE)}"
     if not entries:
         yield "  none"
@@ -226,7 +226,7 @@ def _notes(incident: Incident) -> Iterator[str]:
 
 def _timeline(incident: Incident) -> Iterator[str]:
     """Yield the timeline, oldest first, with a line for each day and times in UTC and local time."""
-    shown = incident.timeline[-MOMENTS_MAX:]
+    shown = incident.timeline[-TIMELINE_MAX:]
     if len(shown) < len(incident.timeline):
         older = plural(len(incident.timeline) - len(shown), "older event")
         yield f"  {older} not shown: gridctl incident show"
@@ -238,8 +238,8 @@ def _timeline(incident: Incident) -> Iterator[str]:
         yield f"  {clock(event.t_unix_s)}  {short(event.kind, WORD):<9} {short(event.what, SENTENCE)}"
 
 
-def _moment(told: Mapping[str, Any], *names: str) -> str:
-    return moment(next((found for name in names if (found := _number(told.get(name)))), 0.0))
+def _moment(fields: Mapping[str, Any], *names: str) -> str:
+    return moment(next((found for name in names if (found := _number(fields.get(name)))), 0.0))
 
 
 def _number(value: Any) -> float:

@@ -15,7 +15,7 @@ from gridctl.model.fleet import Job, Rank
 from gridctl.model.live import JobRow
 from gridctl.model.runs import Run
 from gridctl.tui.data.series import JobPoint, JobPoints
-from gridctl.tui.data.times import clock, length, moment
+from gridctl.tui.data.times import clock, format_duration, moment
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.decision import SENTENCE, WORD
 from gridctl.tui.views.detail import Heading, PageView, dimmed
@@ -36,7 +36,7 @@ _NODE_CELLS = 16
 
 
 @dataclass(frozen=True)
-class Told:
+class JobDetails:
     """The controller's answer to a query about a job."""
 
     job: Job | None  #: None: no agent reports it
@@ -53,41 +53,41 @@ class JobView(PageView):
 
     def __init__(self) -> None:
         super().__init__()
-        self.answer: Answer[Told] = Answer(self, self.show)
+        self.answer: Answer[JobDetails] = Answer(self, self.show)
         self._points: dict[str, JobPoints] = {}
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return f"gridctl jobs {quote(short(self.about, WORD))}"
 
     def subject(self) -> Subject | None:
         return Subject("job", self.about) if self._row() else None
 
-    def told(self, change: Change) -> None:
-        self._keep(change)
+    def apply_change(self, change: Change) -> None:
+        self._record_points(change)
         if change.whole:
-            self.answer.void()
-        super().told(change)
+            self.answer.invalidate()
+        super().apply_change(change)
 
-    def _keep(self, change: Change) -> None:
+    def _record_points(self, change: Change) -> None:
         now_unix_s = change.now.t_unix_s
         if change.before.t_unix_s and now_unix_s - change.before.t_unix_s > GAP_S:
             for points in self._points.values():
-                points.deaf(change.before.t_unix_s)
+                points.record_gap(change.before.t_unix_s)
         if change.now.jobs is not change.before.jobs:
             self._points = {
                 row.name: self._points.get(row.name) or JobPoints(now_unix_s) for row in change.now.jobs
             }
             for row in change.now.jobs:
-                self._points[row.name].take(row, now_unix_s)
+                self._points[row.name].record(row, now_unix_s)
 
-    def old(self) -> str:
-        return self.answer.old if self.console.lost else ""
+    def stale_reason(self) -> str:
+        return self.answer.stale_reason if self.console.lost else ""
 
     def show(self) -> None:
         row = self._row()
         if row is not None:
             now = self.picture.t_unix_s // RANKS_S if row.state != "finished" else 0
-            self.answer.want(self.about, _call(row.name), (row.state, row.epoch, row.missing, now))
+            self.answer.refresh(self.about, _call(row.name), (row.state, row.epoch, row.missing, now))
         super().show()
 
     def lines(self) -> list[str | Content]:
@@ -97,10 +97,10 @@ class JobView(PageView):
         details = self.answer.value if self.answer.about == row.name else None
         points = self._points.get(row.name) or JobPoints(self.picture.t_unix_s)
         plots = _plots(
-            drawn(points, details.steps if details else ()), self.room, self.size.height, self.ascii
+            merged_points(points, details.steps if details else ()), self.line_width, self.size.height, self.ascii
         )
         ranks = _ranks(details.job if details else None, self.picture.t_unix_s)
-        why_old = self.answer.old
+        why_old = self.answer.stale_reason
         rank_lines = (
             [f"  {short(why_old, SENTENCE)}", *(dimmed(ranks) if details else [])] if why_old else list(ranks)
         )
@@ -110,7 +110,7 @@ class JobView(PageView):
             ("Generations and state changes", list(_events(row, points))),
             ("Handovers and other runs", list(_runs(row, self.picture.runs))),
         )
-        lines: list[str | Content] = [*([self.old(), ""] if self.old() else []), *_head(row)]
+        lines: list[str | Content] = [*([self.stale_reason(), ""] if self.stale_reason() else []), *_head(row)]
         for title, section in sections:
             lines += ["", Heading(title), *section]
         return lines
@@ -125,15 +125,15 @@ class JobView(PageView):
         return next((row for row in self.picture.jobs if row.name == self.about), None)
 
 
-def _call(name: str) -> Callable[["Client"], Told]:
-    def call(client: "Client") -> Told:
+def _call(name: str) -> Callable[["Client"], JobDetails]:
+    def call(client: "Client") -> JobDetails:
         found = next((job for job in client.view("jobs", Job) if job.name == name), None)
-        return Told(found, client.one("steps", name, list[StepEntry]))
+        return JobDetails(found, client.get("steps", name, list[StepEntry]))
 
     return call
 
 
-def drawn(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
+def merged_points(points: JobPoints, steps: Sequence[StepEntry]) -> list[JobPoint]:
     """Return the steps that the controller stores, plus the console's own points before and after."""
     stored = [JobPoint(entry.t_unix_s, entry.step, entry.loss, entry.step_s or None) for entry in steps]
     if not stored:
@@ -167,10 +167,10 @@ def _head(row: JobRow) -> Iterator[str]:
     return (f"{name + ':':<13}{short(text, SENTENCE)}" for name, text in facts if text)
 
 
-def _since(points: JobPoints, told: Told | None) -> str:
+def _since(points: JobPoints, details: JobDetails | None) -> str:
     since = f"live data since {moment(points.since_unix_s)}"
-    if told is not None and told.steps:
-        return f"  {since}; earlier data from the controller, from step {told.steps[0].step}"
+    if details is not None and details.steps:
+        return f"  {since}; earlier data from the controller, from step {details.steps[0].step}"
     return f"  {since}; for earlier data, use gridctl ask or gridctl sql"
 
 
@@ -218,7 +218,7 @@ def _rank(rank: Rank, now_unix_s: float) -> str:
     state = rank.state if rank.state in ("training", "finished") else rank.state.upper()
     step_s = f"{rank.step_s_median:.3f} s" if rank.step_s_median else "-"
     loss = "-" if rank.loss is None else f"{rank.loss:.5g}"
-    ago = f"{length(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
+    ago = f"{format_duration(now_unix_s - rank.t_step_unix_s)} ago" if rank.t_step_unix_s else "-"
     node = fitted(rank.node, _NODE_CELLS)
     return f"  {rank.rank:>5} {node} {fitted(state, 9)}{rank.step:>9}{step_s:>10}{loss:>10}  {ago}"
 
@@ -238,12 +238,12 @@ def _runs(row: JobRow, runs: Iterable[Run]) -> Iterator[str]:
         began = f"from {short(run.node, WORD)}, by {short(run.who, WORD)} at {clock(run.started_unix_s)}"
         yield f"  {short(run.id, WORD)}: {state}, {began} {short(run.text, SENTENCE)}".rstrip()
         for step in run.steps:
-            yield from filter(None, (_cut(value) for value in step.values if isinstance(value, dict)))
+            yield from filter(None, (_cutover_line(value) for value in step.values if isinstance(value, dict)))
     if not job_runs:
         yield "  none among the fleet's recent runs"
 
 
-def _cut(value: dict[str, object]) -> str:
+def _cutover_line(value: dict[str, object]) -> str:
     """Format a handover's report; return "" if `value` is not one."""
     pause_ms, epoch, step = (value.get(name) for name in ("cut_ms", "epoch", "boundary_step"))
     if not isinstance(pause_ms, int | float):

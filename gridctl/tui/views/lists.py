@@ -11,7 +11,7 @@ from gridctl.model.filter.parser import Where, parse
 from gridctl.model.live import IncidentRow, NodeRow, steady
 from gridctl.model.live_state import Picture
 from gridctl.model.runs import ENDS, Run
-from gridctl.tui.settings.list_layouts import Liking
+from gridctl.tui.settings.list_layouts import ListLayout
 from gridctl.tui.views import columns
 from gridctl.tui.views.base import Change, Subject, View
 from gridctl.tui.widgets.filtering import Search
@@ -34,30 +34,30 @@ class ListView(View):
         self.where: Where | None = None
         self.faults = False
         self._due = False  #: updates arrived while it was hidden
-        self.table: Table[Any] = Table(self.shown, type(self).key, stale=self._old)
+        self.table: Table[Any] = Table(self.shown, type(self).key, stale=self._is_stale)
         self._search = Search(self.shown, type(self).key, type(self).steady)
 
     def compose(self) -> ComposeResult:
         yield self.table
 
     def on_mount(self) -> None:
-        layout = self.console.seat.kept.likings.get(self.name, Liking())
+        layout = self.console.seat.saved_layouts.layouts.get(self.name, ListLayout())
         known = {column.key for column in self.shown}
         if layout.sort in known:
             self.table.sort_by(layout.sort, layout.descending)
         if columns := [key for key in layout.columns if key in known]:
             self.table.columns_shown = columns
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return self.command
 
-    def told(self, change: Change) -> None:
-        if not self.in_sight:
+    def apply_change(self, change: Change) -> None:
+        if not self.is_current:
             self._due = True
         else:
-            self._told(change)
+            self._update_rows(change)
 
-    def _told(self, change: Change) -> None:
+    def _update_rows(self, change: Change) -> None:
         if change.whole or getattr(change.now, self.name) is not getattr(change.before, self.name):
             self.table.show(self._rows(change.now))
 
@@ -69,7 +69,7 @@ class ListView(View):
             self._due = False
             self.table.show(self._rows(self.picture))
 
-    def nothing(self) -> str:
+    def empty_text(self) -> str:
         shown, known = self.table.counts
         if shown:
             return ""
@@ -91,7 +91,7 @@ class ListView(View):
         notes += [f"/{self.where}"] * bool(self.where and self.where.tree is not None)
         return notes + ["unhealthy only"] * self.faults
 
-    def point(self) -> None:
+    def take_focus(self) -> None:
         self.screen.set_focus(self.table)
 
     def row(self) -> Any:
@@ -101,7 +101,7 @@ class ListView(View):
     def filter(self, text: str) -> None:
         """Filter the rows. Raises `UsageError` for an invalid filter, and keeps the previous one."""
         self.where = parse(text, [column.key for column in self.shown])
-        self._keep()
+        self._apply_filter()
 
     def draw_ascii(self, only: bool) -> None:
         self.table.ascii = only
@@ -109,7 +109,7 @@ class ListView(View):
     def read_ahead(self) -> None:
         self._search.read_ahead(self.table.rows, self.picture)
 
-    def put(self, verb: str, value: str) -> None:
+    def set_layout(self, verb: str, value: str) -> None:
         """Run `sort COLUMN [desc]` or `columns A,B,C`; no value restores the default. Raises `UsageError`."""
         words = value.replace(",", " ").split()
         descending = verb == "sort" and words[-1:] == ["desc"]
@@ -121,25 +121,25 @@ class ListView(View):
             self.table.sort_by(names[0] if names else "", descending)
         else:
             self.table.columns_shown = names or None
-        self._like()
+        self._save_layout()
 
     def sort_on(self, by: int) -> None:
         """Sort by the next column (1) or the previous one (-1); numbers sort descending."""
         keys = ["", *(column.key for column in self.shown)]
         key = keys[(keys.index(self.table.sort_key) + by) % len(keys)]
         self.table.sort_by(key, any(column.key == key and column.right for column in self.shown))
-        self._like()
+        self._save_layout()
 
-    def _like(self) -> None:
-        layout = Liking(self.table.sort_key, self.table.descending, self.table.columns_shown or ())
-        self.console.seat.kept.keep(self.name, layout)
-        self.console.show_foot()
+    def _save_layout(self) -> None:
+        layout = ListLayout(self.table.sort_key, self.table.descending, self.table.columns_shown or ())
+        self.console.seat.saved_layouts.save(self.name, layout)
+        self.console.show_footer()
 
     def on_table_moved(self, _: Table.Moved) -> None:
-        self.console.show_foot()
+        self.console.show_footer()
 
     def on_table_marked(self, _: Table.Marked) -> None:
-        self.console.show_foot()
+        self.console.show_footer()
 
     def on_table_opened(self, opened: Table.Opened) -> None:
         if (row := opened.table.row(opened.key)) is not None:
@@ -150,26 +150,26 @@ class ListView(View):
         if node := getattr(row, "node", ""):
             self.console.go("node", node)
 
-    def well(self, row: Any) -> bool:
+    def is_healthy(self, row: Any) -> bool:
         """Return whether the row is healthy, and so hidden when only faults are shown."""
         return False
 
     def _rows(self, picture: Picture) -> list[Any]:
         return list(getattr(picture, self.name))
 
-    def _old(self, _: Any) -> bool:
+    def _is_stale(self, _: Any) -> bool:
         return bool(self.console.lost)
 
-    def _keep(self) -> None:
+    def _apply_filter(self) -> None:
         console, fits = self.console, None
         if self.where is not None and self.where.tree is not None:
             fits = self._search.test(self.where, lambda: console.picture.t_unix_s)
 
-        def unwell(row: Any) -> bool:
-            return not self.well(row) and (fits is None or fits(row))
+        def is_unhealthy(row: Any) -> bool:
+            return not self.is_healthy(row) and (fits is None or fits(row))
 
-        self.table.keep = unwell if self.faults else fits
-        self.console.show_foot()
+        self.table.keep = is_unhealthy if self.faults else fits
+        self.console.show_footer()
 
 
 def _marked(view: ListView, kind: str) -> list[Subject]:
@@ -191,25 +191,25 @@ class NodesView(ListView):
     def subjects(self) -> list[Subject]:
         return _marked(self, "node")
 
-    def _told(self, change: Change) -> None:
+    def _update_rows(self, change: Change) -> None:
         if change.nodes is None or change.nodes:
             self.table.show(list(change.now.nodes.values()), change.nodes)
 
     def opened(self, row: NodeRow) -> None:
         self.console.go("node", row.name)
 
-    def well(self, row: NodeRow) -> bool:
+    def is_healthy(self, row: NodeRow) -> bool:
         return row.verdict == "healthy" and row.state == "ready"
 
     def toggle_faults(self) -> None:
         """Toggle showing only unhealthy nodes."""
         self.faults = not self.faults
-        self._keep()
+        self._apply_filter()
 
     def _rows(self, picture: Picture) -> list[NodeRow]:
         return list(picture.nodes.values())
 
-    def _old(self, row: NodeRow) -> bool:
+    def _is_stale(self, row: NodeRow) -> bool:
         return bool(self.console.lost or row.silent_since_unix_s or row.stale_since_unix_s)
 
 

@@ -11,7 +11,7 @@ from textual.message import Message
 from gridagent.journal import Record
 from gridagent.plural import plural
 from gridctl.errors import GridctlError
-from gridctl.journal.incidents import told
+from gridctl.journal.incidents import describe_record
 from gridctl.model.live_state import Picture
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.lists import ListView
@@ -19,7 +19,7 @@ from gridctl.tui.widgets.table import Column
 
 #: Older records are available through `gridctl journal` and `gridctl sql`.
 LINES_MAX = 5_000
-AGAIN_S = 2.0
+RECONNECT_S = 2.0
 _TEXT_CHARS_MAX = 1_000
 
 
@@ -53,7 +53,7 @@ def _text(record: Record) -> str:
     """Describe a record as an incident's timeline does, or else by who did what and why."""
     data = record.data
     try:
-        if (text := told(record)) != record.kind:
+        if (text := describe_record(record)) != record.kind:
             return text
     except (KeyError, TypeError, AttributeError):  # a record of another version
         pass
@@ -68,12 +68,12 @@ def _clock(t_unix_s: float) -> str:
 
 
 COLUMNS: tuple[Column[Line], ...] = (
-    Column("seq", "SEQ", lambda r: r.seq or None, room=7, right=True, pinned=True),
-    Column("t_unix_s", "TIME", lambda r: r.t_unix_s, _clock, room=15),
-    Column("kind", "KIND", lambda r: r.kind, lambda t: t or "-", room=9),
-    Column("node", "NODE", lambda r: r.node, lambda t: t or "-", room=10),
-    Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", room=10),
-    Column("text", "TEXT", lambda r: r.text, room=20, share=1, tone=lambda r: "" if r.seq else "blind"),
+    Column("seq", "SEQ", lambda r: r.seq or None, column_width=7, right=True, pinned=True),
+    Column("t_unix_s", "TIME", lambda r: r.t_unix_s, _clock, column_width=15),
+    Column("kind", "KIND", lambda r: r.kind, lambda t: t or "-", column_width=9),
+    Column("node", "NODE", lambda r: r.node, lambda t: t or "-", column_width=10),
+    Column("incident", "INCIDENT", lambda r: r.incident, lambda t: t or "-", column_width=10),
+    Column("text", "TEXT", lambda r: r.text, column_width=20, share=1, tone=lambda r: "" if r.seq else "blind"),
 )
 
 
@@ -96,16 +96,16 @@ class LogView(ListView):
         super().__init__()
         self._lines: deque[Line] = deque(maxlen=LINES_MAX)
         self._seq = self._at = 0
-        self._over = threading.Event()
+        self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
 
     def subject(self) -> Subject | None:
         row = self.row()
         return Subject("incident", row.incident) if row is not None and row.incident else None
 
-    def told(self, change: Change) -> None:
+    def apply_change(self, change: Change) -> None:
         """Repaint after a reconnect; the fleet state has nothing else for this view."""
-        if change.whole and self.in_sight:
+        if change.whole and self.is_current:
             self._paint()
 
     def open(self, about: str) -> None:
@@ -119,7 +119,7 @@ class LogView(ListView):
             self.console.go("incident", row.incident)
 
     def on_unmount(self) -> None:
-        self._over.set()
+        self._stopped.set()
 
     def on_written(self, written: Written) -> None:
         if written.why:
@@ -128,16 +128,16 @@ class LogView(ListView):
             if record.seq > self._seq + 1 and self._seq:
                 self._gap(f"{plural(record.seq - self._seq - 1, 'record')} not shown")
             self._seq = record.seq
-            self._take(line_of(record, self._at))
-        if self.in_sight:
+            self._append(line_of(record, self._at))
+        if self.is_current:
             self._paint()
 
     def _gap(self, text: str) -> None:
         if self._lines and not self._lines[-1].seq:
             return  # the gap is already marked
-        self._take(Line(seq=0, at=self._at, text=text))
+        self._append(Line(seq=0, at=self._at, text=text))
 
-    def _take(self, line: Line) -> None:
+    def _append(self, line: Line) -> None:
         self._lines.append(line)
         self._at += 1
 
@@ -150,7 +150,7 @@ class LogView(ListView):
 
     def _follow(self) -> None:
         """Post the latest records in one batch, then each new one. Runs in its own thread."""
-        while not self._over.is_set():
+        while not self._stopped.is_set():
             try:
                 with self.console.client() as client:
                     newest = int(client.health()["journal_seq"])
@@ -161,14 +161,14 @@ class LogView(ListView):
                         if record.seq >= newest or len(waiting) >= LINES_MAX:
                             self.post_message(Written(waiting))
                             waiting = []
-                        if self._over.is_set():
+                        if self._stopped.is_set():
                             return
                 why = "the controller has stopped"
             except GridctlError as error:
                 why = str(error)
-            if not self._over.is_set():
+            if not self._stopped.is_set():
                 self.post_message(Written([], why))
-            self._over.wait(AGAIN_S)
+            self._stopped.wait(RECONNECT_S)
 
     def _rows(self, picture: Picture) -> list[Any]:
         return [] if self.console.replaying else list(self._lines)

@@ -11,10 +11,10 @@ from gridctl.model.live import LETTERS, NodeRow
 from gridctl.model.live_state import Picture
 from gridctl.model.runs import Incident
 from gridctl.tui.data.series import EVERY_S, FIGURES, GPUS_MAX, KEPT, NodeFigures
-from gridctl.tui.data.times import clock, length
+from gridctl.tui.data.times import clock, format_duration
 from gridctl.tui.views.base import Change, Subject
 from gridctl.tui.views.columns import tone
-from gridctl.tui.views.decision import SENTENCE, WORD, Seen, choice_lines, seen_lines
+from gridctl.tui.views.decision import SENTENCE, WORD, ReportedFinding, choice_lines, finding_lines
 from gridctl.tui.views.detail import Heading, PageView, dimmed
 from gridctl.tui.views.incident import evidence_lines
 from gridctl.tui.views.query import Answer
@@ -30,7 +30,7 @@ _WORDS = {letter: word or "nothing found" for word, letter in LETTERS.items()}
 _UNITS = {"temp_c": ("TEMP", "°C"), "power_w": ("POWER", "W"), "util_pct": ("BUSY", "%")}
 #: Fixed sparkline ranges, so that GPUs can be compared. Power is scaled to this node's highest reading.
 _SPANS = {"temp_c": (20.0, 100.0), "util_pct": (0.0, 100.0)}
-_ROOMS = {"temp_c": 7, "power_w": 9, "util_pct": 7}
+_WIDTHS = {"temp_c": 7, "power_w": 9, "util_pct": 7}
 _SPARK_CELLS_MIN, _INCIDENTS_MAX = 6, 20
 _GPU = ("gpu:", "pci:")  #: a GPU whose number is unknown is named by its PCI address
 _LEAD = 20  #: cells for a GPU's number and letter
@@ -41,11 +41,11 @@ Recent = Mapping[str, Sequence[Sequence[int | None]]]
 
 
 @dataclass(frozen=True)
-class Told:
+class NodeDetails:
     """The controller's answer to a query about a node."""
 
     risk: "NodeRisk"
-    findings: list[Seen]
+    findings: list[ReportedFinding]
     incident: Incident | None
 
 
@@ -56,83 +56,83 @@ class NodeView(PageView):
 
     def __init__(self) -> None:
         super().__init__()
-        self.answer: Answer[Told] = Answer(self, self.show)
+        self.answer: Answer[NodeDetails] = Answer(self, self.show)
         self.figures = NodeFigures()
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         return f"gridctl nodes {quote(short(self.about, WORD))}"
 
     def subject(self) -> Subject | None:
         return Subject("node", self.about) if self.about in self.picture.nodes else None
 
-    def told(self, change: Change) -> None:
-        self._keep(change)
+    def apply_change(self, change: Change) -> None:
+        self._record_figures(change)
         if change.whole:
-            self.answer.void()
-        super().told(change)
+            self.answer.invalidate()
+        super().apply_change(change)
 
-    def _keep(self, change: Change) -> None:
+    def _record_figures(self, change: Change) -> None:
         now_unix_s, nodes = change.now.t_unix_s, change.now.nodes
         if change.before.t_unix_s:
-            self.figures.deaf(change.before.t_unix_s, now_unix_s)
+            self.figures.record_gap(change.before.t_unix_s, now_unix_s)
         for name in nodes if change.nodes is None else change.nodes & nodes.keys():
-            self.figures.take(nodes[name], now_unix_s)
+            self.figures.record(nodes[name], now_unix_s)
         if change.nodes is None or len(nodes) < len(change.before.nodes):
             self.figures.keep(nodes)
 
-    def old(self) -> str:
+    def stale_reason(self) -> str:
         row = self.picture.nodes.get(self.about)
         if self.console.lost:
-            return self.answer.old
+            return self.answer.stale_reason
         if row is not None and row.silent_since_unix_s:
             since = self.picture.t_unix_s - row.silent_since_unix_s
-            return f"STALE: node unreachable for {length(since)}; showing its last known state"
+            return f"STALE: node unreachable for {format_duration(since)}; showing its last known state"
         return ""
 
     def show(self) -> None:
         if (row := self.picture.nodes.get(self.about)) is not None:
             at_once = (row.verdict, row.why, row.devices, row.incident, row.risk)
-            self.answer.want(row.name, _call(row), (*at_once, self.picture.t_unix_s // RISK_S))
+            self.answer.refresh(row.name, _call(row), (*at_once, self.picture.t_unix_s // RISK_S))
         super().show()
 
     def lines(self) -> list[str | Content]:
         row = self.picture.nodes.get(self.about)
         if row is None:
             return [f"Node {short(self.about, WORD)} does not exist, or no longer does."]
-        lines: list[str | Content] = [*([self.old(), ""] if self.old() else [])]
-        lines += _head(row, self.picture.t_unix_s, self.room)
+        lines: list[str | Content] = [*([self.stale_reason(), ""] if self.stale_reason() else [])]
+        lines += _head(row, self.picture.t_unix_s, self.line_width)
         lines += ["", Heading(_gpus_title(row, self.picture.t_unix_s))]
-        gpus = _gpus(row, self.figures.of(row, self.picture.t_unix_s), self.room, self.ascii)
+        gpus = _gpus(row, self.figures.history_for(row, self.picture.t_unix_s), self.line_width, self.ascii)
         lines += dimmed(gpus) if row.stale_since_unix_s else gpus
-        for title, section in self._asked(row):
+        for title, section in self._queried_sections(row):
             lines += ["", Heading(title), *section]
         incidents = _incidents(row.name, self.picture)
         return [*lines, "", Heading("Incidents (open, or from the last day)"), *incidents]
 
-    def _asked(self, row: NodeRow) -> Iterator[tuple[str, list[str | Content]]]:
+    def _queried_sections(self, row: NodeRow) -> Iterator[tuple[str, list[str | Content]]]:
         """Yield the sections that need a query; dim them if the last query failed."""
         details = self.answer.value if self.answer.about == row.name else None
         for title, section in _SECTIONS.items():
             if details is None:
-                yield title, [f"  {short(self.answer.old, SENTENCE)}"]
+                yield title, [f"  {short(self.answer.stale_reason, SENTENCE)}"]
             elif self.answer.refused:
-                yield title, [f"  {short(self.answer.old, SENTENCE)}", *dimmed(section(details))]
+                yield title, [f"  {short(self.answer.stale_reason, SENTENCE)}", *dimmed(section(details))]
             else:
                 yield title, list(section(details))
 
 
-def _call(row: NodeRow) -> Callable[["Client"], Told]:
-    def call(client: "Client") -> Told:
+def _call(row: NodeRow) -> Callable[["Client"], NodeDetails]:
+    def call(client: "Client") -> NodeDetails:
         from gridctl.assess.outlook import NodeRisk
 
-        incident = client.one("incident", row.incident, Incident) if row.incident else None
-        findings = client.one("findings", row.name, list[Seen])
-        return Told(client.one("risk", row.name, NodeRisk), findings, incident)
+        incident = client.get("incident", row.incident, Incident) if row.incident else None
+        findings = client.get("findings", row.name, list[ReportedFinding])
+        return NodeDetails(client.get("risk", row.name, NodeRisk), findings, incident)
 
     return call
 
 
-def _head(row: NodeRow, now_unix_s: float, room: int) -> Iterator[str | Content]:
+def _head(row: NodeRow, now_unix_s: float, total_width: int) -> Iterator[str | Content]:
     """Yield the node's facts, with the verdict highlighted as in the lists."""
     facts = [
         ("node", row.name),
@@ -150,12 +150,12 @@ def _head(row: NodeRow, now_unix_s: float, room: int) -> Iterator[str | Content]
         ("samples", "none" + _since(row.stale_since_unix_s, now_unix_s) if row.stale_since_unix_s else ""),
     ]
     style = f"bold ${tone(row.verdict) or 'foreground'}"
-    for line in table([(name, short(text, SENTENCE)) for name, text in facts], room, 10):
+    for line in table([(name, short(text, SENTENCE)) for name, text in facts], total_width, 10):
         yield Content.styled(line, style) if line.startswith("verdict:") else line
 
 
 def _since(since_unix_s: float, now_unix_s: float) -> str:
-    return f", for {length(now_unix_s - since_unix_s)}" if since_unix_s else ""
+    return f", for {format_duration(now_unix_s - since_unix_s)}" if since_unix_s else ""
 
 
 def _index(row: NodeRow) -> str:
@@ -171,20 +171,20 @@ def _gpus_title(row: NodeRow, now_unix_s: float) -> str:
     return f"{title}: STALE, no data{_since(stale, now_unix_s)}" if stale else title
 
 
-def _gpus(row: NodeRow, recent: Recent, room: int, ascii: bool) -> Iterator[str]:  # noqa: A002
+def _gpus(row: NodeRow, recent: Recent, total_width: int, ascii: bool) -> Iterator[str]:  # noqa: A002
     """Yield a line for each GPU. If its sparklines do not fit, they go below it, one to a line."""
     if not row.devices:
         yield "Its GPUs are unknown."
         return
-    width = min(KEPT, (room - _LEAD - sum(_ROOMS.values())) // len(FIGURES) - 1)
+    width = min(KEPT, (total_width - _LEAD - sum(_WIDTHS.values())) // len(FIGURES) - 1)
     beside = width >= _SPARK_CELLS_MIN
     spans = _SPANS | {"power_w": (0.0, _highest(recent["power_w"]))}
-    cells = width if beside else max(1, min(KEPT, room - 8))
-    titles = (f"{_UNITS[name][0]:>{_ROOMS[name]}}" + " " * ((width + 1) * beside) for name in FIGURES)
+    cells = width if beside else max(1, min(KEPT, total_width - 8))
+    titles = (f"{_UNITS[name][0]:>{_WIDTHS[name]}}" + " " * ((width + 1) * beside) for name in FIGURES)
     yield f"{'GPU':<5}{'FOUND':<15}{''.join(titles)}".rstrip()
     for gpu, letter in enumerate(row.devices[:GPUS_MAX]):
         found = f"{gpu:<5}" + fitted(f"{letter} {_WORDS.get(letter, '')}", _LEAD - 5)
-        figures = [_figure(getattr(row, name), gpu, _UNITS[name][1], _ROOMS[name]) for name in FIGURES]
+        figures = [_figure(getattr(row, name), gpu, _UNITS[name][1], _WIDTHS[name]) for name in FIGURES]
         kept = {name: recent[name][gpu] if gpu < len(recent[name]) else [] for name in FIGURES}
         drawn = [sparkline(kept[name], cells, spans[name], ascii=ascii) for name in FIGURES]
         if beside:
@@ -200,28 +200,28 @@ def _highest(kept: Sequence[Sequence[int | None]]) -> float:
     return float(max((value for series in kept for value in series if value is not None), default=0) or 1)
 
 
-def _figure(values: Sequence[int | None], number: int, unit: str, room: int) -> str:
+def _figure(values: Sequence[int | None], number: int, unit: str, total_width: int) -> str:
     value = values[number] if number < len(values) else None
-    return f"{'-' if value is None else f'{value} {unit}':>{room}}"
+    return f"{'-' if value is None else f'{value} {unit}':>{total_width}}"
 
 
-def _on_gpus(told: Told) -> Iterator[str]:
-    return _found([finding for finding in told.findings if finding.device.startswith(_GPU)])
+def _gpu_findings(details: NodeDetails) -> Iterator[str]:
+    return _found([finding for finding in details.findings if finding.device.startswith(_GPU)])
 
 
-def _elsewhere(told: Told) -> Iterator[str]:
-    return _found([finding for finding in told.findings if not finding.device.startswith(_GPU)])
+def _other_findings(details: NodeDetails) -> Iterator[str]:
+    return _found([finding for finding in details.findings if not finding.device.startswith(_GPU)])
 
 
-def _found(its: Sequence[Seen]) -> Iterator[str]:
-    yield from seen_lines(its)
-    if not its:
+def _found(findings_shown: Sequence[ReportedFinding]) -> Iterator[str]:
+    yield from finding_lines(findings_shown)
+    if not findings_shown:
         yield "  no findings"
 
 
-def _risk(told: Told) -> Iterator[str]:
+def _risk(details: NodeDetails) -> Iterator[str]:
     """Yield the risk index with its components, the forecast, and the recommendation."""
-    risk = told.risk
+    risk = details.risk
     forecast = risk.forecast
     low, high = forecast.p_24h_range
     chances = f"within 1 h {forecast.p_1h:.2g}, 6 h {forecast.p_6h:.2g}, 24 h {forecast.p_24h:.2g}"
@@ -235,8 +235,8 @@ def _risk(told: Told) -> Iterator[str]:
     yield from choice_lines(risk.choice, risk.forecast.p_24h, risk.forecast.basis)
 
 
-def _incident(told: Told) -> Iterator[str]:
-    if (incident := told.incident) is None:
+def _incident(details: NodeDetails) -> Iterator[str]:
+    if (incident := details.incident) is None:
         yield "  no open incident"
         return
     yield f"  {short(incident.id, WORD)}: {short(incident.title, SENTENCE)}"
@@ -245,9 +245,9 @@ def _incident(told: Told) -> Iterator[str]:
     yield from evidence_lines(incident)
 
 
-_SECTIONS: dict[str, Callable[[Told], Iterator[str]]] = {
-    "Why this verdict: findings": _on_gpus,
-    "Ports, and the rest of the node": _elsewhere,
+_SECTIONS: dict[str, Callable[[NodeDetails], Iterator[str]]] = {
+    "Why this verdict: findings": _gpu_findings,
+    "Ports, and the rest of the node": _other_findings,
     "Risk": _risk,
     "Open incident and evidence": _incident,
 }

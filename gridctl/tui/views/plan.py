@@ -21,12 +21,12 @@ _IDENTITY = {
 }
 
 
-def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
-    """Return everything to review before confirming a plan, in lines of `room` cells."""
+def plan_lines(plan: Plan, now_unix_s: float, width: int) -> list[str]:
+    """Return everything to review before confirming a plan, in lines of `width` cells."""
     left_s = plan.expires_unix_s - now_unix_s
     lasts = f"expires in {left_s:.0f} s" if left_s > 0 else "EXPIRED: press R to plan again"
     facts = [("plan", f"{plan.id}, {lasts}"), ("purpose", plan.purpose), ("incident", plan.incident)]
-    if plan.cuts:
+    if plan.has_cutover:
         facts += _swap_facts(plan)
     for source in plan.sources:
         cost = "" if source.steps_lost is None else f", {plural(source.steps_lost, 'step')} lost"
@@ -40,7 +40,7 @@ def plan_lines(plan: Plan, now_unix_s: float, room: int) -> list[str]:
         ]
     facts += [("note", note) for note in plan.notes]
     facts += [("accept", f"{blocker.code}: {blocker.text}") for blocker in plan.blockers]
-    return [*_table(facts, room), "", "Steps, and how each is undone:", *_steps(plan, room)]
+    return [*_table(facts, width), "", "Steps, and how each is undone:", *_steps(plan, width)]
 
 
 def _swap_facts(plan: Plan) -> list[tuple[str, str]]:
@@ -73,13 +73,13 @@ def _gpus(gpus: list[int]) -> str:
     return f" (gpu {' '.join(map(str, gpus))})" if gpus else ""
 
 
-def _steps(plan: Plan, room: int) -> Iterator[str]:
+def _steps(plan: Plan, width: int) -> Iterator[str]:
     for number, step in enumerate(plan.steps, 1):
-        yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), room)
-        yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", room)
+        yield from hanging(f" {number:>2}  {visible(step.name):<11} ", visible(step.text), width)
+        yield from hanging(" " * 17, f"{_inverse(step)}; at most {_span(step.deadline_s)}", width)
         if step.commits:
             text = "POINT OF NO RETURN: abort before this step; after it, only roll back"
-            yield from hanging(" " * 17, text, room)
+            yield from hanging(" " * 17, text, width)
 
 
 def _inverse(step: Step) -> str:
@@ -90,8 +90,8 @@ def _inverse(step: Step) -> str:
     return visible(f"undone by {kinds}{until}")
 
 
-def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
-    """Return the state of a run and of each of its steps, in lines of `room` cells."""
+def run_lines(run: Run, now_unix_s: float, width: int) -> list[str]:
+    """Return the state of a run and of each of its steps, in lines of `width` cells."""
     took_s = (run.ended_unix_s or now_unix_s) - run.started_unix_s
     at = next((step.name for step in reversed(run.steps) if step.state != "planned"), "")
     state = run.state.upper() + (f" after {_span(took_s)}" if run.state in ENDS else f" for {_span(took_s)}")
@@ -112,31 +112,31 @@ def run_lines(run: Run, now_unix_s: float, room: int) -> list[str]:
     steps = [
         line
         for number, step in enumerate(run.steps, 1)
-        for line in _step_lines(number, step, now_unix_s, room)
+        for line in _step_lines(number, step, now_unix_s, width)
     ]
-    return [*_table(facts, room), "", *steps, *_proof(run, room), "", *hanging("", _next(run), room)]
+    return [*_table(facts, width), "", *steps, *_handover_lines(run, width), "", *hanging("", _next_step_hint(run), width)]
 
 
-def _proof(run: Run, room: int) -> list[str]:
+def _handover_lines(run: Run, width: int) -> list[str]:
     """Return the handover's timings and compared digests, as the job reported them."""
     reports = [value for step in run.steps for value in step.values if isinstance(value, dict)]
-    cut = next((value for value in reports if value.get("outcome")), None)
-    if cut is None:
+    cutover = next((value for value in reports if value.get("outcome")), None)
+    if cutover is None:
         return []
-    known = _dict(cut.get("parts_ms"))
+    known = _dict(cutover.get("parts_ms"))
     parts = ", ".join(f"{name} {_ms(known[name])}" for name in _PARTS if name in known)
     compared = [
         f"rank {rank}: " + ", ".join(f"{name} {str(digest)[:12]}" for name, digest in _dict(digests).items())
-        for rank, digests in _dict(cut.get("digests")).items()
+        for rank, digests in _dict(cutover.get("digests")).items()
     ]
     facts = [
-        ("handover", str(cut["outcome"])),
-        ("cutover", f"{_ms(cut.get('cut_ms'))} ({parts})"),
-        ("moved", _size(int(cut["state_bytes"])) if isinstance(cut.get("state_bytes"), int) else ""),
-        *(("found", str(text)) for text in cut.get("found") or ()),
+        ("handover", str(cutover["outcome"])),
+        ("cutover", f"{_ms(cutover.get('cut_ms'))} ({parts})"),
+        ("moved", _size(int(cutover["state_bytes"])) if isinstance(cutover.get("state_bytes"), int) else ""),
+        *(("found", str(text)) for text in cutover.get("found") or ()),
         *(("digests", line) for line in compared),
     ]
-    return ["", *_table(facts, room)]
+    return ["", *_table(facts, width)]
 
 
 def _dict(value: Any) -> dict[str, Any]:
@@ -147,18 +147,18 @@ def _ms(value: Any) -> str:
     return f"{value:.0f} ms" if isinstance(value, int | float) else "unknown"
 
 
-def _step_lines(number: int, step: StepRun, now_unix_s: float, room: int) -> Iterator[str]:
+def _step_lines(number: int, step: StepRun, now_unix_s: float, width: int) -> Iterator[str]:
     took = ""
     if step.started_unix_s:
         took = _span((step.ended_unix_s or now_unix_s) - step.started_unix_s)
     mark = _MARKS.get(step.state, "!")
     head = f" {mark} {number:>2}  {visible(step.name):<11} {visible(step.state):<11} {took:>8}"
-    yield from hanging(f"{head}  ", visible(step.text), room)
+    yield from hanging(f"{head}  ", visible(step.text), width)
     if step.error:
-        yield from hanging(" " * 18, f"{visible(step.code)}: {visible(step.error)}", room)
+        yield from hanging(" " * 18, f"{visible(step.code)}: {visible(step.error)}", width)
 
 
-def _next(run: Run) -> str:
+def _next_step_hint(run: Run) -> str:
     """Return a hint at what the operator can do now."""
     if run.state == "running":
         return (
@@ -180,8 +180,8 @@ def _next(run: Run) -> str:
     }.get(run.state, "Failed: nothing continues automatically. a: show actions.")
 
 
-def _table(facts: list[tuple[str, str]], room: int) -> list[str]:
-    return table([(name, visible(text)) for name, text in facts], room)
+def _table(facts: list[tuple[str, str]], width: int) -> list[str]:
+    return table([(name, visible(text)) for name, text in facts], width)
 
 
 def _span(seconds: float) -> str:

@@ -52,9 +52,9 @@ def rows(policy: Policy) -> Iterator[Row]:
     yield from sorted([*settings, *rules], key=lambda row: (row.table != SITE, row.kind != "setting"))
 
 
-def _settings(head: str, said: msgspec.Struct, usual: msgspec.Struct) -> Iterator[Row]:
-    for name in said.__struct_fields__:
-        value, default = getattr(said, name), getattr(usual, name)
+def _settings(head: str, configured: msgspec.Struct, defaults: msgspec.Struct) -> Iterator[Row]:
+    for name in configured.__struct_fields__:
+        value, default = getattr(configured, name), getattr(defaults, name)
         if isinstance(value, msgspec.Struct):
             yield from _settings(f"{head}{name}.", value, default)
         elif name != "xid":
@@ -72,16 +72,16 @@ def _word(value: Any) -> str:
 
 
 COLUMNS: tuple[Column[Row], ...] = (
-    Column("rule", "RULE", lambda r: r.rule, room=24, pinned=True),
-    Column("kind", "KIND", lambda r: r.kind, room=16),
-    Column("severity", "SEVERITY", lambda r: r.severity, lambda t: t or "-", room=8,
+    Column("rule", "RULE", lambda r: r.rule, column_width=24, pinned=True),
+    Column("kind", "KIND", lambda r: r.kind, column_width=16),
+    Column("severity", "SEVERITY", lambda r: r.severity, lambda t: t or "-", column_width=8,
            tone=lambda r: _TONES.get(r.severity, "")),
-    Column("action", "ACTION", lambda r: r.action, lambda t: t or "-", room=14),
-    Column("preempt", "MOVES", lambda r: r.preempt, lambda t: t or "-", room=8),
-    Column("when", "WHEN", lambda r: r.when, lambda t: t or "-", room=9, wide=True),
-    Column("table", "BY", lambda r: r.table, lambda t: t or "-", room=12,
+    Column("action", "ACTION", lambda r: r.action, lambda t: t or "-", column_width=14),
+    Column("preempt", "MOVES", lambda r: r.preempt, lambda t: t or "-", column_width=8),
+    Column("when", "WHEN", lambda r: r.when, lambda t: t or "-", column_width=9, wide=True),
+    Column("table", "BY", lambda r: r.table, lambda t: t or "-", column_width=12,
            tone=lambda r: "accent" if r.table == SITE else ""),
-    Column("meaning", "MEANING", lambda r: r.meaning, room=20, share=1),
+    Column("meaning", "MEANING", lambda r: r.meaning, column_width=20, share=1),
 )  # fmt: skip
 
 
@@ -91,7 +91,7 @@ class PolicyView(ListView):
     name, command, shown = "policy", "gridctl policy list", COLUMNS
     key = staticmethod(lambda row: f"{row.table} {row.rule} {row.kind}")
 
-    def told(self, change: Change) -> None:
+    def apply_change(self, change: Change) -> None:
         """Do nothing: updates do not carry the policy."""
 
     def lost(self) -> None:
@@ -109,5 +109,5 @@ class PolicyView(ListView):
     def _rows(self, picture: Picture) -> list[Any]:
         return []
 
-    def _old(self, _: Any) -> bool:
+    def _is_stale(self, _: Any) -> bool:
         return False

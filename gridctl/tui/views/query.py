@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 #: Minimum interval between queries caused by a frequently changing value or by a refusal.
-AGAIN_S = 10.0
+REQUERY_S = 10.0
 
 
 class Answer(Generic[T]):
@@ -24,49 +24,49 @@ class Answer(Generic[T]):
         self.about = ""
         self.refused = ""
         self._view, self._changed = view, changed
-        self._asked: tuple[object, object] | None = None
-        self._asked_unix_s = self._t_unix_s = 0.0
-        self._waits: object = None  # token of the pending query; None: no query
+        self._last_triggers: tuple[object, object] | None = None
+        self._queried_unix_s = self._t_unix_s = 0.0
+        self._pending: object = None  # token of the pending query; None: no query
 
-    def want(
-        self, about: str, call: Callable[["Client"], T], at_once: object, now_and_then: object = None
+    def refresh(
+        self, about: str, call: Callable[["Client"], T], urgent_key: object, lazy_key: object = None
     ) -> None:
-        """Query the first time and when `at_once` changes; on a new `now_and_then`, only after `AGAIN_S`."""
+        """Query the first time and when `urgent_key` changes; on a new `lazy_key`, only after `REQUERY_S`."""
         if about != self.about:
-            self.value, self.about, self.refused, self._asked, self._waits = None, about, "", None, None
+            self.value, self.about, self.refused, self._last_triggers, self._pending = None, about, "", None, None
         now_unix_s = self._view.picture.t_unix_s
-        if self._waits is not None or self._view.console.lost or not now_unix_s:
+        if self._pending is not None or self._view.console.lost or not now_unix_s:
             return
-        long_ago = now_unix_s - self._asked_unix_s >= AGAIN_S
-        triggers = (at_once, now_and_then)
+        long_ago = now_unix_s - self._queried_unix_s >= REQUERY_S
+        triggers = (urgent_key, lazy_key)
         if (
-            self._asked is None
-            or self._asked[0] != at_once
-            or (long_ago and (self._asked != triggers or self.refused))
+            self._last_triggers is None
+            or self._last_triggers[0] != urgent_key
+            or (long_ago and (self._last_triggers != triggers or self.refused))
         ):
-            self._asked, self._asked_unix_s, self._waits = triggers, now_unix_s, object()
-            self._send(call, self._waits, now_unix_s)
+            self._last_triggers, self._queried_unix_s, self._pending = triggers, now_unix_s, object()
+            self._send(call, self._pending, now_unix_s)
 
-    def _send(self, call: Callable[["Client"], T], question: object, now_unix_s: float) -> None:
+    def _send(self, call: Callable[["Client"], T], token: object, now_unix_s: float) -> None:
         # An answer that arrives during shutdown has no view left to update.
         def then(value: T) -> None:
-            if question is self._waits and self._view.is_attached:
-                self._waits, self.value, self.refused, self._t_unix_s = None, value, "", now_unix_s
+            if token is self._pending and self._view.is_attached:
+                self._pending, self.value, self.refused, self._t_unix_s = None, value, "", now_unix_s
                 self._changed()
 
-        def no(error: GridctlError) -> None:
-            if question is self._waits and self._view.is_attached:
-                self._waits, self.refused = None, str(error)
+        def on_error(error: GridctlError) -> None:
+            if token is self._pending and self._view.is_attached:
+                self._pending, self.refused = None, str(error)
                 self._changed()
 
-        self._view.ask(call, then, no)
+        self._view.ask(call, then, on_error)
 
-    def void(self) -> None:
+    def invalidate(self) -> None:
         """Force a new query after a reconnect, since it may be another controller."""
-        self._asked = None
+        self._last_triggers = None
 
     @property
-    def old(self) -> str:
+    def stale_reason(self) -> str:
         """Return why the answer is stale or missing, or "" if it is current."""
         why = self._view.console.lost or self.refused
         if not why:

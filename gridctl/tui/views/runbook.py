@@ -40,10 +40,10 @@ class RunbookView(PageView):
         super().__init__()
         self.plan: Plan | None = None
         self._run: Run | None = None
-        self._waits = ""  #: message shown while a query is pending
+        self._pending_text = ""  #: message shown while a query is pending
         self._refused: list[str] = []
 
-    def twin(self) -> str:
+    def cli_command(self) -> str:
         if (run := self.run) is not None:
             return f"gridctl run attach {quote(run.id)}"
         if self.plan is not None:
@@ -73,9 +73,9 @@ class RunbookView(PageView):
     def open(self, about: str) -> None:
         if about != self.about:
             self.plan = self._run = None
-            self._refused, self._waits = [], ""
+            self._refused, self._pending_text = [], ""
         super().open(about)
-        if about and not (self.plan or self._run or self._waits or self._refused):
+        if about and not (self.plan or self._run or self._pending_text or self._refused):
             self._begin()
 
     def action_again(self) -> None:
@@ -85,25 +85,25 @@ class RunbookView(PageView):
         elif self.run is not None:
             self.console.say("this plan was already applied; press a for actions")
         elif self.plan is not None or self.about.startswith(_PLANNED):
-            request = self._request() if self.plan is None else _like(self.plan, self.console.seat.who)
+            request = self._request() if self.plan is None else _repeat_request(self.plan, self.console.seat.who)
             self.plan = None
             self._plan(request)
 
     def lines(self) -> list[str]:
         now_unix_s = self.picture.t_unix_s + self.console.age_s
         if (run := self.run) is not None:
-            return run_lines(run, now_unix_s, self.room)
+            return run_lines(run, now_unix_s, self.line_width)
         if self.plan is not None:
             prompt = f"To apply: press a, then a. Confirm by typing {visible(self.plan.name)} and a reason."
-            return [prompt, "", *plan_lines(self.plan, now_unix_s, self.room)]
+            return [prompt, "", *plan_lines(self.plan, now_unix_s, self.line_width)]
         if self._refused:
             return [*map(visible, self._refused), "", "Nothing was done. R: try again. Esc: back."]
-        return [self._waits] if self._waits else _EMPTY.splitlines()
+        return [self._pending_text] if self._pending_text else _EMPTY.splitlines()
 
-    def told(self, change: Change) -> None:
-        super().told(change)
-        if self.in_sight:
-            self.console.show_foot()
+    def apply_change(self, change: Change) -> None:
+        super().apply_change(change)
+        if self.is_current:
+            self.console.show_footer()
 
     # Queries
 
@@ -112,12 +112,12 @@ class RunbookView(PageView):
             self._plan(self._request())
         elif self.about.startswith("p-"):
             name = self.about
-            self._waits = f"Loading plan {visible(name)} ..."
-            self.ask(lambda client: client.one("plan", name, Plan), self._planned, self._no)
+            self._pending_text = f"Loading plan {visible(name)} ..."
+            self.ask(lambda client: client.one("plan", name, Plan), self._planned, self._on_error)
         elif self.run is None:
             name = self.about
-            self._waits = f"Loading run {visible(name)} ..."
-            self.ask(lambda client: client.one("run", name, Run), self._found, self._no)
+            self._pending_text = f"Loading run {visible(name)} ..."
+            self.ask(lambda client: client.one("run", name, Run), self._found, self._on_error)
         self.show()
 
     def _request(self) -> Request:
@@ -133,31 +133,31 @@ class RunbookView(PageView):
     def _plan(self, request: Request) -> None:
         self._refused = []
         node = visible(request.node or request.job)
-        self._waits = f"Planning for {node}: waiting for its ranks' next step; nothing is changed ..."
-        self.ask(lambda client: client.plan(request), self._planned, self._no)
+        self._pending_text = f"Planning for {node}: waiting for its ranks' next step; nothing is changed ..."
+        self.ask(lambda client: client.plan(request), self._planned, self._on_error)
         self.show()
 
     def _planned(self, plan: Plan) -> None:
-        self.plan, self._waits = plan, ""
-        self._shown()
+        self.plan, self._pending_text = plan, ""
+        self._redraw()
 
     def _found(self, run: Run) -> None:
-        self._run, self._waits = run, ""
-        self._shown()
+        self._run, self._pending_text = run, ""
+        self._redraw()
 
-    def _no(self, error: GridctlError) -> None:
-        self._waits = ""
+    def _on_error(self, error: GridctlError) -> None:
+        self._pending_text = ""
         self._refused = [str(error)]
         if isinstance(error, Refused):
             self._refused += [f"{blocker.code}: {blocker.text}" for blocker in error.blockers]
-        self._shown()
+        self._redraw()
 
-    def _shown(self) -> None:
+    def _redraw(self) -> None:
         self.show()
-        self.console.show_foot()
+        self.console.show_footer()
 
 
-def _like(plan: Plan, who: str) -> Request:
+def _repeat_request(plan: Plan, who: str) -> Request:
     if plan.request:
         return replace(plan.request, who=who, incident=plan.incident)
     return Request(

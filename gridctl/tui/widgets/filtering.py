@@ -7,14 +7,14 @@ from operator import itemgetter
 from typing import Generic, TypeVar
 
 from gridctl.model.filter.parser import Where
-from gridctl.model.filter.terms import is_moment
+from gridctl.model.filter.terms import is_timestamp
 from gridctl.tui.widgets.table import Column
 
 T = TypeVar("T")
 
 #: Rows formatted per read-ahead batch. A key waits for at most one batch: 5 ms if all rows are new.
 AHEAD_ROWS = 400
-_WORDED_MAX = 32_768
+_TEXT_CACHE_MAX = 32_768
 
 
 class Search(Generic[T]):
@@ -28,7 +28,7 @@ class Search(Generic[T]):
     ) -> None:
         self._columns, self._key, self._steady = columns, key, steady
         self._figures = [(at, column) for at, column in enumerate(columns) if column.figure]
-        self._worded: dict[str, tuple[T, list[str], str]] = {}
+        self._text_cache: dict[str, tuple[T, list[str], str]] = {}
         self._as_of: object = None
         self._ahead: Iterator[T] = iter(())
 
@@ -38,21 +38,21 @@ class Search(Generic[T]):
         if where.reads_text:
             return lambda row: matches({}, self._text(row), 0.0)
         compared = [(column.key, column.value) for column in self._columns if column.key in where.columns]
-        if len(compared) == 1 and not is_moment(compared[0][0]):
-            return _of_one(where, *compared[0])
+        if len(compared) == 1 and not is_timestamp(compared[0][0]):
+            return _column_predicate(where, *compared[0])
         return lambda row: matches({key: value(row) for key, value in compared}, "", now_unix_s())
 
     def read_ahead(self, rows: Collection[T], as_of: object) -> None:
         """Format the next batch of rows while a filter is typed; each row once for every new `as_of`."""
         if as_of is not self._as_of:
-            known = set(map(id, map(itemgetter(0), self._worded.values())))
+            known = set(map(id, map(itemgetter(0), self._text_cache.values())))
             self._as_of, self._ahead = as_of, iter([row for row in rows if id(row) not in known])
         for row in islice(self._ahead, AHEAD_ROWS):
             self._text(row)
 
     def _text(self, row: T) -> str:
         key = self._key(row)
-        cached = self._worded.get(key)
+        cached = self._text_cache.get(key)
         if cached is not None and cached[0] is row:
             return cached[2]
         if cached is not None and self._steady(cached[0]) == self._steady(row):
@@ -60,14 +60,14 @@ class Search(Generic[T]):
             for at, column in self._figures:
                 texts[at] = column.text(column.value(row))
         else:
-            if len(self._worded) >= _WORDED_MAX:
-                self._worded.clear()  # most entries are for rows that are gone
+            if len(self._text_cache) >= _TEXT_CACHE_MAX:
+                self._text_cache.clear()  # most entries are for rows that are gone
             texts = [column.text(column.value(row)) for column in self._columns]
-        cached = self._worded[key] = (row, texts, " ".join(texts))
+        cached = self._text_cache[key] = (row, texts, " ".join(texts))
         return cached[2]
 
 
-def _of_one(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:
+def _column_predicate(where: Where, column: str, value_of: Callable[[T], object]) -> Callable[[T], bool]:
     """Return a memoised predicate for the usual one-column filter: a column has few distinct values."""
 
     def fits(value: object) -> bool:

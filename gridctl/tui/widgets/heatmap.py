@@ -115,7 +115,7 @@ class Heat(Sheet, inherit_bindings=False):
         self._groups: Sequence[Group] = ()
         self._in_order: list[str] = []
         self._cells: Callable[[str], Sequence[Cell]] = lambda _: ()
-        self._name_room = self._cells_room = 0
+        self._name_width = self._cells_width = 0
         self._lines: list[list[Spot]] = []
         self._where: dict[str, tuple[int, int]] = {}  # line and column of a node
         self._painted: dict[int, tuple[list[Sequence[Cell]], list[Segment]]] = {}  # cells, segments
@@ -126,9 +126,9 @@ class Heat(Sheet, inherit_bindings=False):
 
     def place(self, groups: Sequence[Group], gpus: int, cells: Callable[[str], Sequence[Cell]]) -> None:
         """Lay out new groups, with room for `gpus` cells per node. `cells` is as for `colour`."""
-        self._groups, self._cells_room, self._cells = groups, gpus, cells
+        self._groups, self._cells_width, self._cells = groups, gpus, cells
         self._in_order = [node for group in groups for node in group.nodes]
-        self._lay(self.room)
+        self._lay_out(self.line_width)
         self.slide(self.top, len(self._lines))
         if self.cursor not in self._where:
             self._set_cursor(next(iter(self._in_order), ""))
@@ -148,12 +148,12 @@ class Heat(Sheet, inherit_bindings=False):
     def _cells_in(self, line: int) -> list[Sequence[Cell]]:
         return [self._cells(spot.node) for spot in self._lines[line] if spot.node]
 
-    def _lay(self, width: int) -> None:
+    def _lay_out(self, width: int) -> None:
         """Split the groups into pieces and lay them out in as many columns as fit, band below band."""
         self._forget()
         longest = max(map(cell_len, (*self._in_order, *(group.title for group in self._groups))), default=0)
-        self._name_room = max(1, min(longest, NAME_CELLS, width - self._cells_room - 2))
-        columns = max(1, (width + GAP) // (self._piece_room + GAP))
+        self._name_width = max(1, min(longest, NAME_CELLS, width - self._cells_width - 2))
+        columns = max(1, (width + GAP) // (self._piece_width + GAP))
         pieces = [piece for group in self._groups for piece in _pieces(group.title, group.nodes)]
         self._lines = []
         for at in range(0, len(pieces), columns):
@@ -169,8 +169,8 @@ class Heat(Sheet, inherit_bindings=False):
         }
 
     @property
-    def _piece_room(self) -> int:
-        return 1 + self._name_room + 1 + self._cells_room
+    def _piece_width(self) -> int:
+        return 1 + self._name_width + 1 + self._cells_width
 
     # Cursor
 
@@ -186,10 +186,10 @@ class Heat(Sheet, inherit_bindings=False):
         lines = {self._where[name][0] for name in (self.cursor, node) if name in self._where}
         self.cursor = node
         self._repaint(lines)
-        self._into_sight()
+        self._scroll_to_cursor()
         self.post_message(self.Moved(self, node))
 
-    def _into_sight(self) -> None:
+    def _scroll_to_cursor(self) -> None:
         if self.cursor not in self._where or not self.height:
             return
         line, top = self._where[self.cursor][0], self.top
@@ -244,7 +244,7 @@ class Heat(Sheet, inherit_bindings=False):
 
     def on_click(self, event: events.Click) -> None:
         """Move the cursor to the clicked node."""
-        y, x = self.top + event.y, event.x // (self._piece_room + GAP)
+        y, x = self.top + event.y, event.x // (self._piece_width + GAP)
         if self.slide_by_bar(event):
             return
         if y < len(self._lines) and x < len(self._lines[y]) and self._lines[y][x].node:
@@ -264,9 +264,9 @@ class Heat(Sheet, inherit_bindings=False):
 
     def resized(self) -> None:
         """Lay out the groups again and keep the cursor visible."""
-        self._lay(self.room)
+        self._lay_out(self.line_width)
         self.slide(self.top, len(self._lines))
-        self._into_sight()
+        self._scroll_to_cursor()
 
     def _forget(self) -> None:
         self._painted.clear()
@@ -289,14 +289,14 @@ class Heat(Sheet, inherit_bindings=False):
             segments += pieces[name]
             if spot.node:
                 if (cells := tuple(self._cells(spot.node))) not in pieces:
-                    pieces[cells] = self._styled(_runs(cells, self._cells_room, self.ascii))
+                    pieces[cells] = self._styled(_runs(cells, self._cells_width, self.ascii))
                 segments += pieces[cells]
         return segments
 
     def _named(self, spot: Spot, gap: str) -> list[Part]:
         if not spot.node:
-            return [(gap + fitted(f" {spot.title}", self._piece_room), ("title",))]
-        name = fitted(spot.node, self._name_room, cut=">" if self.ascii else "…")
+            return [(gap + fitted(f" {spot.title}", self._piece_width), ("title",))]
+        name = fitted(spot.node, self._name_width, ellipsis=">" if self.ascii else "…")
         if spot.node == self.cursor:
             return [(gap, ()), (f">{name}", ("cursor",)), (" ", ())]
         return [(f"{gap} {name} ", ())]
@@ -318,36 +318,36 @@ class Heat(Sheet, inherit_bindings=False):
         """Return one line of racks, or a blank line."""
         line = self.top + y
         if line >= len(self._lines):
-            return [Segment(" " * self.room, self._style(()))]
+            return [Segment(" " * self.line_width, self._style(()))]
         if line not in self._painted:
-            cells = max(0, len(self._lines[line]) * (self._piece_room + GAP) - GAP)
-            segments = exactly(self._line(line), cells, self.room, self._style(()))
+            cells = max(0, len(self._lines[line]) * (self._piece_width + GAP) - GAP)
+            segments = exactly(self._line(line), cells, self.line_width, self._style(()))
             self._painted[line] = (self._cells_in(line), segments)
         return self._painted[line][1]
 
     def lines(self, width: int, height: int) -> list[str]:
         """Return the plain text that would be visible at this size."""
         top = self.top
-        self._lay(width)
+        self._lay_out(width)
         texts = [
             "".join(segment.text for segment in self._line(line))
             for line in range(top, min(top + height, len(self._lines)))
         ]
-        self._lay(self.room)
-        return [fitted(text, width, cut="").rstrip() for text in texts]
+        self._lay_out(self.line_width)
+        return [fitted(text, width, ellipsis="").rstrip() for text in texts]
 
 
-def _runs(cells: tuple[Cell, ...], room: int, letters: bool) -> tuple[Part, ...]:
+def _runs(cells: tuple[Cell, ...], cell_width: int, letters: bool) -> tuple[Part, ...]:
     """Return a node's cells at exactly `room` width, merging equal neighbours."""
     parts: list[Part] = []
-    for cell, run in groupby(cells[:room]):
+    for cell, run in groupby(cells[:cell_width]):
         level, letter, length = max(0, min(cell[0], 7)), fitted(cell[1], 1), len(list(run))
         tone = "blind" if letter == BLIND else str(level)
         if letter == FINE:
             parts.append(((letter if letters else BLOCKS[level]) * length, (tone,)))
         else:
             parts.append((letter * length, (tone, "found")))
-    return (*parts, (" " * (room - len(cells)), ()))
+    return (*parts, (" " * (cell_width - len(cells)), ()))
 
 
 def _readable_on(colour: ColorTriplet) -> str:

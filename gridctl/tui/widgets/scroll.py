@@ -43,14 +43,14 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
         super().__init__(id=id, classes=classes)
 
     def segments(self, y: int) -> list[Segment]:
-        """Return visible line `y`: exactly `room` cells, in styles resolved by `final`."""
+        """Return visible line `y`: exactly `line_width` cells, in styles resolved by `final`."""
         raise NotImplementedError
 
     def resized(self) -> None:
         """Handle a change of size, before painting."""
 
     @property
-    def room(self) -> int:
+    def line_width(self) -> int:
         """Return the width of a line in cells. The scrollbar's column is always reserved."""
         return max(0, self._size.width - 1)
 
@@ -78,9 +78,9 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
 
     def slide_by_bar(self, click: events.Click) -> bool:
         """Return whether the click was on the scrollbar, and if so scroll there."""
-        if click.x >= self.room:
+        if click.x >= self.line_width:
             self.slide(click.y * (self.length - self.height) // max(1, self.height - 1))
-        return click.x >= self.room
+        return click.x >= self.line_width
 
     def on_mouse_scroll_down(self) -> None:
         self.slide(self.top + WHEEL_LINES)
@@ -172,11 +172,11 @@ class Sheet(Widget, can_focus=True, inherit_bindings=False):
         event.prevent_default()
 
 
-def exactly(segments: list[Segment], cells: int, room: int, blank: Style) -> list[Segment]:
-    """Crop or pad segments that are `cells` wide to `room`."""
-    if cells > room:
-        return Segment.adjust_line_length(segments, room)
-    return [*segments, Segment(" " * (room - cells), blank)] if cells < room else segments
+def exactly(segments: list[Segment], cells: int, line_width: int, blank: Style) -> list[Segment]:
+    """Crop or pad segments that are `cells` wide to `line_width`."""
+    if cells > line_width:
+        return Segment.adjust_line_length(segments, line_width)
+    return [*segments, Segment(" " * (line_width - cells), blank)] if cells < line_width else segments
 
 
 class CoveredScreen(Screen[None]):

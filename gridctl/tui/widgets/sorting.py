@@ -36,7 +36,7 @@ class Places(Mapping[str, int]):
 class Order(Generic[T]):
     """Rows by key, and in `keys` the shown ones in order.
 
-    Call `choose` after setting `keep`, and `sort` after setting `value` or `descending`.
+    Call `refilter` after setting `keep`, and `sort` after setting `value` or `descending`.
     """
 
     def __init__(self, key: Callable[[T], str]) -> None:
@@ -48,7 +48,7 @@ class Order(Generic[T]):
         self.keys: list[str] = []
         self.at = Places([])  #: where each of `keys` is
         self._key = key
-        self._came: dict[str, int] = {}  # each row's index in the lists below
+        self._index_of: dict[str, int] = {}  # each row's index in the lists below
         self._names: list[str] = []
         self._values: list[Any] = []  # what rows are sorted by
         self._kept: list[bool] = []
@@ -58,7 +58,7 @@ class Order(Generic[T]):
         """Replace the rows; return the keys of those to repaint. `changed` None: any may have changed."""
         names = list(map(self._key, rows))
         if changed is not None and names == self._names:
-            return self._take_some(rows, self._came.keys() & changed, held)
+            return self._take_some(rows, self._index_of.keys() & changed, held)
         before, self.rows = self.rows, dict(zip(names, rows, strict=True))
         gone, new = before.keys() - self.rows.keys(), self.rows.keys() - before.keys()
         if held:
@@ -66,18 +66,18 @@ class Order(Generic[T]):
         for key in new:
             self.gone.pop(key, None)
         self._names = list(self.rows)
-        self._came = dict(zip(self._names, range(len(self._names)), strict=True))
-        self._values, self._kept = self._valued(self.rows.values()), self._fitting(self.rows.values())
+        self._index_of = dict(zip(self._names, range(len(self._names)), strict=True))
+        self._values, self._kept = self._sort_values(self.rows.values()), self._matching(self.rows.values())
         self._rank()
         touched = set(self.rows) if changed is None else (self.rows.keys() & changed) | new
         return touched | gone | self.settle(held)
 
     def _take_some(self, rows: Sequence[T], touched: set[str], held: bool) -> set[str]:
-        places = sorted(map(self._came.__getitem__, touched))
+        places = sorted(map(self._index_of.__getitem__, touched))
         changed_rows = [rows[at] for at in places]
         self.rows.update(zip(map(self._names.__getitem__, places), changed_rows, strict=True))
-        moved = _put(self._values, places, self._valued(changed_rows))
-        chosen = _put(self._kept, places, self._fitting(changed_rows))
+        moved = _put(self._values, places, self._sort_values(changed_rows))
+        chosen = _put(self._kept, places, self._matching(changed_rows))
         if moved:
             self._rank()
         return touched | self.settle(held) if moved or chosen else touched
@@ -95,13 +95,13 @@ class Order(Generic[T]):
 
     def sort(self) -> None:
         """Sort again by the current `value` and `descending`."""
-        self._values = self._valued(self.rows.values())
+        self._values = self._sort_values(self.rows.values())
         self._rank()
         self.settle(held=False)
 
-    def choose(self) -> None:
+    def refilter(self) -> None:
         """Filter again by the current `keep`."""
-        self._kept = self._fitting(self.rows.values())
+        self._kept = self._matching(self.rows.values())
         self.settle(held=False)
 
     def row(self, key: str) -> T:
@@ -111,10 +111,10 @@ class Order(Generic[T]):
     def _arrange(self, keys: list[str]) -> None:
         self.keys, self.at = keys, Places(keys)
 
-    def _fitting(self, rows: Collection[T]) -> list[bool]:
+    def _matching(self, rows: Collection[T]) -> list[bool]:
         return list(map(self.keep, rows)) if self.keep else [True] * len(rows)
 
-    def _valued(self, rows: Collection[T]) -> list[Any]:
+    def _sort_values(self, rows: Collection[T]) -> list[Any]:
         if self.value is None:
             return [None] * len(rows)
         # Treat NaN as unknown; it would break the order of the other values.

@@ -15,13 +15,13 @@ from gridctl.tui.widgets.wrapping import hanging
 from gridctl.visible import visible
 
 #: The most lines that a long message may take.
-_SAID_LINES_MAX = 5
+_MESSAGE_LINES_MAX = 5
 _SCOPES_CELLS = 20
-#: The node fields that `counted` reads.
-COUNTED = ("verdict", "devices", "frozen")
+#: The node fields that `fleet_summary` reads.
+SUMMARY_FIELDS = ("verdict", "devices", "frozen")
 
 
-def counted(picture: Picture) -> str:
+def fleet_summary(picture: Picture) -> str:
     """Summarise freezes, nodes by verdict (worst first), and unmonitored GPUs that no verdict covers."""
     verdicts: Counter[str] = Counter()
     unmonitored = 0
@@ -42,10 +42,10 @@ def counted(picture: Picture) -> str:
     return f"{frozen}{nodes}: {', '.join(wrong) or 'all healthy'}  {incidents}"
 
 
-def last_lines(said: str, rest: Iterable[str], room: int) -> str:
+def footer_text(message: str, rest: Iterable[str], width: int) -> str:
     """Return the footer: the message, wrapped up to a limit, then `rest`, which is not wrapped."""
     tail = " | ".join(filter(None, map(visible, rest)))
-    lines = hanging(" ", visible(said), room)[:_SAID_LINES_MAX] if said else []
+    lines = hanging(" ", visible(message), width)[:_MESSAGE_LINES_MAX] if message else []
     if len(lines) == 1:
         return f"{lines[0]} | {tail}"
     return "\n".join([*lines, f" {tail}"])

@@ -42,7 +42,7 @@ class Column(Generic[T]):
     heading: str
     value: Callable[[T], Any]
     text: Callable[[Any], str] = shown_value
-    room: int = 8  #: width in cells; the minimum if it has a `share`
+    column_width: int = 8  #: width in cells; the minimum if it has a `share`
     share: int = 0  #: its share of the leftover cells, relative to other columns
     right: bool = False  #: right-aligned, for numbers
     wide: bool = False  #: shown only in wide mode
@@ -160,13 +160,13 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     @keep.setter
     def keep(self, keep: Callable[[T], bool] | None) -> None:
         self._order.keep = keep
-        self._anew(self._order.choose)
+        self._rearrange(self._order.refilter)
 
     def sort_by(self, key: str, descending: bool = False) -> None:
         """Sort by the column `key` ("": arrival order), None last. Raises `KeyError` for an unknown one."""
         self._order.value = self._by_key[key].value if key else None
         self._order.descending, self.sort_key = descending, key
-        self._anew(self._order.sort)
+        self._rearrange(self._order.sort)
 
     @property
     def descending(self) -> bool:
@@ -210,7 +210,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def _held(self) -> bool:
         return self.frozen or bool(self.marked)
 
-    def _anew(self, arrange: Callable[[], None]) -> None:
+    def _rearrange(self, arrange: Callable[[], None]) -> None:
         before, was_at = self._window(), self._order.at.get(self.cursor, 0)
         arrange()
         self._arranged(before, was_at, set())
@@ -234,7 +234,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             self.post_message(self.Moved(self, self.cursor))
         self._repaint(before, touched)
         if was_at != self._order.at.get(self.cursor):
-            self._into_sight()
+            self._scroll_to_cursor()
 
     def watch_frozen(self) -> None:
         if not self._held:
@@ -258,10 +258,10 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         self._rows_painted.pop(key, None)
         before, self.cursor = self._order.at.get(self.cursor, at), key
         self._refresh_rows({before, at})
-        self._into_sight()
+        self._scroll_to_cursor()
         self.post_message(self.Moved(self, key))
 
-    def _into_sight(self) -> None:
+    def _scroll_to_cursor(self) -> None:
         if self.cursor not in self._order.at or not self.height:
             return
         at, top, body = self._order.at[self.cursor], self.top, max(1, self.height - 1)
@@ -286,7 +286,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def action_columns(self, by: int) -> None:
         """Scroll the unpinned columns sideways."""
         loose = sum(not column.pinned for column in self._chosen())
-        hidden = self._hidden_right(self.room)
+        hidden = self._hidden_right(self.line_width)
         if by < 0 or hidden:
             self._left = max(0, min(self._left + by, loose - 1))
             self._restyle()
@@ -338,7 +338,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def resized(self) -> None:
         """Keep the cursor visible."""
         self._restyle()
-        self._into_sight()
+        self._scroll_to_cursor()
 
     def _restyle(self) -> None:
         self._layout = (-1, [])
@@ -372,9 +372,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
 
     def _hidden_right(self, width: int) -> bool:
         chosen = self._chosen()
-        return bool(chosen) and len(self._laid(width)) + self._left < len(chosen)
+        return bool(chosen) and len(self._column_layout(width)) + self._left < len(chosen)
 
-    def _laid(self, width: int) -> list[tuple[Column[T], int]]:
+    def _column_layout(self, width: int) -> list[tuple[Column[T], int]]:
         """Return the visible columns and widths, pinned ones first. The first is cropped if too wide."""
         if self._layout[0] == width:
             return self._layout[1]
@@ -383,16 +383,16 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         left = width - GUTTER - TRAIL
         laid: list[tuple[Column[T], int]] = []
         for column in [column for column in chosen if column.pinned] + loose[self._left :]:
-            room = max(column.room, len(column.heading) if not column.share else 0)
-            if room > left and laid:
+            column_width = max(column.column_width, len(column.heading) if not column.share else 0)
+            if column_width > left and laid:
                 break
-            laid.append((column, max(0, min(room, left))))
-            left -= room + 1
+            laid.append((column, max(0, min(column_width, left))))
+            left -= column_width + 1
         left, shares = max(0, left + 1), sum(column.share for column, _ in laid)
-        for at, (column, room) in enumerate(laid):
+        for at, (column, column_width) in enumerate(laid):
             if column.share:
                 more = left * column.share // shares
-                laid[at], left, shares = (column, room + more), left - more, shares - column.share
+                laid[at], left, shares = (column, column_width + more), left - more, shares - column.share
         self._layout = (width, laid)
         self._cells.clear()
         return laid
@@ -400,14 +400,14 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def _heading(self, width: int) -> str:
         arrow = ("v" if self.descending else "^") if self.ascii else ("▼" if self.descending else "▲")
         cells = []
-        for column, room in self._laid(width):
-            if column.key == self.sort_key and room > 1:
-                word = fitted(column.heading, min(room - 1, len(column.heading)), cut="") + arrow
+        for column, column_width in self._column_layout(width):
+            if column.key == self.sort_key and column_width > 1:
+                word = fitted(column.heading, min(column_width - 1, len(column.heading)), ellipsis="") + arrow
             else:
                 word = column.heading
-            cells.append(fitted(word, room, right=column.right, cut=""))
+            cells.append(fitted(word, column_width, right=column.right, ellipsis=""))
         line = ("< " if self._left else "  ") + " ".join(cells)
-        return fitted(line, width - 1, cut="") + (">" if self._hidden_right(width) else " ")
+        return fitted(line, width - 1, ellipsis="") + (">" if self._hidden_right(width) else " ")
 
     def _row(self, key: str, width: int) -> list[Segment]:
         """Return a segment for each cell. They are not merged, so that unchanged cells are not resent."""
@@ -416,13 +416,13 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
         over = ("stale",) * (trail != "  ") + ("marked",) * marked + ("cursor",) * at_cursor
         plain, used = self._style("", over), GUTTER
         segments = [Segment(" >"[at_cursor] + " *"[marked], plain)]
-        for at, (column, room) in enumerate(self._laid(width)):
+        for at, (column, column_width) in enumerate(self._column_layout(width)):
             cell = (at, column.text(column.value(row)), column.tone(row) if column.tone else "", over)
             if cell not in cells:
-                text = fitted(cell[1], room, right=column.right, cut=">" if self.ascii else "…")
+                text = fitted(cell[1], column_width, right=column.right, ellipsis=">" if self.ascii else "…")
                 cells[cell] = Segment(" " * (at > 0) + text, self._style(cell[2], over))
             segments.append(cells[cell])
-            used += room + (at > 0)
+            used += column_width + (at > 0)
         end = Segment(" " * (width - TRAIL - used) + trail, plain)
         return exactly([*segments, end], used + len(end.text), width, plain)
 
@@ -444,9 +444,9 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
     def segments(self, y: int) -> list[Segment]:
         """Return the heading, a row, or a blank line."""
         if y == 0:
-            return [Segment(self._heading(self.room)[: self.room], self._style("heading"))]
+            return [Segment(self._heading(self.line_width)[: self.line_width], self._style("heading"))]
         if self.top + y > len(self._order.keys):
-            return [Segment(" " * self.room, self._style(""))]
+            return [Segment(" " * self.line_width, self._style(""))]
         return self._painted(self._order.keys[self.top + y - 1])
 
     def _painted(self, key: str) -> list[Segment]:
@@ -454,7 +454,7 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             if len(self._cells) > _CELLS_MAX:
                 self._cells.clear()
                 self._rows_painted.clear()
-            self._rows_painted[key] = self._row(key, self.room)
+            self._rows_painted[key] = self._row(key, self.line_width)
         return self._rows_painted[key]
 
     def lines(self, width: int, height: int) -> list[str]:
@@ -465,4 +465,4 @@ class Table(Sheet, Generic[T], inherit_bindings=False):
             self._heading(width),
             *("".join(segment.text for segment in self._row(key, width)) for key in rows),
         ]
-        return [fitted(text, width, cut="").rstrip() for text in texts[:height]]
+        return [fitted(text, width, ellipsis="").rstrip() for text in texts[:height]]

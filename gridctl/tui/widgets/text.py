@@ -8,8 +8,8 @@ from gridctl.visible import visible
 MARKS = 2
 
 
-def fitted(text: str, width: int, *, right: bool = False, cut: str = "…") -> str:
-    """Pad or truncate `text` to exactly `width` cells. `cut` (one cell or none) marks a truncation.
+def fitted(text: str, width: int, *, right: bool = False, ellipsis: str = "…") -> str:
+    """Pad or truncate `text` to exactly `width` cells. `ellipsis` (one cell or none) marks a truncation.
 
     Control characters and direction marks are escaped by `visible`. Only as much of `text` as fits is read.
     """
@@ -20,8 +20,8 @@ def fitted(text: str, width: int, *, right: bool = False, cut: str = "…") -> s
         return head.rjust(width) if right else head.ljust(width)
     shown, cells, whole = _head(visible(head), width)
     if not whole or len(head) < len(text):
-        shown, cells, _ = _head(shown, width - len(cut))
-        shown, cells = shown + cut, cells + len(cut)
+        shown, cells, _ = _head(shown, width - len(ellipsis))
+        shown, cells = shown + ellipsis, cells + len(ellipsis)
     blank = " " * (width - cells)
     return blank + shown if right else shown + blank
 

@@ -265,7 +265,7 @@ def test_no_driver_is_told_once_and_waited_for(stub: AmdStub) -> None:
         said = await heard.says("AMD SMI")
         assert said == "amdsmi: AMD SMI cannot be used: AMDSMI_STATUS_DRIVER_NOT_LOADED - Driver not loaded"
         silent = asyncio.ensure_future(heard.says(""))
-        while heard.source._pause.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
+        while heard.source._backoff.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
             assert not silent.done()
             await asyncio.sleep(0.01)
         stub.clear("init")

@@ -272,7 +272,7 @@ def test_no_driver_is_told_once_and_waited_for(stub: Stub) -> None:
     async def test(heard: Heard) -> None:
         assert await heard.says("NVML") == "nvml: NVML cannot be used: Driver Not Loaded"
         silent = asyncio.ensure_future(heard.says(""))
-        while heard.source._pause.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
+        while heard.source._backoff.until_s < asyncio.get_running_loop().time() + 1:  # some failures later
             assert not silent.done()
             await asyncio.sleep(0.01)
         stub.clear("init")
@@ -375,11 +375,11 @@ def test_children_that_cannot_even_be_killed_are_few(stub: Stub, monkeypatch: py
     async def test(heard: Heard) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(subprocess.Popen, "kill", spare)
-            while heard.source.hanging() < HUNG_MAX:
+            while heard.source.hung_children() < HUNG_MAX:
                 await heard.says("driver unresponsive: gpu:1")
             for _ in range(50):
                 await heard.sample("gpu:0", temp_c=41)
-            assert heard.source.hanging() == HUNG_MAX
+            assert heard.source.hung_children() == HUNG_MAX
             assert len(stub.lines("hanging")) == HUNG_MAX
         stub.clear("1/temp")
         for process in spared:

@@ -84,7 +84,7 @@ def test_an_incidents_evidence_is_taken_once_and_what_is_recorded_replays_as_it_
         assert (again["id"], again["sha256"]) == (first["id"], first["sha256"])
         assert first["incident"] == incident.id
         assert first["file"] in gridctl(fleet.root, "incident", "show", incident.id).stdout
-        wait_for("it is decided", lambda: client.one("incident", incident.id, Incident).decision)
+        wait_for("it is decided", lambda: client.get("incident", incident.id, Incident).decision)
         told = findings(fleet)
         seen = fleet.agents["n2"].client().status().stream_seq
         wait_for("the stream is heard to here", lambda: client.health()["followed"]["n2"] > seen)

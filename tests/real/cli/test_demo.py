@@ -145,7 +145,7 @@ def test_the_traceback_of_a_child_is_printed_as_lines(folder: Path, tmp_path: Pa
 @pytest.fixture
 def agents(folder: Path) -> Iterator[fleet.DemoFleet]:
     with contextlib.closing(fleet.DemoFleet(folder, ranks_per_node=1)) as started:
-        started.found(recording())
+        started.write_config(recording())
         started.start_agents(drill=False)
         yield started
 

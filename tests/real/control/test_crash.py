@@ -75,7 +75,7 @@ def test_a_controller_killed_three_times_in_one_run_does_nothing_twice(fleet: Sw
     for step in ("specialise", "cut", "watch"):
         until(journal, step)
         client = fleet.kill_controller()
-        found = client.one("run", run.id, Run)
+        found = client.get("run", run.id, Run)
         assert found.state == "interrupted"
         with pytest.raises(Refused, match="wait for its end, or end it"):
             client.apply(second.id, gate(second))
@@ -131,7 +131,7 @@ def test_a_killed_controller_s_run_can_be_rolled_back(fleet: SwapFleet) -> None:
     fleet.home.policy_file.write_text("auto = true\n")
     client = fleet.kill_controller()
     wait_for("it is told that the run waits", lambda: waits(client, run))
-    assert client.one("run", run.id, Run).state == "interrupted", "a person began it"
+    assert client.get("run", run.id, Run).state == "interrupted", "a person began it"
     client.rollback(run.id, YES)
     found = ended(client, run.id)
     assert found.state == "rolled-back", found
@@ -191,10 +191,10 @@ def test_the_death_of_the_chair_s_agent_does_not_reach_into_the_cut(fleet: SwapF
 
 
 def waits(client: Client, run: Run) -> bool:
-    told = client.one("incident", run.incident, Incident).timeline
+    told = client.get("incident", run.incident, Incident).timeline
     return any(f"gridctl run resume {run.id}" in moment.what for moment in told if moment.kind == "note")
 
 
 def run_ended(client: Client, run: str) -> Run | None:
-    found = client.one("run", run, Run)
+    found = client.get("run", run, Run)
     return found if found.state in ("done", "aborted", "held") else None

@@ -41,7 +41,7 @@ def test_what_a_dying_agent_was_asked_fails_at_once_and_the_link_finds_the_next_
         link.start()
         connection, _ = server.accept()
         assert link.connected.wait(DEADLINE_S)
-        asked = pool.submit(link.ask, "meet", {}, 10 * DEADLINE_S)
+        asked = pool.submit(link.request, "meet", {}, 10 * DEADLINE_S)
         next(m for m in messages(connection) if isinstance(m, wire.Ask))
         connection.close()
         with pytest.raises(LinkError, match="ended meanwhile"):

@@ -18,7 +18,7 @@ from gridctl.errors import Refused
 from gridctl.history import History
 from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
-from gridctl.model.runs import Act, Incident
+from gridctl.model.runs import IncidentAction, Incident
 from support.fleets.command_line import COMMAND, OnTerminal, data, environment, gridctl
 from support.fleets.swap_fleet import SwapFleet, swap_fleet, wait_for
 
@@ -121,12 +121,12 @@ def test_two_people_at_once_and_a_controller_that_is_killed_lose_nothing(fleet: 
     def writes(who: str) -> None:
         with ensure(Home.at(fleet.root)) as client:
             for number in range(20):
-                client.act(name, "note", Act(who=who, reason=f"word {number}"))
-            client.act(name, "ack", Act(who=who, reason="mine"))
+                client.act(name, "note", IncidentAction(who=who, reason=f"word {number}"))
+            client.act(name, "ack", IncidentAction(who=who, reason="mine"))
 
     with ThreadPoolExecutor(2) as both:
         list(both.map(writes, ("ann", "bob")))
-    found = fleet.kill_controller().one("incident", name, Incident)
+    found = fleet.kill_controller().get("incident", name, Incident)
     notes = {(note["who"], note["reason"]) for note in found.notes}
     assert notes == {(who, f"word {number}") for who in ("ann", "bob") for number in range(20)}
     assert found.acked_by in ("ann", "bob")
@@ -146,7 +146,7 @@ def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) ->
                 verb = chance.choice(("ack", "assign", "close", "reopen", "merge", "note", "link"))
                 value = {"assign": who, "merge": other, "link": f"https://t.example/{who}/{number}"}
                 value["close"] = chance.choice(VERDICTS)
-                its = Act(who=who, reason=f"{who} {number} {HOSTILE}", value=value.get(verb, ""))
+                its = IncidentAction(who=who, reason=f"{who} {number} {HOSTILE}", value=value.get(verb, ""))
                 try:
                     client.act(name, verb, its)
                     done.append((name, verb))
@@ -157,7 +157,7 @@ def test_two_operators_at_cross_purposes_end_with_one_story(fleet: SwapFleet) ->
 
     with ThreadPoolExecutor(2) as both:
         done = [act for acts in both.map(quarrels, ("ann", "bob")) for act in acts]
-    told = {name: fleet.clients[-1].one("incident", name, Incident) for name in names}
+    told = {name: fleet.clients[-1].get("incident", name, Incident) for name in names}
     folded = Incidents()
     for record in read(fleet.home.journal):
         folded.take(record)
@@ -223,7 +223,7 @@ def test_a_note_of_a_megabyte_is_refused_and_says_how_much_is_taken(fleet: SwapF
     assert done.returncode == Exit.REFUSED, done.stderr
     assert b"65536" in done.stderr
     with pytest.raises(Refused):
-        fleet.clients[-1].act(name, "note", Act(who="ann", reason="x" * (2 << 20)))
+        fleet.clients[-1].act(name, "note", IncidentAction(who="ann", reason="x" * (2 << 20)))
     assert fleet.clients[-1].health()["pid"], "the controller goes on"
 
 

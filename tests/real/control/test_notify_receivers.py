@@ -50,7 +50,7 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             await world.until(lambda: len(world.told()) == 3)
             for _ in range(3):
                 world.finding("critical")
-                await world.notifier.turn()
+                await world.notifier.tick()
             assert len(world.told()) == len(server.taken) == 3, "symptoms are no news"
             by_path = {path: (body, headers, raw) for path, body, headers, raw in server.taken}
             body, headers, raw = by_path["/hook"]
@@ -67,8 +67,8 @@ def test_one_word_to_each_and_an_acknowledgement_to_all(tmp_path: Path) -> None:
             assert (acked["event_action"], acked["dedup_key"]) == ("acknowledge", event["dedup_key"])
             world.incident("closed", "it is repaired")
             await world.until(lambda: len(world.told()) == 9)
-            await world.notifier.turn()
-            assert world.notifier.past.threads == {}
+            await world.notifier.tick()
+            assert world.notifier.history.threads == {}
             await world.close()
 
     asyncio.run(play())
@@ -84,7 +84,7 @@ def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
         text = config(f'kind = "webhook"\nurl = "{server.url}/hook?token=SECRET"')
         world = World(tmp_path, text)
         world.incident()
-        await world.until(lambda: any(trial.count > 2 for trial in world.notifier.trials.values()))
+        await world.until(lambda: any(trial.count > 2 for trial in world.notifier.retries.values()))
         assert world.told() == [("to0", "opened", "failed")], "said once, not at each attempt"
         (late,) = world.notifier.status().late
         assert "SECRET" not in late.why
@@ -98,7 +98,7 @@ def test_what_was_not_taken_is_sent_again_also_by_the_next_controller(
         await world.close()
         world = World(tmp_path, text)
         for _ in range(5):
-            await world.notifier.turn()
+            await world.notifier.tick()
         assert world.told().count(("to0", "opened", "sent")) == len(server.taken) == 1, "never twice"
         await world.close()
         await server.stop()
@@ -228,7 +228,7 @@ def test_alertmanager_has_the_alert_until_it_is_over_and_is_silent_once_it_is_ac
         (silence,) = httpx.get(f"{alertmanager}/api/v2/silences").json()
         assert (silence["createdBy"], silence["comment"]) == ("ann", "acknowledged by ann")
         world.incident("closed", "repaired")
-        await world.until(lambda: alerts() == [] and not world.notifier.past.threads)
+        await world.until(lambda: alerts() == [] and not world.notifier.history.threads)
         world.incident()
         await world.until(lambda: [a["status"]["state"] for a in alerts()] == ["active"])
         world.finding("fatal")
@@ -294,7 +294,7 @@ def test_secrets_may_lie_elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         "plain",
     ]
     for text in ("env:NONE", f"file:{tmp_path}/none"):
-        with pytest.raises(send.NotTold):
+        with pytest.raises(send.DeliveryError):
             send.resolve(text)
 
 

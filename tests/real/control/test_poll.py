@@ -99,7 +99,7 @@ def test_a_node_that_cannot_be_asked_at_all_says_why_and_the_others_are_asked(fl
 
 def asked(client: Client, name: str) -> Node | None:
     found = node(client, name)
-    return found if found.asked else None
+    return found if found.polled else None
 
 
 def test_a_node_that_comes_back_is_found_and_one_that_is_taken_out_is_forgotten(fleet: SwapFleet) -> None:

@@ -127,7 +127,7 @@ def test_a_gpu_is_reset_once_evidence_was_taken_and_the_node_stays_cordoned(site
     assert "\x1b" not in gridctl(root, "run", "show", run["id"]).stdout
     status = site.agent.client().status()
     assert (status.cordoned, status.running_op) == (True, "")
-    assert site.client.one("incident", incident.id, Incident).state == "closed"
+    assert site.client.get("incident", incident.id, Incident).state == "closed"
     with pytest.raises(Refused, match="its evidence is of then"):
         site.client.plan(
             Request(node="n1", devices=["gpu:1"], who="ann", runbook="reset", incident=incident.id)
@@ -219,7 +219,7 @@ def test_while_the_command_of_a_dead_agent_runs_nobody_says_that_the_gpu_is_back
     site.client.resume(run, gate(plan))
     back = wait_for(
         "somebody waits for the GPU",
-        lambda: next((s for s in site.client.one("run", run, Run).steps if s.name == "back"), None),
+        lambda: next((s for s in site.client.get("run", run, Run).steps if s.name == "back"), None),
     )
     assert back.state != "done"
     site.let()

@@ -114,7 +114,7 @@ def test_the_contract(cluster: Cluster, way: str) -> None:
         "MAINT",
     )
     run(slurm.unreserve("m"))
-    assert (run(slurm.reservations()), slurm.detour) == ([], "")
+    assert (run(slurm.reservations()), slurm.fallback_reason) == ([], "")
 
 
 def test_what_people_have_told_slurm_stands(cluster: Cluster, home: Home) -> None:

@@ -5,7 +5,7 @@ import pytest
 from gridagent.journal import verify
 from gridctl.client.api import Client
 from gridctl.history import History
-from gridctl.history.audit.actions import Wish, acts
+from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.model.fleet import Node
 from gridctl.model.plans import Request
 from gridctl.model.runs import Incident
@@ -13,7 +13,7 @@ from support.fleets.swap_fleet import ended, gate, parked, swap_fleet, training,
 
 
 def closed(client: Client, name: str) -> Incident | None:
-    incident = client.one("incident", name, Incident)
+    incident = client.get("incident", name, Incident)
     return incident if incident.state == "closed" else None
 
 
@@ -52,7 +52,7 @@ def test_a_node_leaves_its_job_and_everything_is_in_the_journal() -> None:
         fleet.finish_job()
         client.stop()
         assert verify(fleet.home.journal).ok
-        (act,) = acts(History(fleet.home.journal), Wish(what="handover"))
+        (act,) = list_actions(History(fleet.home.journal), ActionFilter(what="handover"))
         assert (act["who"], act["node"], act["to_nodes"], act["state"]) == ("ann", "n2", ["n4"], "commit")
         assert act["attestation"] == ["not_attested"]
         assert set(act["digests"]) == set(act["key_ids"]) == {"1"}

@@ -48,7 +48,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         (fleet.agents["n2"].home / "replay.go").touch()
         plan = wait_for("a plan is proposed", lambda: proposed(client))
         assert (plan.node, plan.who) == ("n2", "gridctl")
-        incident = client.one("incident", plan.incident, Incident)
+        incident = client.get("incident", plan.incident, Incident)
         assert incident.state == "open"
         assert incident.findings
         assert incident.decision["decision"] == "swap_now"
@@ -61,7 +61,7 @@ def test_a_failing_node_becomes_an_incident_with_a_plan_that_ends_it() -> None:
         found = ended(client, run.id)
         assert found.state == "done", found
         wait_for("the incident is closed", lambda: closed(client, plan.incident))
-        told = [m.kind for m in client.one("incident", plan.incident, Incident).timeline]
+        told = [m.kind for m in client.get("incident", plan.incident, Incident).timeline]
         order = [told.index(k) for k in ("incident", "finding", "decision", "plan", "gate", "run")]
         assert order == sorted(order)
         assert "note" in told, "the phases that the agents told of"
@@ -136,7 +136,7 @@ def test_a_running_controller_takes_up_a_sites_word_on_an_xid() -> None:
 
 
 def closed(client: Client, name: str) -> bool:
-    return client.one("incident", name, Incident).state == "closed"
+    return client.get("incident", name, Incident).state == "closed"
 
 
 def test_a_controller_that_slept_past_its_lease_does_not_steer_any_more() -> None:
@@ -157,8 +157,8 @@ def test_a_controller_that_slept_past_its_lease_does_not_steer_any_more() -> Non
         fence = max(agent.status().fence for agent in agents) + 1
         assert all(agent.lease("rival", fence)["granted"] for agent in agents)
         os.kill(fleet.controller_pid(), signal.SIGCONT)
-        wait_for("it lets go", lambda: client.one("run", run.id, Run).state == "interrupted")
-        timeline = client.one("incident", plan.incident, Incident).timeline
+        wait_for("it lets go", lambda: client.get("run", run.id, Run).state == "interrupted")
+        timeline = client.get("incident", plan.incident, Incident).timeline
         assert any("was let go" in moment.what and "fence" in moment.what for moment in timeline)
         for agent in agents:
             agent.lease("rival", fence, 0.0)

@@ -8,19 +8,19 @@ import pytest
 
 from gridagent.journal import Journal, read
 from gridctl.history import History, HistoryError
-from gridctl.history.audit.actions import Wish, acts
+from gridctl.history.audit.actions import ActionFilter, list_actions
 from gridctl.history.audit.siem import ecs
 from gridctl.history.audit.verify import audit
-from gridctl.history.query.ask import Asked, compose, questions
+from gridctl.history.query.ask import QueryOptions, compose, questions
 from gridctl.history.report import markdown, page
 from gridctl.history.report.compare import compare
 from gridctl.history.report.derive import report
-from gridctl.history.report.document import SET_BACK, document
+from gridctl.history.report.document import CLOCK_CHANGED, document
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import read as sources
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept, Policy
+from gridctl.model.policy import Retention, Policy
 from support.samples.incident_story import INCIDENT, NOW, STORY
 
 SET = {"back an hour": -3600.0, "to 1970": -NOW, "before 1970": -NOW - 1e6, "to 2200": 5e9, "no time": 1e300}
@@ -50,7 +50,7 @@ def test_all_is_answered_and_no_time_is_negative(tmp_path: Path, first: int, by_
             ((least,),) = history.query(f"SELECT min(duration_s) FROM {view}")[1]
             assert least is None or least >= 0
         for question in questions(Path("nowhere")).values():
-            columns, rows = history.query(compose(history, question, Asked(until_unix_s=2e9), Policy()))
+            columns, rows = history.query(compose(history, question, QueryOptions(until_unix_s=2e9), Policy()))
             lengths = [n for n, name in enumerate(columns) if name.endswith(("_s", "_ms", "_h"))]
             lengths = [n for n in lengths if not columns[n].endswith("_unix_s")]
             assert all((row[n] or 0) >= 0 for row in rows for n in lengths), question.name
@@ -61,8 +61,8 @@ def test_all_is_answered_and_no_time_is_negative(tmp_path: Path, first: int, by_
         assert markdown.write(shown)
         assert page.write(shown)
         assert compare(made, made)
-        assert acts(history, Wish())
-        compact(Place.of(Home.at(tmp_path), Kept()), Kept())
+        assert list_actions(history, ActionFilter())
+        compact(HistoryPaths.for_home(Home.at(tmp_path), Retention()), Retention())
     for record in read(tmp_path / "journal"):
         json.dumps(ecs(record), allow_nan=False)
 
@@ -71,11 +71,11 @@ def test_what_cannot_be_known_is_said(tmp_path: Path) -> None:
     write(tmp_path / "journal", 8, -3600.0)
     history = History(tmp_path / "journal")
     text = markdown.write(document(report(sources(history, INCIDENT)), None))
-    assert f"| from the first sign to the end of the last run | {SET_BACK} |" in text
+    assert f"| from the first sign to the end of the last run | {CLOCK_CHANGED} |" in text
     assert (
         "a clock was set back"
         in history.query(
-            compose(history, questions(Path("nowhere"))["mttr"], Asked(until_unix_s=2e9), Policy())
+            compose(history, questions(Path("nowhere"))["mttr"], QueryOptions(until_unix_s=2e9), Policy())
         )[1][0][-1]
     )
 

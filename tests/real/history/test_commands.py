@@ -14,11 +14,11 @@ import pytest
 from gridagent.journal import Journal, verify
 from gridagent.wire import StreamRecord
 from gridctl.history import VIEWS, History
-from gridctl.history.query.export import STORAGE, ExportError, export, take_in
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.query.export import STORAGE, ExportError, export, import_history
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from support.samples.incident_story import write
 
 DUCKDB_1 = Path(__file__).parents[3] / ".venv" / "duckdb-1"
@@ -38,11 +38,11 @@ def gridctl(home: Path, *words: str, code: int = 0) -> str:
     return done.stdout + done.stderr
 
 
-def place_in(folder: Path) -> Place:
-    return Place.of(Home.at(folder), Kept())
+def place_in(folder: Path) -> HistoryPaths:
+    return HistoryPaths.for_home(Home.at(folder), Retention())
 
 
-def fill(place: Place) -> None:
+def fill(place: HistoryPaths) -> None:
     with Journal(place.journal, segment_bytes=4000) as log:
         for number in range(50):
             log.append(
@@ -104,7 +104,7 @@ def test_read_only_mode_compacts_nothing(tmp_path: Path) -> None:
 def test_an_export_says_the_same_and_comes_back_byte_by_byte(tmp_path: Path) -> None:
     place = place_in(tmp_path / "home")
     fill(place)
-    compact(place, Kept())
+    compact(place, Retention())
     with Journal(place.journal) as log:
         log.append("note", "x", {"text": "not sealed yet", "f": 1e-7})
     made = tmp_path / "out.duckdb"
@@ -122,7 +122,7 @@ def test_an_export_says_the_same_and_comes_back_byte_by_byte(tmp_path: Path) -> 
         assert version is not None
         assert STORAGE.rsplit(".", 1)[0] in str(version[0])
     back = place_in(tmp_path / "back")
-    taken = take_in(back, Kept(), made)
+    taken = import_history(back, Retention(), made)
     assert (taken.records, taken.samples, taken.head) == (51, 3, told.head)
     content = [
         b"".join(p.read_bytes() for p in sorted(its.journal.glob("0*.jsonl"))) for its in (place, back)
@@ -158,7 +158,7 @@ def test_an_older_duckdb_reads_every_view_of_an_export(tmp_path: Path) -> None:
         at_s = time.time() - 10 + number
         writer.write([StreamRecord(seq=number, boot="c", t_unix_s=at_s, node="n2", kind="sample", v=v)], at_s)
     writer.close()
-    compact(place, Kept())
+    compact(place, Retention())
     made = tmp_path / "out.duckdb"
     export(place, made)
     done = subprocess.run(
@@ -183,7 +183,7 @@ def test_what_is_no_export_changes_nothing(tmp_path: Path) -> None:
     bad = tmp_path / "bad.duckdb"
     bad.write_bytes(b"nothing of that kind")
     with pytest.raises(ExportError, match="no export"):
-        take_in(place, Kept(), bad)
+        import_history(place, Retention(), bad)
     assert not place.journal.exists()
     fill(place)
     made = tmp_path / "out.duckdb"
@@ -193,5 +193,5 @@ def test_what_is_no_export_changes_nothing(tmp_path: Path) -> None:
     with duckdb.connect(str(made)) as database:
         database.execute('UPDATE records SET data = \'{"incident":"i9"}\' WHERE seq = 9')
     with pytest.raises(ExportError, match="record 9 of the export"):
-        take_in(place_in(tmp_path / "other"), Kept(), made)
+        import_history(place_in(tmp_path / "other"), Retention(), made)
     assert not (tmp_path / "other" / "journal").exists()

@@ -10,9 +10,9 @@ import pytest
 
 from gridctl.cli.exits import Exit
 from gridctl.history import History
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from support.fleets.command_line import gridctl
 from support.samples.incident_story import INCIDENT, write
 
@@ -34,7 +34,7 @@ def disk(tmp_path: Path) -> Iterator[Path]:
     try:
         home = folder / "home"
         write(home / "journal")
-        compact(Place.of(Home.at(home), Kept()), Kept())
+        compact(HistoryPaths.for_home(Home.at(home), Retention()), Retention())
         gridctl(home, "history", "export", str(folder / "whole.duckdb"))
         yield folder
     finally:
@@ -107,7 +107,7 @@ def test_an_import_that_does_not_fit_can_be_tried_again(disk: Path, leave: int) 
     assert not (new / "journal").exists(), "no history yet"
     (disk / "filler").unlink()
     gridctl(new, "history", "import", whole)
-    place = [Place.of(Home.at(home), Kept()) for home in (disk / "home", new)]
+    place = [HistoryPaths.for_home(Home.at(home), Retention()) for home in (disk / "home", new)]
     one, other = (History(its.journal, its.store).query("FROM events")[1] for its in place)
     assert one == other
     assert (

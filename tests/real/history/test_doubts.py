@@ -15,11 +15,11 @@ from gridctl.history import History
 from gridctl.history.audit.verify import audit
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import read
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
 from gridctl.journal.incidents import Incidents
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from support.fleets.command_line import data, gridctl
 from support.samples.incident_story import NOW, STORY, write
 
@@ -29,12 +29,12 @@ TELEMETRY = "SELECT (SELECT (count(*), sum(n)) FROM samples), (SELECT count(*) F
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
+def place(tmp_path: Path) -> HistoryPaths:
     write(tmp_path / "journal")
-    return Place.of(Home.at(tmp_path), Kept())
+    return HistoryPaths.for_home(Home.at(tmp_path), Retention())
 
 
-def measure(place: Place) -> None:
+def measure(place: HistoryPaths) -> None:
     """A temperature and a step each second around the story's hand-over."""
     ((boundary,),) = History(place.journal).query("SELECT boundary_step FROM handovers")[1]
     spool = Spool(place.spool)
@@ -49,7 +49,7 @@ def measure(place: Place) -> None:
         spool.close()
 
 
-def forge(place: Place, table: str, select: str) -> None:
+def forge(place: HistoryPaths, table: str, select: str) -> None:
     """Writes a sealed file anew, and the catalog to fit."""
     path = Path(place.store.url("catalog.json"))
     catalog = json.loads(path.read_bytes())
@@ -73,17 +73,17 @@ def forge(place: Place, table: str, select: str) -> None:
         ("records", f"FROM it UNION ALL FROM it WHERE seq = {GATE}"),
     ],
 )
-def test_a_forged_copy_is_named_and_made_anew(place: Place, table: str, select: str) -> None:
-    compact(place, Kept())
+def test_a_forged_copy_is_named_and_made_anew(place: HistoryPaths, table: str, select: str) -> None:
+    compact(place, Retention())
     forge(place, table, select)
     found = gridctl(place.journal.parent, "audit", "verify", "-o", "json", expect=7)
     assert json.loads(found.stdout)["first_bad"] == GATE
-    compact(place, Kept(), rebuild=True)
+    compact(place, Retention(), rebuild=True)
     assert audit(place.journal, [], history=History(place.journal)).ok
 
 
-def test_of_a_chain_that_was_hashed_anew_the_first_other_record_is_named(place: Place) -> None:
-    compact(place, Kept())
+def test_of_a_chain_that_was_hashed_anew_the_first_other_record_is_named(place: HistoryPaths) -> None:
+    compact(place, Retention())
     shutil.rmtree(place.journal)
     moments = (NOW + after_s for after_s, _, _ in STORY)
     with Journal(place.journal, lambda: next(moments)) as log:
@@ -92,11 +92,11 @@ def test_of_a_chain_that_was_hashed_anew_the_first_other_record_is_named(place: 
     assert audit(place.journal, [], history=History(place.journal)).first_bad == GATE
 
 
-def test_a_key_that_has_signed_nothing_vouches_for_nothing(place: Place) -> None:
+def test_a_key_that_has_signed_nothing_vouches_for_nothing(place: HistoryPaths) -> None:
     gridctl(place.journal.parent, "audit", "verify", "--key", "00" * 32, expect=7)
 
 
-def test_every_reader_of_a_changed_segment_says_so(place: Place) -> None:
+def test_every_reader_of_a_changed_segment_says_so(place: HistoryPaths) -> None:
     home, (segment,) = place.journal.parent, place.journal.glob("*.jsonl")
     segment.write_bytes(segment.read_bytes().replace(b"ann@desk", b"bob@desk", 1))
     for words in (("ask", "swaps"), ("audit", "show"), ("incident", "report", INCIDENT)):
@@ -108,28 +108,28 @@ def test_every_reader_of_a_changed_segment_says_so(place: Place) -> None:
 @pytest.mark.parametrize("days", [0, 30, 100])
 @pytest.mark.parametrize("left", [None, b"{"])
 def test_telemetry_outlives_its_catalog(
-    place: Place, monkeypatch: pytest.MonkeyPatch, days: int, left: bytes | None
+    place: HistoryPaths, monkeypatch: pytest.MonkeyPatch, days: int, left: bytes | None
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: NOW + days * 86400)
     measure(place)
-    compact(place, Kept())
+    compact(place, Retention())
     shutil.rmtree(place.spool)
     before = History(place.journal).query(TELEMETRY)
     path = Path(place.store.url("catalog.json"))
     path.write_bytes(left) if left else path.unlink()
-    compact(place, Kept(), rebuild=bool(left))
+    compact(place, Retention(), rebuild=bool(left))
     assert History(place.journal).query(TELEMETRY) == before
 
 
 def test_the_losses_around_a_hand_over_are_kept_for_ever(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: HistoryPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     measure(place)
     fresh = report(read(History(place.journal), INCIDENT)).losses
     assert len(fresh) == 10
     for days in (30, 100):
         monkeypatch.setattr(time, "time", lambda days=days: NOW + days * 86400)
-        compact(place, Kept())
+        compact(place, Retention())
         source = read(History(place.journal), INCIDENT)
         assert (report(source).losses, len(source.progress) < 20) == (fresh, True)
         assert source.samples

@@ -13,16 +13,16 @@ from gridagent.journal import Journal, verify
 from gridctl.errors import Refused
 from gridctl.history import VIEWS, History
 from gridctl.history.audit.verify import audit
-from gridctl.history.query.ask import Asked, compose, questions
-from gridctl.history.query.export import export, take_in
+from gridctl.history.query.ask import QueryOptions, compose, questions
+from gridctl.history.query.export import export, import_history
 from gridctl.history.report.derive import report
 from gridctl.history.report.source import read
 from gridctl.history.storage.catalog import VERSION
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.stats import stats
 from gridctl.history.storage.tables import TELEMETRY, digest, rows
 from gridctl.home import Home
-from gridctl.model.policy import Kept, Policy
+from gridctl.model.policy import Retention, Policy
 
 #: Name -> records and incidents of its journal, and samples of its nodes, with the rises that the hours tell.
 EARLIER = {
@@ -39,20 +39,20 @@ def test_every_home_that_is_kept_is_read() -> None:
 
 
 @pytest.fixture(params=EARLIER)
-def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, Place]:
+def earlier(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[str, HistoryPaths]:
     with tarfile.open(FOLDER / f"{request.param}.tar.gz") as archive:
         archive.extractall(tmp_path / "home", filter="data")
-    return request.param, Place.of(Home.at(tmp_path / "home"), Kept())
+    return request.param, HistoryPaths.for_home(Home.at(tmp_path / "home"), Retention())
 
 
-def everything(place: Place) -> dict[str, list[tuple[Any, ...]]]:
+def everything(place: HistoryPaths) -> dict[str, list[tuple[Any, ...]]]:
     """Of the journal: telemetry gets coarser as it gets older."""
     history = History(place.journal, place.store, place.spool)
     views = {view: history.query(f"FROM {view}")[1] for view in VIEWS if view not in TELEMETRY}
     return {view: sorted(found, key=repr) for view, found in views.items()}
 
 
-def figures(place: Place) -> tuple[int, int, int, int]:
+def figures(place: HistoryPaths) -> tuple[int, int, int, int]:
     ask = History(place.journal, place.store, place.spool).query
     events, incidents = (ask(f"SELECT count(*) FROM {view}")[1][0][0] for view in ("events", "incidents"))
     ((samples,),) = ask("SELECT coalesce(sum(n), 0) FROM samples")[1]
@@ -60,32 +60,32 @@ def figures(place: Place) -> tuple[int, int, int, int]:
     return events, incidents, int(samples), int(rises)
 
 
-def test_what_they_wrote_is_read_compacted_and_goes_on(earlier: tuple[str, Place], tmp_path: Path) -> None:
+def test_what_they_wrote_is_read_compacted_and_goes_on(earlier: tuple[str, HistoryPaths], tmp_path: Path) -> None:
     name, place = earlier
     before = everything(place)
     assert figures(place) == EARLIER[name]
     assert audit(place.journal, []).ok
-    compact(place, Kept())
+    compact(place, Retention())
     catalog = place.store.catalog()
-    assert (catalog.version, catalog.risen, stats(place, Kept()).problem) == (VERSION, True, "")
+    assert (catalog.version, catalog.risen, stats(place, Retention()).problem) == (VERSION, True, "")
     assert catalog.made_by == {table: digest(table) for table in rows()}, "migrated"
     assert (everything(place), figures(place)) == (before, EARLIER[name])
     with Journal(place.journal) as log:
         log.append("note", "x", {"text": "now"})
-    compact(place, Kept())
+    compact(place, Retention())
     assert len(everything(place)["events"]) == len(before["events"]) + 1
     assert verify(place.journal).ok
     export(place, tmp_path / "x.duckdb")
-    other = Place.of(Home.at(tmp_path / "other"), Kept())
-    take_in(other, Kept(), tmp_path / "x.duckdb")
+    other = HistoryPaths.for_home(Home.at(tmp_path / "other"), Retention())
+    import_history(other, Retention(), tmp_path / "x.duckdb")
     assert (everything(other), figures(other)) == (everything(place), figures(place))
 
 
-def test_questions_and_reports_of_what_they_wrote(earlier: tuple[str, Place]) -> None:
+def test_questions_and_reports_of_what_they_wrote(earlier: tuple[str, HistoryPaths]) -> None:
     _, place = earlier
     history = History(place.journal, place.store, place.spool)
     for question in questions(Path("nowhere")).values():
-        history.query(compose(history, question, Asked(until_unix_s=2e9), Policy()))
+        history.query(compose(history, question, QueryOptions(until_unix_s=2e9), Policy()))
     for incident in history.incidents():
         made = report(read(history, incident["incident"]))
         assert made.incident.kind == incident["kind"]

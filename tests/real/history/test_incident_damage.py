@@ -11,10 +11,10 @@ from gridctl.history.report import markdown, page
 from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.source import read
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from support.samples.incident_story import INCIDENT, NOW, write
 
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {
@@ -46,7 +46,7 @@ def home(tmp_path: Path) -> Path:
     spool.close()
     spool.write([told(9999, "n9", "sample", NOW + 900, device="gpu:0", v={"x": 1.0})], NOW + 900)
     spool.close()
-    compact(Place.of(Home.at(tmp_path), Kept()), Kept())
+    compact(HistoryPaths.for_home(Home.at(tmp_path), Retention()), Retention())
     return tmp_path
 
 

@@ -12,14 +12,14 @@ import pytest
 
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
-from gridctl.cli.commands.recordings import player_of
+from gridctl.cli.commands.recordings import open_player
 from gridctl.cli.exits import Exit
 from gridctl.history import History
 from gridctl.history.report.derive import report
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.source import read
 from gridctl.home import Home
-from gridctl.ports.archive import NotAsTold, spooled
+from gridctl.ports.archive import ArchiveMismatch, spooled
 from gridctl.ports.recording.reader import Recording
 from support.fleets.command_line import gridctl
 from support.samples.incident_story import INCIDENT, LINE, NOW, RAW, STORY, write
@@ -144,7 +144,7 @@ def test_a_spool_takes_the_place_of_what_findings_quote(history: Measured, tmp_p
     digest = packed(tmp_path / "a.tar.gz", spool())
     told = spooled(tmp_path / "a.tar.gz", digest)
     assert told == spool(), "the torn last line is left out"
-    with pytest.raises(NotAsTold):
+    with pytest.raises(ArchiveMismatch):
         spooled(tmp_path / "a.tar.gz", "0" * 64)
     found = [r for r in excerpt(history, read(history, INCIDENT), told).records if r.node == "n2"]
     assert [r.v["line"] for r in found if r.kind == "log"] == [told[-1].v["line"]]
@@ -167,7 +167,7 @@ def test_replay_decides_again_what_was_decided(tmp_path: Path) -> None:
     again = gridctl(tmp_path, "replay", str(out), "-o", "json").stdout
     decided = [line for line in map(msgspec.json.decode, again.splitlines()) if line["type"] == "decision"]
     assert [(line["node"], line["preempt_job"]) for line in decided] == [("n2", True)]
-    player = player_of(Home.at(tmp_path), INCIDENT)  # what the console replays is cut out by the same code
+    player = open_player(Home.at(tmp_path), INCIDENT)  # what the console replays is cut out by the same code
     player.seek("end")
     lines = player.listen()
     (row,) = [row for row in (next(lines), next(lines))[-1].nodes if row.name == "n2"]

@@ -23,7 +23,7 @@ from gridctl.history.report.derive import report
 from gridctl.history.report.document import document
 from gridctl.history.report.excerpt import excerpt
 from gridctl.history.report.facts import Report
-from gridctl.history.report.plots import NOT_KEPT
+from gridctl.history.report.plots import NOT_STORED
 from gridctl.history.report.source import Source, read
 from support.samples.incident_story import HOSTILE, INCIDENT, NOW, STORY, UNCORDON, write
 
@@ -124,7 +124,7 @@ def test_the_page_is_well_formed_and_needs_nothing_from_outside(source: Source, 
     assert "@media print" in style
     assert "default-src 'none'" in text
     assert text.count('<svg viewBox="0 0 760') == (4 if kept else 0)
-    assert text.count(NOT_KEPT) == (0 if kept else 5)
+    assert text.count(NOT_STORED) == (0 if kept else 5)
 
 
 def test_a_plot_has_lines_marks_and_gaps_and_says_what_it_leaves_out(source: Source) -> None:

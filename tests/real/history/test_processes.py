@@ -11,9 +11,9 @@ import pytest
 from gridagent.journal import Journal, verify
 from gridctl.history import History
 from gridctl.history.storage.archive import line_of
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 READERS = 20
 
@@ -75,7 +75,7 @@ def append(log: Journal, number: int) -> None:
 
 @pytest.mark.quick
 def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Path) -> None:
-    place = Place.of(Home.at(tmp_path), Kept())
+    place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     done = tmp_path / "done"
     with Journal(place.journal, segment_bytes=8000) as log:
         append(log, 0)
@@ -98,7 +98,7 @@ def test_readers_beside_a_writer_that_appends_and_one_that_compacts(tmp_path: Pa
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)
-    place = Place.of(Home.at(tmp_path), Kept())
+    place = HistoryPaths.for_home(Home.at(tmp_path), Retention())
     child = started(COMPACT, tmp_path)
     moments = iter(range(10**9))
     with Journal(place.journal, lambda: 1.7e9 + 5000.0 * next(moments), segment_bytes=8000) as log:
@@ -113,7 +113,7 @@ def test_a_compactor_that_is_killed_at_any_point_loses_nothing(tmp_path: Path, s
             assert rows == [(2 * number + 2, 2 * number + 2)]
             child = started(COMPACT, tmp_path)
     end(child)
-    found = compact(place, Kept())
+    found = compact(place, Retention())
     assert (found.sealed_seq, found.problem, found.damaged) == (24, "", ())
     history = History(place.journal)
     sealed = history.query("SELECT seq, t_unix_s, kind, actor, data, prev FROM records ORDER BY seq")[1]
@@ -132,7 +132,7 @@ def end(child: "subprocess.Popen[str]") -> None:
     child.stdout.close()
 
 
-def files(place: Place) -> set[str]:
+def files(place: HistoryPaths) -> set[str]:
     """Everything that lies in the store, in the making too."""
     return {f"{folder}/{name}" for folder, _, names in os.walk(place.store.where) for name in names}
 

@@ -11,11 +11,11 @@ import pytest
 from gridagent.journal import Journal
 from gridagent.wire import StreamRecord
 from gridctl.history import History
-from gridctl.history.query.export import export, take_in
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.query.export import export, import_history
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.history.storage.spool import Spool
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from support.fleets.command_line import gridctl
 
 DAY_S = 86_400.0
@@ -28,23 +28,23 @@ def told(at_s: float, value: float, metric: str = "link_downed_total", device: s
     return StreamRecord(seq=int(at_s) + 1, boot="b", t_unix_s=at_s, node="n1", kind="sample", v=v)
 
 
-def spool(place: Place, *records: StreamRecord) -> None:
+def spool(place: HistoryPaths, *records: StreamRecord) -> None:
     writer = Spool(place.spool)
     writer.write(list(records), records[-1].t_unix_s)
     writer.close()
 
 
-def ask(place: Place, sql: str) -> list[tuple[Any, ...]]:
+def ask(place: HistoryPaths, sql: str) -> list[tuple[Any, ...]]:
     return History(place.journal, place.store, place.spool).query(sql)[1]
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place.of(Home.at(tmp_path), Kept())
+def place(tmp_path: Path) -> HistoryPaths:
+    return HistoryPaths.for_home(Home.at(tmp_path), Retention())
 
 
 @pytest.mark.quick
-def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: Place) -> None:
+def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: HistoryPaths) -> None:
     for age_d in (100, 5, 0):
         begin = TODAY - age_d * DAY_S
         counted = [told(begin + 10 * n, value) for n, value in enumerate([7, 7, 9, 9, 2, 3, 0, 0, 1])]
@@ -56,22 +56,22 @@ def test_a_rise_is_the_same_in_the_spool_and_in_every_tier(place: Place) -> None
     before = ask(place, RISES)
     assert before == [("n1", "nic:mlx5_0/1", "link_downed_total", 3 * 4.0)]
     assert ask(place, "SELECT DISTINCT span_s FROM rises") == [(1,)]
-    compact(place, Kept())
+    compact(place, Retention())
     assert ask(place, RISES) == before
     tiers = "SELECT span_s, count(*), sum(rise) FROM rises GROUP BY 1 ORDER BY 1"
     assert ask(place, tiers) == [(1, 3, 4.0), (60, 2, 4.0), (3600, 1, 4.0)]
     spool(place, told(TODAY + 110, 3.0), told(TODAY + 120, 3.0))  # rises from what was taken in before
-    compact(place, Kept())
+    compact(place, Retention())
     spool(place, told(TODAY + 130, 3.0), told(TODAY + 5 * DAY_S, 9.0))  # when it rose nobody knows
     spool(place, told(TODAY + 5 * DAY_S + 1, 9.0))
-    compact(place, Kept())
+    compact(place, Retention())
     assert ask(place, tiers)[0] == (1, 4, 6.0), "each of them once"
 
 
-def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compaction(place: Place) -> None:
+def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compaction(place: HistoryPaths) -> None:
     spool(place, *(told(TODAY - 5 * DAY_S + 60 * n, float(n // 3)) for n in range(9)))
     spool(place, told(TODAY + 1, 0.0))
-    compact(place, Kept())
+    compact(place, Retention())
     found = ask(place, RISES)
     assert found == [("n1", "nic:mlx5_0/1", "link_downed_total", 2.0)]
     with place.store.writing():
@@ -79,24 +79,24 @@ def test_what_an_earlier_version_took_in_is_counted_before_and_after_a_compactio
         files = tuple(file for file in catalog.files if file.table != "rises")
         place.store.replace(msgspec.structs.replace(catalog, files=files, risen=False))
     assert ask(place, RISES) == found, "slower, and right"
-    compact(place, Kept())
+    compact(place, Retention())
     assert place.store.catalog().risen
-    assert place.store.catalog().of("rises")
+    assert place.store.catalog().files_for("rises")
     assert ask(place, RISES) == found
 
 
-def test_a_damaged_file_of_rises_is_made_anew(place: Place) -> None:
+def test_a_damaged_file_of_rises_is_made_anew(place: HistoryPaths) -> None:
     spool(place, *(told(TODAY + n, float(n)) for n in range(3)))
     spool(place, told(TODAY + 9, 2.0))
-    compact(place, Kept())
-    (file,) = place.store.catalog().of("rises")
+    compact(place, Retention())
+    (file,) = place.store.catalog().files_for("rises")
     path = Path(place.store.url(file.path))
     path.write_bytes(path.read_bytes()[:100])
-    compact(place, Kept(), rebuild=True)
+    compact(place, Retention(), rebuild=True)
     assert ask(place, RISES) == [("n1", "nic:mlx5_0/1", "link_downed_total", 2.0)]
 
 
-def test_an_export_has_them_and_an_import_makes_them(place: Place, tmp_path: Path) -> None:
+def test_an_export_has_them_and_an_import_makes_them(place: HistoryPaths, tmp_path: Path) -> None:
     import duckdb
 
     with Journal(place.journal) as log:
@@ -105,8 +105,8 @@ def test_an_export_has_them_and_an_import_makes_them(place: Place, tmp_path: Pat
     export(place, tmp_path / "x.duckdb")
     with duckdb.connect(str(tmp_path / "x.duckdb"), read_only=True) as exported:
         assert exported.execute("SELECT sum(rise) FROM rises").fetchall() == [(2.0,)]
-    other = Place.of(Home.at(tmp_path / "other"), Kept())
-    take_in(other, Kept(), tmp_path / "x.duckdb")
+    other = HistoryPaths.for_home(Home.at(tmp_path / "other"), Retention())
+    import_history(other, Retention(), tmp_path / "x.duckdb")
     assert ask(other, RISES) == ask(place, RISES)
 
 
@@ -115,7 +115,7 @@ def finding(day: float, device: str) -> tuple[float, str, dict[str, Any]]:
     return day, "finding", {**about, "t_unix_s": TODAY + day * DAY_S, "incident": ""}
 
 
-def test_covariance_counts_ports_of_which_nothing_was_found(place: Place, tmp_path: Path) -> None:
+def test_covariance_counts_ports_of_which_nothing_was_found(place: HistoryPaths, tmp_path: Path) -> None:
     now = TODAY
     facts = {"node": "n1", "rack": "r1", "node_class": "c", "driver": "d", "gpus": 8, "devices": {}}
     story = [(-9.0, "facts", facts)]
@@ -154,7 +154,7 @@ def test_covariance_counts_ports_of_which_nothing_was_found(place: Place, tmp_pa
         found = answer()
         assert {name: found[name] for name in wanted} == wanted
         assert found["lift"] == pytest.approx(4 * 10 / (4 * 4))
-        compact(place, Kept())
+        compact(place, Retention())
     assert answer("--where", "rack=r1")["counter_days"] == 3
     since = time.strftime("%Y-%m-%d", time.gmtime(TODAY - 8 * DAY_S))
     assert answer("--since", since)["counter_days"] == 2

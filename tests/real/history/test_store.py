@@ -16,10 +16,10 @@ from gridctl.history import History
 from gridctl.history.storage.archive import line_of
 from gridctl.history.storage.base import LocalStore, StoreError
 from gridctl.history.storage.catalog import VERSION, CatalogError
-from gridctl.history.storage.compact import Compacted, Place, compact
+from gridctl.history.storage.compact import Compacted, HistoryPaths, compact
 from gridctl.history.storage.stats import stats
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 DAY_S = 86_400.0
 NOW = 1_790_000_000.0
@@ -28,11 +28,11 @@ OF_THE_JOURNAL = ("records", "row_incidents", "row_runs", "events", "incidents",
 ODD = "i\n\x1b[31m'; DROP \u2028\U0001f600\x00"
 
 
-def place_in(folder: Path) -> Place:
-    return Place.of(Home.at(folder), Kept())
+def place_in(folder: Path) -> HistoryPaths:
+    return HistoryPaths.for_home(Home.at(folder), Retention())
 
 
-def write(place: Place, days: int = 3, a_day: int = 40, first: float = NOW - 100 * DAY_S) -> None:
+def write(place: HistoryPaths, days: int = 3, a_day: int = 40, first: float = NOW - 100 * DAY_S) -> None:
     """A journal of some days: incidents that open and close, runs, and texts that are hard to keep."""
     moments = iter([first + (number / a_day) * DAY_S for number in range(days * a_day)])
     with Journal(place.journal, lambda: next(moments), segment_bytes=6000) as log:
@@ -44,11 +44,11 @@ def write(place: Place, days: int = 3, a_day: int = 40, first: float = NOW - 100
             log.append("incident", "x", {"incident": name, "state": "closed", "node": "n1", "kind": "ecc"})
 
 
-def sealed(place: Place, **more: Any) -> Compacted:
-    return compact(place, Kept(), **more)
+def sealed(place: HistoryPaths, **more: Any) -> Compacted:
+    return compact(place, Retention(), **more)
 
 
-def everything(place: Place) -> dict[str, Any]:
+def everything(place: HistoryPaths) -> dict[str, Any]:
     history = History(place.journal, place.store, place.spool)
     return {view: sorted(_rows(history, view), key=repr) for view in OF_THE_JOURNAL}
 
@@ -60,19 +60,19 @@ def _rows(history: History, view: str) -> list[tuple[Any, ...]]:
     return [tuple(json.loads(v) if at == data else v for at, v in enumerate(row)) for row in rows]
 
 
-def lines(place: Place) -> bytes:
+def lines(place: HistoryPaths) -> bytes:
     return b"".join(path.read_bytes() for path in sorted(place.journal.glob("*.jsonl")))
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
+def place(tmp_path: Path) -> HistoryPaths:
     made = place_in(tmp_path)
     write(made)
     return made
 
 
 @pytest.mark.quick
-def test_sealed_and_unsealed_answer_alike(place: Place) -> None:
+def test_sealed_and_unsealed_answer_alike(place: HistoryPaths) -> None:
     before, content = everything(place), lines(place)
     assert len(before["events"]) == 120
     found = sealed(place)
@@ -82,7 +82,7 @@ def test_sealed_and_unsealed_answer_alike(place: Place) -> None:
     assert sealed(place).records == 0
 
 
-def test_what_came_since_is_read_from_the_journal(place: Place) -> None:
+def test_what_came_since_is_read_from_the_journal(place: HistoryPaths) -> None:
     sealed(place)
     history = History(place.journal)
     assert history.query("SELECT count(*) FROM events")[1] == [(120,)]
@@ -95,7 +95,7 @@ def test_what_came_since_is_read_from_the_journal(place: Place) -> None:
         assert history.incident("new")["state"] == "closed"
 
 
-def test_every_byte_of_the_chain_is_in_parquet(place: Place) -> None:
+def test_every_byte_of_the_chain_is_in_parquet(place: HistoryPaths) -> None:
     sealed(place)
     content = lines(place)
     for path in place.journal.glob("*.jsonl"):
@@ -105,22 +105,22 @@ def test_every_byte_of_the_chain_is_in_parquet(place: Place) -> None:
     assert b"".join(line_of(*row)[0] for row in rows) == content
 
 
-def test_a_day_is_a_file_and_a_month_that_is_over_is_one(place: Place) -> None:
+def test_a_day_is_a_file_and_a_month_that_is_over_is_one(place: HistoryPaths) -> None:
     sealed(place)
     catalog = place.store.catalog()
-    assert len({file.period for file in catalog.of("records")}) == len(catalog.of("records")) == 4
-    assert all(len(file.period) == len("2026-03") for file in catalog.of("incidents"))
+    assert len({file.period for file in catalog.files_for("records")}) == len(catalog.files_for("records")) == 4
+    assert all(len(file.period) == len("2026-03") for file in catalog.files_for("incidents"))
     assert catalog.replaced == ()  # a month that is over when it is sealed is written once
     for file in catalog.files:
         path = Path(place.store.url(file.path))
         assert file.sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
         assert path.stat().st_mode & 0o077 == 0
-    first, *_ = catalog.of("records")
+    first, *_ = catalog.files_for("records")
     rows = History(place.journal).query(f"SELECT seq FROM read_parquet('{place.store.url(first.path)}')")[1]
     assert rows == sorted(rows)
 
 
-def test_readers_of_an_older_catalog_keep_their_files_for_a_while(place: Place) -> None:
+def test_readers_of_an_older_catalog_keep_their_files_for_a_while(place: HistoryPaths) -> None:
     sealed(place)
     older = {file.path for file in place.store.catalog().files}
     with Journal(place.journal, lambda: NOW - 100 * DAY_S) as log:
@@ -149,17 +149,17 @@ def test_a_clock_that_jumps_loses_nothing(tmp_path: Path) -> None:
     before = everything(place)
     assert sealed(place).sealed_seq == 8
     assert everything(place) == before
-    assert place.store.catalog().of("records")[0].rows in (1, 4)
+    assert place.store.catalog().files_for("records")[0].rows in (1, 4)
 
 
 @pytest.mark.parametrize("table", ["records", "incidents"])
 @pytest.mark.parametrize("how", ["cut", "changed", "gone", "empty"])
 def test_a_damaged_file_is_named_and_read_past_and_made_anew(
-    place: Place, table: str, how: str, caplog: pytest.LogCaptureFixture
+    place: HistoryPaths, table: str, how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = everything(place)
     sealed(place)
-    path = Path(place.store.url(place.store.catalog().of(table)[0].path))
+    path = Path(place.store.url(place.store.catalog().files_for(table)[0].path))
     content = path.read_bytes()
     if how == "gone":
         path.unlink()
@@ -171,16 +171,16 @@ def test_a_damaged_file_is_named_and_read_past_and_made_anew(
     if how == "changed":
         assert str(path) in caplog.text
     else:
-        assert str(path) in stats(place, Kept()).problem
+        assert str(path) in stats(place, Retention()).problem
     found = sealed(place, rebuild=True)
     assert found.damaged == (str(path),)
-    assert stats(place, Kept()).problem == ""
+    assert stats(place, Retention()).problem == ""
     assert everything(place) == before
 
 
-def test_compaction_makes_a_damaged_file_anew_by_itself(place: Place) -> None:
+def test_compaction_makes_a_damaged_file_anew_by_itself(place: HistoryPaths) -> None:
     sealed(place)
-    path = Path(place.store.url(place.store.catalog().of("records")[-1].path))
+    path = Path(place.store.url(place.store.catalog().files_for("records")[-1].path))
     path.write_bytes(b"PAR1" + bytes(path.stat().st_size - 8) + b"PAR1")
     with Journal(place.journal, lambda: NOW - 97 * DAY_S - 1) as log:  # the day of that file goes on
         log.append("note", "x", {"text": "more"})
@@ -188,10 +188,10 @@ def test_compaction_makes_a_damaged_file_anew_by_itself(place: Place) -> None:
     assert len(everything(place)["events"]) == 121
 
 
-def test_a_changed_bit_is_found_by_the_next_compaction(place: Place) -> None:
+def test_a_changed_bit_is_found_by_the_next_compaction(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
-    path = Path(place.store.url(place.store.catalog().of("records")[1].path))
+    path = Path(place.store.url(place.store.catalog().files_for("records")[1].path))
     content = bytearray(path.read_bytes())
     content[len(content) // 3] ^= 4
     path.write_bytes(content)
@@ -203,7 +203,7 @@ def test_a_changed_bit_is_found_by_the_next_compaction(place: Place) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{", b'{"version": 0}', b"\xff\xfe", b"[]", b'{"version": 2, "files": 1}']
 )
-def test_a_damaged_catalog_hides_nothing_of_the_journal(place: Place, content: bytes) -> None:
+def test_a_damaged_catalog_hides_nothing_of_the_journal(place: HistoryPaths, content: bytes) -> None:
     before = everything(place)
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
@@ -211,14 +211,14 @@ def test_a_damaged_catalog_hides_nothing_of_the_journal(place: Place, content: b
     assert everything(place) == before
     with pytest.raises(CatalogError, match=r"catalog.json.*--rebuild"):
         sealed(place)
-    assert str(path) in stats(place, Kept()).problem
+    assert str(path) in stats(place, Retention()).problem
     assert sealed(place, rebuild=True).sealed_seq == 120
     assert everything(place) == before
 
 
 @pytest.mark.parametrize("put", [os.mkfifo, lambda path: os.symlink(path, path)])
 def test_a_catalog_that_is_no_file_hides_nothing_and_holds_nobody_up(
-    place: Place, put: Callable[[Path], None]
+    place: HistoryPaths, put: Callable[[Path], None]
 ) -> None:
     before = everything(place)
     sealed(place)
@@ -226,14 +226,14 @@ def test_a_catalog_that_is_no_file_hides_nothing_and_holds_nobody_up(
     path.unlink()
     put(path)
     assert everything(place) == before
-    assert str(path) in stats(place, Kept()).problem
+    assert str(path) in stats(place, Retention()).problem
     with pytest.raises(CatalogError, match=r"catalog\.json"):
         sealed(place)
     assert sealed(place, rebuild=True).sealed_seq == 120
     assert everything(place) == before
 
 
-def test_what_is_no_file_is_damaged_and_holds_nobody_up(place: Place) -> None:
+def test_what_is_no_file_is_damaged_and_holds_nobody_up(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = next(Path(place.store.where).glob("records/*.parquet"))
@@ -250,7 +250,7 @@ def test_what_is_no_file_is_damaged_and_holds_nobody_up(place: Place) -> None:
 @pytest.mark.parametrize(
     "path", ["../journal/00000001.jsonl", "/etc/passwd", "records/../../journal/x.parquet"]
 )
-def test_a_catalog_names_nothing_outside_the_store(place: Place, of: str, path: str) -> None:
+def test_a_catalog_names_nothing_outside_the_store(place: HistoryPaths, of: str, path: str) -> None:
     """What it names as replaced is deleted."""
     before = everything(place)
     sealed(place)
@@ -266,7 +266,7 @@ def test_a_catalog_names_nothing_outside_the_store(place: Place, of: str, path: 
     assert everything(place) == before
 
 
-def test_a_newer_catalog_is_left_alone(place: Place) -> None:
+def test_a_newer_catalog_is_left_alone(place: HistoryPaths) -> None:
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
     text = json.loads(path.read_bytes())
@@ -276,7 +276,7 @@ def test_a_newer_catalog_is_left_alone(place: Place) -> None:
     assert len(everything(place)["events"]) == 120
 
 
-def test_an_older_catalog_is_taken_over(place: Place) -> None:
+def test_an_older_catalog_is_taken_over(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
@@ -290,7 +290,7 @@ def test_an_older_catalog_is_taken_over(place: Place) -> None:
     assert everything(place) == before
 
 
-def test_a_damaged_segment_is_sealed_up_to_the_damage(place: Place) -> None:
+def test_a_damaged_segment_is_sealed_up_to_the_damage(place: HistoryPaths) -> None:
     third = sorted(place.journal.glob("*.jsonl"))[2]
     content = third.read_bytes()
     third.write_bytes(content.replace(b'"state":"open"', b'"state":"oPen"', 1))
@@ -303,7 +303,7 @@ def test_a_damaged_segment_is_sealed_up_to_the_damage(place: Place) -> None:
     assert sealed(place).sealed_seq == 120
 
 
-def test_a_journal_that_was_cut_or_exchanged_is_told(place: Place, tmp_path: Path) -> None:
+def test_a_journal_that_was_cut_or_exchanged_is_told(place: HistoryPaths, tmp_path: Path) -> None:
     sealed(place)
     last = sorted(place.journal.glob("*.jsonl"))[-1]
     last.unlink()
@@ -317,7 +317,7 @@ def test_a_journal_that_was_cut_or_exchanged_is_told(place: Place, tmp_path: Pat
     assert "another one than was sealed" in sealed(place).problem
 
 
-def test_row_tables_that_another_select_made_are_made_anew(place: Place) -> None:
+def test_row_tables_that_another_select_made_are_made_anew(place: HistoryPaths) -> None:
     before = everything(place)
     sealed(place)
     path = Path(place.store.where) / "catalog.json"
@@ -330,7 +330,7 @@ def test_row_tables_that_another_select_made_are_made_anew(place: Place) -> None
     assert "gone" not in place.store.catalog().made_by
 
 
-def test_a_store_that_cannot_be_written_is_told(place: Place) -> None:
+def test_a_store_that_cannot_be_written_is_told(place: HistoryPaths) -> None:
     root = Path(place.store.where)
     root.parent.mkdir(exist_ok=True)
     root.write_text("no folder")
@@ -339,16 +339,16 @@ def test_a_store_that_cannot_be_written_is_told(place: Place) -> None:
     assert len(everything(place)["events"]) == 120
 
 
-def test_one_compacts_at_a_time(place: Place) -> None:
+def test_one_compacts_at_a_time(place: HistoryPaths) -> None:
     with LocalStore(Path(place.store.where)).writing(), pytest.raises(StoreError, match="another process"):
         sealed(place)
 
 
-def test_stats(place: Place) -> None:
-    found = stats(place, Kept())
+def test_stats(place: HistoryPaths) -> None:
+    found = stats(place, Retention())
     assert (found.journal_dir, found.journal_seq, found.sealed_seq) == (str(place.journal), 120, 0)
     sealed(place)
-    found = stats(place, Kept())
+    found = stats(place, Retention())
     assert (found.sealed_seq, found.problem) == (120, "")
     assert {table.table: table.rows for table in found.tables}["records"] == 120
     assert found.bytes == sum(os.stat(place.store.url(f.path)).st_size for f in place.store.catalog().files)

@@ -15,19 +15,19 @@ from gridagent.wire import StreamRecord
 from gridctl.control.archive.taps import Taps
 from gridctl.control.archive.telemetry import TelemetryArchiver
 from gridctl.history import History, HistoryError
-from gridctl.history.storage.compact import Place, compact, retain
+from gridctl.history.storage.compact import HistoryPaths, compact, retain
 from gridctl.history.storage.spool import Spool, spooled
 from gridctl.history.storage.stats import stats
 from gridctl.history.storage.telemetry import due
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 
 DAY_S = 86_400.0
 NODES = ("n1", "n2")
 
 
-def place_in(folder: Path) -> Place:
-    return Place.of(Home.at(folder), Kept())
+def place_in(folder: Path) -> HistoryPaths:
+    return HistoryPaths.for_home(Home.at(folder), Retention())
 
 
 def sample(seq: int, t_unix_s: float, node: str = "n1", **values: Any) -> StreamRecord:
@@ -40,11 +40,11 @@ def step(seq: int, t_unix_s: float, number: int, **more: Any) -> StreamRecord:
     return StreamRecord(seq=seq, boot="b", t_unix_s=t_unix_s, node="n1", kind="progress", v=v)
 
 
-def ask(place: Place, sql: str) -> list[tuple[Any, ...]]:
+def ask(place: HistoryPaths, sql: str) -> list[tuple[Any, ...]]:
     return History(place.journal, place.store, place.spool).query(sql)[1]
 
 
-def spool(place: Place, records: list[StreamRecord], now_unix_s: float) -> Spool:
+def spool(place: HistoryPaths, records: list[StreamRecord], now_unix_s: float) -> Spool:
     """Written and ended: a second file stands behind it."""
     writer = Spool(place.spool)
     writer.write(records, now_unix_s)
@@ -70,11 +70,11 @@ def test_samples_are_seen_at_once_and_after_compaction(tmp_path: Path) -> None:
     progress = ask(place, "FROM progress ORDER BY t_unix_s")
     assert [row[5] for row in progress] == [0, 1, 2, 3, 4]
     assert progress[0][6:] == (0.5, None, None)
-    assert compact(place, Kept()).samples == 41 + 5
+    assert compact(place, Retention()).samples == 41 + 5
     assert ask(place, question) == before
     assert ask(place, "FROM progress ORDER BY t_unix_s") == progress
-    assert compact(place, Kept()).samples == 0
-    assert stats(place, Kept()).bytes_per_sample
+    assert compact(place, Retention()).samples == 0
+    assert stats(place, Retention()).bytes_per_sample
 
 
 def test_what_was_taken_before_a_restart_is_not_taken_twice(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_tiers(tmp_path: Path) -> None:
         begin = today - age_d * DAY_S
         made = [sample(n + 1, begin + n * 10, watt=float(n)) for n in range(36)]
         spool(place, [*made, *(step(500 + n, begin + n * 10, n) for n in range(36))], now - age_d)
-    compact(place, Kept())
+    compact(place, Retention())
     of = "FROM samples WHERE metric = 'watt'"
     assert ask(place, f"SELECT span_s, count(*), sum(n), min(low), max(high) {of} GROUP BY 1 ORDER BY 1") == [
         (1, 36, 36, 0.0, 35.0),
@@ -125,25 +125,25 @@ def test_tiers(tmp_path: Path) -> None:
     # What comes late joins the tier that its day is in; tiers never overlap.
     late = today - 5 * DAY_S
     spool(place, [sample(1, late + 1, "n3", watt=1.0)], now + 1)
-    compact(place, Kept())
+    compact(place, Retention())
     assert set(ask(place, f"SELECT count(DISTINCT span_s) FROM samples GROUP BY {day}")) == {(1,)}
     assert ask(place, "SELECT span_s FROM samples WHERE node = 'n3'") == [(60,)]
-    shorter = Kept(seconds_h=0.001, minutes_d=1)
+    shorter = Retention(seconds_h=0.001, minutes_d=1)
     waiting = due(place.store.catalog(), shorter, now + 2 * DAY_S)
     assert waiting
-    assert retain(place, Kept()) == []
+    assert retain(place, Retention()) == []
 
 
 def test_a_damaged_file_of_telemetry_is_named_and_the_rest_is_there(tmp_path: Path) -> None:
     place = place_in(tmp_path)
     spool(place, [sample(n + 1, time.time() - 100 + n) for n in range(30)], time.time())
-    compact(place, Kept())
-    path = Path(place.store.url(place.store.catalog().of("samples")[0].path))
+    compact(place, Retention())
+    path = Path(place.store.url(place.store.catalog().files_for("samples")[0].path))
     path.write_bytes(path.read_bytes()[:100])
     with pytest.raises(HistoryError, match=path.name):
         ask(place, "FROM samples")
     assert ask(place, "FROM events") == ask(place, "FROM progress") == []
-    assert compact(place, Kept(), rebuild=True).damaged == (str(path),)
+    assert compact(place, Retention(), rebuild=True).damaged == (str(path),)
     ask(place, "FROM samples")
 
 
@@ -209,11 +209,11 @@ def test_a_full_disk_leaves_room_to_the_journal(tmp_path: Path) -> None:
             for _ in range(100):
                 log.append("note", "x", {"text": "still there"})
         with pytest.raises(Exception, match="kept free for the journal"):
-            compact(place, Kept())
+            compact(place, Retention())
         for path in place.spool.glob("*"):
             path.unlink()
         writer.close()
-        assert compact(place, Kept()).sealed_seq == 100
+        assert compact(place, Retention()).sealed_seq == 100
     finally:
         subprocess.run(["umount", str(tmp_path)], check=True)
 
@@ -229,13 +229,13 @@ async def _kept(home: Home, taps: Taps, count: int) -> None:
         taps.feed(sample(n + 1, time.time() - 10))
     while sum(path.stat().st_size for path in spooled(home.spool)) < 60 * count:
         await asyncio.sleep(0.01)
-    await keeper.turn()
+    await keeper.tick()
     assert place.store.catalog().generation == 0  # not due yet
     clock[0] = 1000.0
-    await keeper.turn()
+    await keeper.tick()
     assert keeper.child is not None
     assert await keeper.child.wait() == 0
-    await keeper.turn()
+    await keeper.tick()
     assert keeper.child is None
     await keeper.close()
 
@@ -255,4 +255,4 @@ def test_the_controller_spools_and_compacts(tmp_path: Path, caplog: pytest.LogCa
 
 def test_tiers_follow_each_other() -> None:
     with pytest.raises(ValueError, match="seconds_h"):
-        Kept(seconds_h=0)
+        Retention(seconds_h=0)

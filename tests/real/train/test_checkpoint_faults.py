@@ -18,7 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from gridagent.checkpoint import manifest
-from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import CHECKPOINT_TIERS, Manifest
 from gridctl.errors import Refused
@@ -198,7 +198,7 @@ def dying(rank: Rank, fatal: int) -> Iterator[None]:
     with socket.create_server(f"\0{rank.job}-{fatal}", family=socket.AF_UNIX) as listener:
         words = [sys.executable, "-c", DYING, rank.fleet.node(1).home, str(listener.fileno()), str(fatal)]
         with subprocess.Popen(words, stdin=subprocess.PIPE, pass_fds=[listener.fileno()]):
-            rank.line = Line(listener.getsockname())
+            rank.line = RpcConnection(listener.getsockname())
             yield
 
 

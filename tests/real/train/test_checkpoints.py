@@ -11,7 +11,7 @@ import pytest
 from gridagent.journal import read
 from gridagent.wire import Cadence
 from gridctl.cli.exits import Exit
-from gridctl.model.checkpoints import Checkpoint, Wish
+from gridctl.model.checkpoints import Checkpoint, CheckpointRequest
 from gridctl.model.plans import ROLLBACK
 from support.fleets.agents import wait_for
 from support.fleets.checkpoint_commands import do, goes_on, is_identical, listed, refused, requeue, taken
@@ -110,7 +110,7 @@ def test_the_previous_good_one_is_found(fleet: CheckpointFleet, how: str) -> Non
         damaged = taken(it, more=22)
         it.run.write("spoils", str(damaged.step + 9))
         taken(it, more=10)
-        shard = it.client.checkpoint("show", Wish(name=damaged.id), Checkpoint).shards[1]
+        shard = it.client.checkpoint("show", CheckpointRequest(name=damaged.id), Checkpoint).shards[1]
         chunk = next((fleet.node(2).home / "checkpoints" / shard.folder).glob(f"{shard.number}-*"))
         chunk.write_bytes(chunk.read_bytes()[::-1])
         requeue(it)

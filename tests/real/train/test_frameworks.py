@@ -131,7 +131,7 @@ def test_distilgpt2_loses_three_processes_and_no_step():
     which = Script(EXAMPLES / "train_trainer.py", ("distilbert/distilgpt2",), auto=True, world=2)
     with closing(ScriptFleet(modules=())) as fleet, script(fleet, which) as it:
         copied = it.swap(rank=0, shadow=False)
-        assert it.cut(it.client.one("plan", copied.plan, Plan))["state_bytes"] > 950e6
+        assert it.cut(it.client.get("plan", copied.plan, Plan))["state_bytes"] > 950e6
         it.swap(rank=1, phase=0, node=4, shadow=True)
         it.recover(rank=0, node=3)
         it.assert_identical()

@@ -240,7 +240,7 @@ def test_a_spare_with_other_code_of_the_same_version_is_refused_before_anything_
     handover.describe()
     facts = {s.session: s.facts for s in even.agent.client().status().spares}
     blockers = {
-        spare.session: list(preflight.of_reports(handover.reports[1], facts[spare.session], "n5"))
+        spare.session: list(preflight.report_blockers(handover.reports[1], facts[spare.session], "n5"))
         for spare in (odd, even)
     }
     assert not blockers[even.session]

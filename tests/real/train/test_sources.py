@@ -23,7 +23,7 @@ EVERYWHERE = Cadence(EVERY, EVERY, EVERY, keep=1000)
 
 
 def planned(it: Drill, *words: str) -> Plan:
-    return it.client.one("plan", data(it.home.state, "recover", *words)["id"], Plan)
+    return it.client.get("plan", data(it.home.state, "recover", *words)["id"], Plan)
 
 
 def stored(it: Drill) -> None:

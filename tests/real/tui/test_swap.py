@@ -78,7 +78,7 @@ def test_from_a_node_to_a_verified_swap_with_keys_alone() -> None:
         assert (job.epoch, job.ranks[1].node) == (1, "n4")
         (run,) = client.view("runs", Run)
         assert (run.state, run.who) == ("done", "ann@here")
-        incident = client.one("incident", run.incident, Incident)
+        incident = client.get("incident", run.incident, Incident)
         assert [m.what for m in incident.timeline if m.kind == "gate" and "ECC errors" in m.what]
         fleet.finish_job()
 

@@ -25,7 +25,7 @@ def fleet() -> Iterator[SwapFleet]:
         made.train("n1", "n2")
         made.controller()
         wait_for("the job trains", lambda: [job for job in data(made.root, "jobs") if job["step"] > 3])
-        wait_for("steps are heard of", lambda: client(made).one("steps", JOB, list[StepEntry])[3:])
+        wait_for("steps are heard of", lambda: client(made).get("steps", JOB, list[StepEntry])[3:])
         yield made
         (made.out / "stop").touch()
 
@@ -93,15 +93,15 @@ def test_a_job_and_an_incident_are_opened_with_keys_and_lead_to_each_other(fleet
 def test_the_controller_tells_findings_of_a_node_and_steps_of_a_job(fleet: SwapFleet) -> None:
     fails(fleet, 2)
     found = wait_for(
-        "it is found", lambda: [f for f in client(fleet).one("findings", "n1", list[Finding]) if f.xid == 63]
+        "it is found", lambda: [f for f in client(fleet).get("findings", "n1", list[Finding]) if f.xid == 63]
     )
     assert any("63" in why for why in found[0].why)
-    steps = client(fleet).one("steps", JOB, list[StepEntry])
+    steps = client(fleet).get("steps", JOB, list[StepEntry])
     assert [entry.step for entry in steps] == sorted(entry.step for entry in steps)
     assert all(entry.loss is not None for entry in steps)
-    assert client(fleet).one("steps", "no such job", list[StepEntry]) == []
+    assert client(fleet).get("steps", "no such job", list[StepEntry]) == []
     with pytest.raises(Refused, match="no node 'n9'"):
-        client(fleet).one("findings", "n9", list[Finding])
+        client(fleet).get("findings", "n9", list[Finding])
 
 
 def test_a_checkpoint_that_the_script_tells_of_is_in_console_and_history(fleet: SwapFleet) -> None:

@@ -4,7 +4,7 @@ from functools import cache
 
 from gridctl.ports.recording.reader import Job, job_members
 from gridctl.replay.playback import Playback
-from gridctl.replay.score import Judge, Score, quantile
+from gridctl.replay.score import Scorer, Score, quantile
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.layout import fleet
@@ -19,7 +19,7 @@ def day() -> Score:
     story = life(who, HOURS, TIMES)
     jobs = [Job(job, {str(rank): node for rank, node in enumerate(m)}) for job, m in who.jobs.items()]
     playback = Playback(builtin(), who.nodes, job_members(jobs))
-    judge = Judge(story.truth())
+    judge = Scorer(story.truth())
     for record in play(story, HOURS):
         for line in playback.feed(record):
             judge.feed(line)

@@ -11,7 +11,7 @@ import pytest
 
 from gridctl.ports.recording.reader import Job, job_members
 from gridctl.replay.playback import Playback
-from gridctl.replay.score import Judge, Score
+from gridctl.replay.score import Scorer, Score
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import play
 from gridctl.simulate.incidents import INCIDENTS, incident_story
@@ -26,7 +26,7 @@ def replayed(name: str) -> tuple[list[dict[str, Any]], Score]:
     fleet = story.fleet
     jobs = [Job(job, {str(rank): node for rank, node in enumerate(m)}) for job, m in fleet.jobs.items()]
     playback = Playback(builtin(), fleet.nodes, job_members(jobs))
-    judge = Judge(story.truth(**counts))
+    judge = Scorer(story.truth(**counts))
     lines = []
     for record in play(story, hours):
         for line in playback.feed(record):

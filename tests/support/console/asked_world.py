@@ -3,12 +3,12 @@
 from typing import Any, cast
 
 from gridctl.client.api import Client
-from gridctl.errors import GridctlError, Unanswered
+from gridctl.errors import GridctlError, ControllerUnavailable
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Confirm
 from support.console.console_world import World
 
-NOBODY = Unanswered("no controller answers")
+NOBODY = ControllerUnavailable("no controller answers")
 
 
 class Answers:
@@ -24,7 +24,7 @@ class Answers:
     def __exit__(self, *_: object) -> None:
         pass
 
-    def one(self, what: str, name: str, kind: type) -> Any:
+    def get(self, what: str, name: str, kind: type) -> Any:
         return self._answer(f"{what}/{name}")
 
     def view(self, what: str, kind: type, limit: int = 0) -> Any:

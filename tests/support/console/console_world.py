@@ -10,12 +10,12 @@ from textual.pilot import Pilot
 from textual.widgets import Static
 
 from gridctl.client.api import Client
-from gridctl.errors import Unanswered
+from gridctl.errors import ControllerUnavailable
 from gridctl.model.live import Health, IncidentRow, JobRow, Live, NodeRow
-from gridctl.model.runs import Incident, Moment
+from gridctl.model.runs import Incident, TimelineEntry
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.settings.list_layouts import Kept
-from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.list_layouts import SavedLayouts
+from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
 
@@ -49,7 +49,7 @@ class World:
     def __init__(
         self,
         *lines: Live,
-        kept: Kept | None = None,
+        kept: SavedLayouts | None = None,
         keys: dict[str, str] | None = None,
         ascii: bool = False,  # noqa: A002
     ) -> None:
@@ -57,17 +57,17 @@ class World:
         for line in lines:
             self.lines.put(line)
         self.now_s = 0.0
-        seat = Seat(theme="dark", kept=kept or Kept(None), keys=keys or {}, ascii=ascii)
+        seat = Preferences(theme="dark", saved_layouts=kept or SavedLayouts(None), keys=keys or {}, ascii=ascii)
         known = themes(Path("/nonexistent"))
         self.app = ConsoleApp(self.listen, self.nobody, known, seat, clock=lambda: self.now_s)
 
     def nobody(self) -> Client:
-        raise Unanswered("no controller answers")
+        raise ControllerUnavailable("no controller answers")
 
     def listen(self) -> Iterator[Live]:
         while (line := self.lines.get()) is not None:
             yield line
-        raise Unanswered("no controller answers")
+        raise ControllerUnavailable("no controller answers")
 
     async def until(self, pilot: Pilot[None], holds: Callable[[], bool]) -> None:
         for _ in range(500):
@@ -129,5 +129,5 @@ INCIDENT = Incident(
                "file": "/e/n2.tar.gz", "bytes": 4096, "sha256": "c" * 64}],
     notes=[{"t_unix_s": T0 + 2, "who": "ann", "reason": "the fan\nwas loud"}],
     links=[{"t_unix_s": T0 + 1, "who": "bob", "value": "https://tickets/1", "reason": "the RMA"}],
-    timeline=[Moment(t_unix_s=T0 + at, kind="finding", what=f"moment {at}") for at in range(3)],
+    timeline=[TimelineEntry(t_unix_s=T0 + at, kind="finding", what=f"moment {at}") for at in range(3)],
 )  # fmt: skip

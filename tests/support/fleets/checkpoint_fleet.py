@@ -14,12 +14,12 @@ import pytest
 import torch
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, Line
-from gridagent.train.checkpoint.loading import Loaded
-from gridagent.train.checkpoint.reader import VaultReader
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.train.checkpoint.loading import LoadedState
+from gridagent.train.checkpoint.reader import CheckpointReader
 from gridagent.train.checkpoint.shards import Placement
-from gridagent.train.checkpoint.staging import Room, Stager
-from gridagent.train.checkpoint.writer import VaultWriter
+from gridagent.train.checkpoint.staging import StagingBuffer, Stager
+from gridagent.train.checkpoint.writer import CheckpointWriter
 from gridagent.train.state.inventory import RankState, digests
 from gridctl.assess.checkpoints import Marks, assemble
 from gridctl.model.checkpoints import Checkpoint
@@ -56,9 +56,9 @@ def checkpoint_fleet(server: Callable[[], Any] = moto) -> Iterator[CheckpointFle
             yield fleet
 
 
-def vault(agent: Agent) -> Line:
+def vault(agent: Agent) -> RpcConnection:
     assert wait_for("its vault runs", lambda: agent.client().op("checkpoint.offer").value)
-    return Line(str(agent.home / "vault.sock"))
+    return RpcConnection(str(agent.home / "vault.sock"))
 
 
 def vault_pid(agent: Agent) -> int:
@@ -98,12 +98,12 @@ class Rank:
         self.step += 1
         self.truth[self.step] = digests(self.state.inventory())
         stager = Stager(self.state.inventory(), Placement(self.state, 0, 1), overlap=True)
-        stager.room = Room(stager.size_bytes)
+        stager.buffer = StagingBuffer(stager.size_bytes)
         shard = wire.Shard(self.job, self.order, 0, self.step, 0, 1, time.time())
-        writer = VaultWriter(lambda: self.line, stager, shard, list(tiers))
+        writer = CheckpointWriter(lambda: self.line, stager, shard, list(tiers))
         if error := writer.start().exception(DEADLINE_S):
             raise error.failures[0][0]
-        return writer.troubles
+        return writer.tier_errors
 
     def spread(self, *tiers: str) -> Checkpoint:
         """Saves, and waits for all copies."""
@@ -117,22 +117,22 @@ class Rank:
         told = [agent.client().get(f"/v1/checkpoints/{where}?job={self.job}") for agent, where in asked]
         return assemble((c for its in told for c in msgspec.convert(its, wire.Holdings).copies), Marks())
 
-    def release(self, line: Line, its: Checkpoint, **other: Any) -> wire.Release:
+    def release(self, line: RpcConnection, its: Checkpoint, **other: Any) -> wire.Release:
         terms = wire.Terms(
             line.call("offer", [], str), "n5", self.job, its.id, time.time() + 600, "not_attested"
         )
         terms = msgspec.structs.replace(terms, **other)
         urls = {name: agent.url for name, agent in self.fleet.agents.items()}
-        return wire.Release(terms, self.escrow.release(its.shards, terms), its.sought(urls))
+        return wire.Release(terms, self.escrow.release(its.shards, terms), its.shard_locations(urls))
 
     def load(self, its: Checkpoint, *tiers: str) -> str:
         """From these tiers alone, if any are named. "": the exact bytes; else the refusal."""
         its = msgspec.structs.replace(its, copies=[c for c in its.copies if c.tier in tiers or not tiers])
-        with closing(Line(os.fspath(self.fleet.node(5).home / "vault.sock"))) as line:
+        with closing(RpcConnection(os.fspath(self.fleet.node(5).home / "vault.sock"))) as line:
             release = self.release(line, its)
             try:
                 line.call("redeem", [release], type(None))
-                loaded = Loaded(VaultReader(line, release.terms.offer, self.job), self.state, 0, 1)
+                loaded = LoadedState(CheckpointReader(line, release.terms.offer, self.job), self.state, 0, 1)
             except CheckpointError as error:
                 refusal = str(error)
             else:

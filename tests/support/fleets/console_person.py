@@ -13,7 +13,7 @@ from gridctl.control import ensure
 from gridctl.model.live import Live
 from gridctl.tui.actions.confirm import Confirm
 from gridctl.tui.app import ConsoleApp
-from gridctl.tui.settings.preferences import Seat
+from gridctl.tui.settings.preferences import Preferences
 from gridctl.tui.settings.themes import themes
 from gridctl.tui.views.detail import PageView
 from support.fleets.swap_fleet import SwapFleet
@@ -29,8 +29,8 @@ def console(fleet: SwapFleet) -> ConsoleApp:
         with client() as controller:
             yield from controller.live()
 
-    why_not = Console(fleet.home, read_only=False).why_read_only
-    return ConsoleApp(listen, client, themes(Path("/nonexistent")), Seat("ann@here", why_not))
+    why_not = Console(fleet.home, read_only=False).read_only_reason
+    return ConsoleApp(listen, client, themes(Path("/nonexistent")), Preferences("ann@here", why_not))
 
 
 class Person:

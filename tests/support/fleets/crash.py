@@ -230,7 +230,7 @@ class Cell:
 
     def _is_held(self) -> bool:
         assert self.held.process.poll() is None, "the process to be held has ended"
-        run = self.client.one("run", self.run_id, OperatorRun)
+        run = self.client.get("run", self.run_id, OperatorRun)
         assert run.state == "running", f"the run was never held at {self.point.held}: {run}"
         stat = Path(f"/proc/{self.held.process.pid}/stat").read_text(errors="replace")
         return stat.rpartition(")")[2].split()[0] == "T"
@@ -260,7 +260,7 @@ class Cell:
             wait_for("its sessions are back", lambda: self._is_back(holder))
         elif self.victim not in PROCESSES:
             self.client = controller_of(self.home)
-            assert self.client.one("run", self.run_id, OperatorRun).state == "interrupted"
+            assert self.client.get("run", self.run_id, OperatorRun).state == "interrupted"
             if self.victim == "controller":
                 self.client.resume(self.run_id, YES)
                 return
@@ -291,7 +291,7 @@ class Cell:
             self.client.resume(self.run_id, YES)
 
     def _stopped(self) -> OperatorRun | None:
-        run = self.client.one("run", self.run_id, OperatorRun)
+        run = self.client.get("run", self.run_id, OperatorRun)
         return run if run.state in (*ENDS, "held", "interrupted") else None
 
     def _look(self) -> None:
@@ -441,7 +441,7 @@ class Cell:
         agents = "\n".join(f"== {a.name}\n{a.log[-1500:]}" for a in self.fleet.agents.values())
         run = ""
         with contextlib.suppress(Exception):
-            run = str(self.client.one("run", self.run_id, OperatorRun))
+            run = str(self.client.get("run", self.run_id, OperatorRun))
         state = {h.process.pid: h.process.poll() for h in self._processes()}
         controller = self.home.log.read_text(errors="replace")[-3000:]
         return f"{self.job.logs()}\n{agents}\n== controller\n{controller}\n== run\n{run}\n== ended\n{state}"

@@ -81,11 +81,11 @@ class Drill:
 
         def look() -> OperatorRun | None:
             runs = [its for its in self.client.view("runs", OperatorRun) if its.who == "policy"]
-            return next((r for r in runs if self.client.one("plan", r.plan, Plan).epoch_to == epoch), None)
+            return next((r for r in runs if self.client.get("plan", r.plan, Plan).epoch_to == epoch), None)
 
         found = self.ended(wait_for("gridctl acts by itself", look).id)
         assert found.state == "done", found.text
-        return self.client.one("plan", found.plan, Plan)
+        return self.client.get("plan", found.plan, Plan)
 
     def cut(self, plan: Plan) -> dict[str, Any]:
         """The `CutReport` of a plan's run."""
@@ -97,8 +97,8 @@ class Drill:
         if found.code == "out-of-band":  # a job that overflows on purpose
             self.client.resume(run, Gate(who="ann", reason="drill", yes=True))
             found = ended(self.client, run)
-        plan = self.client.one("plan", found.plan, Plan)
-        for move in plan.moves if plan.cuts and found.state == "done" else []:
+        plan = self.client.get("plan", found.plan, Plan)
+        for move in plan.moves if plan.has_cutover and found.state == "done" else []:
             (new,) = [its for its in self.run.left if its.session == move.target.session]
             self.run.left.remove(new)
             self.run.left += filter(None, [self.run.ranks.get(move.rank)])

@@ -52,13 +52,13 @@ def main(how: str, folder: str) -> None:
         dist.broadcast(large, 0)
         os._exit(1)
     failures = registry.tolerate()
-    failures.armed, failures.patience_s = True, 0.0
+    failures.armed, failures.grace_s = True, 0.0
     slow = dist.barrier(async_op=True)
     with suppress(RuntimeError):
         slow.wait(timeout=timedelta(seconds=0.3))
     store.set("late", "")
     assert (slow.wait(), dist.recv(torch.ones(1)), failures.failure) == (True, 1, "")
-    (descriptor,) = sockets.of([registry.groups()[0].inner]).values()
+    (descriptor,) = sockets.for_groups([registry.groups()[0].inner]).values()
     before = received_bytes(descriptor)
     store.set("ask", "")
     until(lambda: received_bytes(descriptor) > before)  # it is ready to receive
@@ -71,7 +71,7 @@ def main(how: str, folder: str) -> None:
         (work if how == "wait" else work.get_future()).wait()
     assert "in the middle of a collective" in failures.failure, failures.failure
     assert failures.spoilt
-    assert failures.terminal(600)
+    assert failures.wait_until_dropped(600)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager
 from typing import Any
 
 from gridagent.journal import read, verify
-from gridctl.model.maintenance import Maintenance, UpkeepWish
+from gridctl.model.maintenance import Maintenance, MaintenanceRequest
 from support.fleets.agents import Agent
 from support.fleets.command_line import data, gridctl
 from support.fleets.crash_fleet import CrashFleet
@@ -62,7 +62,7 @@ class Site:
         return name
 
     def show(self, name: str) -> Maintenance:
-        return self.client.upkeep("maintain/show", UpkeepWish(id=name), Maintenance)
+        return self.client.maintenance("maintain/show", MaintenanceRequest(id=name), Maintenance)
 
     def until(self, name: str, state: str) -> dict[str, str]:
         """Each node's phase, once the maintenance is in that state."""
@@ -108,7 +108,7 @@ class Site:
         for record in read(self.home.journal):  # pytest shows it of a test that has failed
             about = [record.data.get(key) for key in ("what", "node", "step", "state", "text", "title")]
             print(f"{record.t_unix_s % 1000:.1f}", record.kind, *filter(None, about))
-        print(self.client.upkeep("maintain/list", UpkeepWish(), Any), self.home.log.read_text()[-4000:])
+        print(self.client.maintenance("maintain/list", MaintenanceRequest(), Any), self.home.log.read_text()[-4000:])
         self.client.stop()
         self.client.close()
         for process in (its for run in self.fleet.runs for its in run.processes()):

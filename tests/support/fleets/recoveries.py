@@ -76,5 +76,5 @@ def apply(client: Client, run: Run, node: str) -> Plan:
 
 
 def ended_run(client: Client, run: str) -> OperatorRun | None:
-    found = client.one("run", run, OperatorRun)
+    found = client.get("run", run, OperatorRun)
     return found if found.state in (*ENDS, "held") else None

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import zip_longest
 from pathlib import Path
 
-from gridctl.model.checkpoints import Catalog, Wish
+from gridctl.model.checkpoints import Catalog, CheckpointRequest
 from gridctl.model.plans import Plan
 from gridctl.model.runs import Run as OperatorRun
 from support.fleets.agents import DEADLINE_S
@@ -168,7 +168,7 @@ class ScriptDrill(Drill):
         name, home = self.run.name, self.home.state
         data(home, "checkpoint", "start", name, "--every", "17", *YES)
         self.reach(19)
-        wait_for("it is stored", lambda: self.client.checkpoint("ls", Wish(name=name), Catalog).checkpoints)
+        wait_for("it is stored", lambda: self.client.checkpoint("ls", CheckpointRequest(name=name), Catalog).checkpoints)
         wait_for(
             "it is whole",
             lambda: [c for c in data(home, "checkpoint", "ls", name) if "disk" in json.dumps(c)],

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
 
-from gridctl.client.api import Client, listens
+from gridctl.client.api import Client, is_listening
 from gridctl.control import ensure
-from gridctl.errors import Unanswered
+from gridctl.errors import ControllerUnavailable
 from gridctl.home import Home
 from gridctl.model.fleet import Job, Spare
 from gridctl.model.plans import Gate, Plan
@@ -42,11 +42,11 @@ def wait_for(what: str, look: Callable[[], T | None]) -> T:
 
 def controller_of(home: Home) -> Client:
     """A client of the home's controller; where none runs, of a `gridctl watch` that is forked here."""
-    if not listens(home):
+    if not is_listening(home):
         environment = {**os.environ, "GRIDCTL_HOME": str(home.state)}
         streams = (os.devnull, str(home.log), str(home.log))
         process = shared(PROGRAMS).fork("gridctl", ["watch"], environment, streams)
-        wait_for("the controller serves", lambda: listens(home) or process.poll() is not None)
+        wait_for("the controller serves", lambda: is_listening(home) or process.poll() is not None)
     return ensure(home)
 
 
@@ -161,7 +161,7 @@ class SwapFleet(Fleet):
     def close(self) -> None:
         for client in self.clients:
             client.close()
-        with contextlib.suppress(Unanswered, OSError, ValueError):
+        with contextlib.suppress(ControllerUnavailable, OSError, ValueError):
             os.kill(self.controller_pid(), signal.SIGKILL)
         for agent in self.agents.values():
             if agent.process and agent.process.poll() is None:
@@ -210,7 +210,7 @@ def gate(plan: Plan, reason: str = "a test") -> Gate:
 
 def ended(client: Client, run: str) -> Run:
     """The run, once it has ended or is held."""
-    return wait_for("the run ends", lambda: _stopped(client.one("run", run, Run)))
+    return wait_for("the run ends", lambda: _stopped(client.get("run", run, Run)))
 
 
 def _stopped(run: Run) -> Run | None:

@@ -28,6 +28,6 @@ for batch in session.batches([torch.ones(2)]):
         model(batch).sum().backward()
         session.end_step()
 kinds = sorted({type(group).__name__ for group in groups})
-Path(sys.argv[1]).write_text(json.dumps([answers, kinds, CONTEXT.registry.strangers()]))
+Path(sys.argv[1]).write_text(json.dumps([answers, kinds, CONTEXT.registry.foreign_group()]))
 dist.barrier()
 dist.destroy_process_group()

@@ -65,7 +65,7 @@ class Fault:
         self.due = session.rank == int(rank)
         self.begun_s: list[float] = []
         parameters = list(model.parameters())
-        attempts, memory = session.attempts, session.attempts.memory
+        attempts, memory = session.attempts, session.attempts.buddy_exchange
         match moment:
             case "start":
                 model.register_forward_pre_hook(self.hook)
@@ -88,7 +88,7 @@ class Fault:
             case "vote":
                 memory.exchange = self.around(memory.exchange, before=False)  # type: ignore[method-assign]
             case "voted":
-                attempts._failed_vote = self.spoil(attempts._failed_vote)  # type: ignore[method-assign]
+                attempts._try_vote = self.spoil(attempts._try_vote)  # type: ignore[method-assign]
             case "tail":
                 optimizer.register_step_post_hook(self.hook)
             case _:
@@ -117,7 +117,7 @@ class Fault:
         self.done.touch()
         if self.act == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
-        CONTEXT.registry.tolerate().fail("dropped on purpose")
+        CONTEXT.registry.tolerate_failures().fail("dropped on purpose")
 
     hook.__module__ = "gridagent.drill"  # no plan is to take it for a hook that the script has added
 
@@ -154,11 +154,11 @@ class Regroup:
     def run(self) -> None:
         number = 0
         while True:
-            while not (self.session.attempts.void and self.session.standing):
+            while not (self.session.attempts.is_aborted and self.session.standing):
                 time.sleep(0.002)
             self.once(number)
             number += 1
-            while self.session.attempts.void:
+            while self.session.attempts.is_aborted:
                 time.sleep(0.0005)
 
     def once(self, number: int) -> None:
@@ -176,7 +176,7 @@ class Regroup:
             registry.switch(inners, store)
 
         session.runtime.jobs.put(switch)
-        session.runtime.go_on()
+        session.runtime.cancel_stop()
 
     def store(self, number: int) -> TCPStore:
         if self.session.rank == 0:

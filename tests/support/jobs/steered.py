@@ -81,7 +81,7 @@ def collective(original, *args):
 def start(now, original=driver.Start):
     if (cutover := words("cutover")) and not CONTEXT.session.attempts.void:
         phase, length = map(int, cutover)
-        now += (phase - now - CONTEXT.session.handovers._driver._chair.plan.lead_steps) % length
+        now += (phase - now - CONTEXT.session.handovers._driver._coordinator.plan.lead_steps) % length
     return original(now)
 
 

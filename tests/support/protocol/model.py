@@ -46,7 +46,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from gridagent.train.handover.events import Phase
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 from support.protocol.moves import Ending, check, ending, fault_moves, free_moves, patient_moves
 from support.protocol.world import Model, Violation, World
 
@@ -83,7 +83,7 @@ class Explorer:
 
     def _check_final_machines(self) -> None:
         machines = self.model.machines.values
-        for base in (Chair, Member):
+        for base in (Coordinator, Member):
             events = {event for mid, event in self.model.effects if isinstance(machines[mid], base)}
             for machine in [m for m in machines if isinstance(m, base) and m.phase >= Phase.RUNNING]:
                 before = vars(machine).copy()

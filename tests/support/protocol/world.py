@@ -12,7 +12,7 @@ from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.messages import SOURCE, SURVIVOR, TARGET, Party, Plan
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 
 STOP, BEGUN, CAPTURING, CAPTURED, RESTORING, GOOD, GATHERING, GATHERED = (1 << bit for bit in range(8))
 BROKEN, CHAIR_TOLD, MEMBER_TOLD = 1, 2, 4  # state of a channel
@@ -88,7 +88,7 @@ class Model:
         survivors: int,
         pairs: int,
         lean: bool = True,
-        chair: type[Chair] = Chair,
+        chair: type[Coordinator] = Coordinator,
         member: type[Member] = Member,
     ) -> None:
         self.lean = lean
@@ -119,16 +119,16 @@ class Model:
             *(self.processes.number(p, p) for p in ((mid, (), (), 0, 0, 0) for mid in members)),
         )
 
-    def _machine(self, machine: Chair | Member) -> int:
+    def _machine(self, machine: Coordinator | Member) -> int:
         state = {name: _identity(value) for name, value in vars(machine).items() if name not in UNREAD}
-        if isinstance(machine, Chair):
+        if isinstance(machine, Coordinator):
             state["reason"] = bool(machine.reason)
         for phase, names in READ_BEFORE.items():
             if machine.phase >= phase:
                 state.update(dict.fromkeys(names & state.keys()))
         if machine.phase >= Phase.RUNNING:
             state = {"phase": machine.phase}
-        me = machine.me.id if isinstance(machine, Member) else ev.CHAIR
+        me = machine.me.id if isinstance(machine, Member) else ev.COORDINATOR
         number = self.machines.number((me, *state.values()), machine)
         if number == len(self.final):
             self.final.append(machine.phase >= Phase.RUNNING)

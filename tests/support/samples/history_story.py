@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gridctl.history import History
-from gridctl.history.query.ask import Asked, compose, questions
+from gridctl.history.query.ask import QueryOptions, compose, questions
 from gridctl.model.policy import Policy
 
 #: A midnight in UTC.
@@ -34,7 +34,7 @@ def answer(history: History, name: str, policy: Policy | None = None, **asked: A
     }
     question = questions(Path("nowhere"))[name]
     sql = compose(
-        history, question, Asked(**{"until_unix_s": T0 + 100 * HOUR, **times}, **asked), policy or Policy()
+        history, question, QueryOptions(**{"until_unix_s": T0 + 100 * HOUR, **times}, **asked), policy or Policy()
     )
     columns, rows = history.query(sql)
     assert columns == list(question.columns), "the header says which columns there are"

@@ -1,11 +1,11 @@
 """Write and diagnose kernel logs."""
 
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 
 
 def diagnosed(*texts: str) -> list[Diagnosis]:
-    return list(devices([Material(f"input.{index}", text) for index, text in enumerate(texts)]))
+    return list(devices([InputText(f"input.{index}", text) for index, text in enumerate(texts)]))
 
 
 def log(*lines: str) -> list[Diagnosis]:

@@ -5,7 +5,7 @@ import threading
 from typing import Any
 
 from gridagent.train.state.inventory import RankState
-from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
+from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
 from gridagent.train.transport.fault_injection import Damage
 from gridagent.train.transport.transfer import TransferError, receive_state, send_state
 
@@ -29,7 +29,7 @@ def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, A
     def send() -> None:
         try:
             sent.append(send_state(near, spoil.entries(source.inventory()), lambda: state, spoil.sending))
-        except SealedError as error:
+        except ChannelError as error:
             sent.append(error)
 
     thread = threading.Thread(target=send)
@@ -37,7 +37,7 @@ def move(source: RankState, target: RankState, damage: str = "") -> tuple[Any, A
     thread.start()
     try:
         received: Any = receive_state(far, target)
-    except (TransferError, SealedError) as error:
+    except (TransferError, ChannelError) as error:
         received = error
         far.close()
     thread.join()

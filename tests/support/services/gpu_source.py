@@ -53,7 +53,7 @@ class Heard:
         closing = self._readings
         assert isinstance(closing, collections.abc.AsyncGenerator)
         await closing.aclose()
-        while self.source.hanging():
+        while self.source.hung_children():
             await asyncio.sleep(0.01)
 
 

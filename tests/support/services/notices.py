@@ -44,8 +44,8 @@ class World:
         """Lets the herald have its turns until that is so."""
         end_s = time.monotonic() + PATIENCE_S
         while not done():
-            assert time.monotonic() < end_s, (self.notifier.trials, self.told())
-            await self.notifier.turn()
+            assert time.monotonic() < end_s, (self.notifier.retries, self.told())
+            await self.notifier.tick()
             await asyncio.sleep(0.02)
 
     def told(self) -> list[tuple[str, str, str]]:

@@ -9,9 +9,9 @@ from textual.pilot import Pilot
 from gridctl.errors import Refused
 from gridctl.model.live import IncidentRow, Live
 from gridctl.model.live_state import Picture
-from gridctl.model.runs import Incident, Moment, Run, StepRun
+from gridctl.model.runs import Incident, TimelineEntry, Run, StepRun
 from gridctl.tui.views.detail import Page
-from gridctl.tui.views.incident import MOMENTS_MAX, incident_lines
+from gridctl.tui.views.incident import TIMELINE_MAX, incident_lines
 from gridctl.tui.widgets.text import short
 from support.console.asked_world import NOBODY, AskedWorld
 from support.console.console_world import (
@@ -87,7 +87,7 @@ def test_what_is_lacking_is_said() -> None:
 
 
 def test_what_cannot_be_read_is_counted_and_what_is_long_is_cut() -> None:
-    moments = [Moment(t_unix_s=T0, kind=HOSTILE, what=HOSTILE) for _ in range(MOMENTS_MAX + 5)]
+    moments = [TimelineEntry(t_unix_s=T0, kind=HOSTILE, what=HOSTILE) for _ in range(TIMELINE_MAX + 5)]
     worst = Incident(
         id=HOSTILE, kind=HOSTILE, state=HOSTILE, title=HOSTILE, node=HOSTILE, job=HOSTILE, acked_by=HOSTILE,
         findings=[{"why": 7}, {"kind": HOSTILE, "device": HOSTILE, "severity": HOSTILE, "why": [HOSTILE],
@@ -123,13 +123,13 @@ def test_from_the_list_to_the_incident_through_its_sections_and_on_to_its_node(s
             await pilot.press("left_curly_bracket")
         assert page.scroll_y == 0
         await pilot.press("o", "1")
-        assert world.app.seen.name == "node"
+        assert world.app.current_view.name == "node"
         await pilot.press("o", "1")
-        assert world.app.seen.name == "incident"
+        assert world.app.current_view.name == "incident"
         await pilot.press("o", "2")
-        assert world.app.seen.name == "job"
+        assert world.app.current_view.name == "job"
         await pilot.press("escape", "o", "escape", "escape")
-        assert world.app.seen.name == "node"
+        assert world.app.current_view.name == "node"
 
     play(world, test, size)
 
@@ -148,12 +148,12 @@ def test_it_is_asked_for_when_its_row_changes_and_not_each_second() -> None:
         world.lines.put(Live(t_unix_s=T0 + 5, incidents=[replace(ROW, state="closed")]))
         await world.until(pilot, lambda: "OLD: there is no incident i-1" in world.page("incident"))
         assert "moment 2" in world.page("incident"), "the last answer stays"
-        assert world.app.seen.has_class("old")
+        assert world.app.current_view.has_class("old")
         assert world.answers.asked == [ASKS] * 2
         world.answers.known[ASKS] = INCIDENT
         world.lines.put(Live(t_unix_s=T0 + 20))
         await world.until(pilot, lambda: "OLD" not in world.page("incident"))
-        assert not world.app.seen.has_class("old")
+        assert not world.app.current_view.has_class("old")
 
     play(world, test)
 

@@ -13,7 +13,7 @@ from gridctl.model.live import JobRow, Live
 from gridctl.model.runs import Run, StepRun
 from gridctl.tui.data.series import JobPoints
 from gridctl.tui.views.chooser import Chooser
-from gridctl.tui.views.job import drawn
+from gridctl.tui.views.job import merged_points
 from gridctl.tui.views.lists import ListView
 from support.console.asked_world import AskedWorld
 from support.console.console_world import HEALTH, HOSTILE, NODES, T0, WHOLE, play
@@ -125,10 +125,10 @@ def test_ranks_are_asked_for_now_and_then_and_stay_when_nobody_answers() -> None
         world.lines.put(Live(t_unix_s=T0 + 5))
         await world.until(pilot, lambda: "OLD: nobody trains" in world.page("job"))
         assert "LOST" in world.page("job")
-        assert not world.app.seen.has_class("old"), "its row is told as ever"
+        assert not world.app.current_view.has_class("old"), "its row is told as ever"
         world.lines.put(None)
         await world.until(pilot, lambda: "OLD: no controller answers" in world.page("job"))
-        assert world.app.seen.has_class("old")
+        assert world.app.current_view.has_class("old")
         assert "LOST" in world.page("job")
         world.lines.put(Live(t_unix_s=T0 + 6, jobs=[]))
         await world.until(pilot, lambda: "There is no job llm (any more)" in world.page("job"))
@@ -171,9 +171,9 @@ def test_text_from_outside_breaks_no_job(size: tuple[int, int]) -> None:
 def test_points_of_the_console_stand_before_and_after_those_of_the_controller() -> None:
     points = JobPoints(T0)
     for at in (-20, -8, 5):
-        points.take(replace(ROW, step=at), T0 + at)
-    assert [point.t_unix_s - T0 for point in drawn(points, STEPS)] == [-20, -10, -9, -8, -7, -6, 5]
-    assert drawn(points, []) == points.points
+        points.record(replace(ROW, step=at), T0 + at)
+    assert [point.t_unix_s - T0 for point in merged_points(points, STEPS)] == [-20, -10, -9, -8, -7, -6, 5]
+    assert merged_points(points, []) == points.points
 
 
 def test_what_belongs_to_it_has_keys_as_far_as_there_are_any() -> None:
@@ -190,12 +190,12 @@ def test_what_belongs_to_it_has_keys_as_far_as_there_are_any() -> None:
         assert "and 9 more: the lists have them" in chooser.text
         await pilot.press("j", "k", "escape")
         assert not chooser.has_class("open")
-        assert world.app.seen.name == "job", "Esc only closed it"
+        assert world.app.current_view.name == "job", "Esc only closed it"
         await pilot.press("o", "1")
         assert "gridctl nodes m33" in world.text("foot")
         await pilot.press("o", "9")
         assert "gridctl nodes m33" in world.text("foot"), "a key without a thing does nothing"
         await pilot.press("escape", "escape")
-        assert world.app.seen.name == "job"
+        assert world.app.current_view.name == "job"
 
     play(world, test)

@@ -11,7 +11,7 @@ from gridctl.assess.outlook import NodeRisk
 from gridctl.assess.risk import Index, Part
 from gridctl.errors import Refused
 from gridctl.model.live import IncidentRow, Live, NodeRow
-from gridctl.tui.views.decision import Seen
+from gridctl.tui.views.decision import ReportedFinding
 from support.console.asked_world import AskedWorld
 from support.console.console_world import CHOICE, FINDING, HEALTH, HOSTILE, INCIDENT, NODES, T0, play
 
@@ -25,8 +25,8 @@ RISK = NodeRisk(
         Part(device="gpu:1", weight=0.95, what="ecc (fatal, decisive)", rule="xid.48")])],
 )  # fmt: skip
 FOUND = [
-    msgspec.convert(FINDING, Seen),
-    Seen(
+    msgspec.convert(FINDING, ReportedFinding),
+    ReportedFinding(
         device="ib:mlx5_0", kind="link_flap", severity="warning", why=["went down 3 times"], rule="port.flap"
     ),
 ]
@@ -95,11 +95,11 @@ def test_a_node_that_does_not_answer_is_marked_and_dimmed() -> None:
         await world.until(pilot, lambda: "link_flap" in world.page("node"))
         assert "OLD: the node does not answer, for 60 s" in world.page("node")
         assert "OLD, nothing is heard, for 60 s" in world.page("node")
-        assert world.app.seen.has_class("old")
+        assert world.app.current_view.has_class("old")
         world.lines.put(Live(t_unix_s=T0 + 1, nodes=[replace(ROW, stale_since_unix_s=T0 - 100)]))
         await world.until(pilot, lambda: "samples:  none, for 101 s" in world.page("node"))
         assert "OLD, nothing is heard, for 101 s" in world.page("node")
-        assert not world.app.seen.has_class("old")
+        assert not world.app.current_view.has_class("old")
 
     play(world, test)
 
@@ -123,7 +123,7 @@ def test_it_is_asked_for_when_something_is_found_and_else_each_half_minute() -> 
         world.lines.put(Live(t_unix_s=T0 + 70))
         await world.until(pilot, lambda: "OLD: not now" in world.page("node"))
         assert "link_flap" in world.page("node")
-        assert not world.app.seen.has_class("old"), "its row is told as ever"
+        assert not world.app.current_view.has_class("old"), "its row is told as ever"
         world.lines.put(None)
         await world.until(pilot, lambda: "OLD: no controller answers" in world.page("node"))
         assert "link_flap" in world.page("node")
@@ -149,7 +149,7 @@ def test_text_from_outside_breaks_no_node(size: tuple[int, int]) -> None:
     row = NodeRow(name=HOSTILE, rack=HOSTILE, state=HOSTILE, verdict=HOSTILE, why=HOSTILE, gpus=3,
                   devices="\x1b\u202e.", ranks=[HOSTILE], driver=HOSTILE)  # fmt: skip
     world = asked(replace(WHOLE, nodes=[row], incidents=[]))
-    seen = Seen(device=HOSTILE, kind=HOSTILE, severity=HOSTILE, why=[HOSTILE], raw=[HOSTILE], rule=HOSTILE)
+    seen = ReportedFinding(device=HOSTILE, kind=HOSTILE, severity=HOSTILE, why=[HOSTILE], raw=[HOSTILE], rule=HOSTILE)
     world.answers.known |= {f"risk/{HOSTILE}": RISK, f"findings/{HOSTILE}": [seen]}
 
     async def test(pilot: Pilot[None]) -> None:

@@ -18,8 +18,8 @@ from gridctl.model.live_state import Picture
 from gridctl.model.policy import Policy
 from gridctl.ports.recording.reader import Recording, job_members
 from gridctl.replay.playback import Playback
-from gridctl.replay.player import Story
-from gridctl.tui.data.replay import END_S, Player, moment
+from gridctl.replay.player import SeekableReplay
+from gridctl.tui.data.replay import END_S, Player, parse_offset
 from support.console.console_world import WHOLE, World, play
 
 ECC = Path(__file__).parents[3] / "recordings/ecc-storm.jsonl.gz"
@@ -33,11 +33,11 @@ def _closed() -> Iterator[None]:
         OPEN.pop().close()
 
 
-OPEN: list[Story] = []
+OPEN: list[SeekableReplay] = []
 
 
-def story(path: Path = ECC) -> Story:
-    OPEN.append(Story(path, POLICY))
+def story(path: Path = ECC) -> SeekableReplay:
+    OPEN.append(SeekableReplay(path, POLICY))
     return OPEN[-1]
 
 
@@ -47,13 +47,13 @@ def story(path: Path = ECC) -> Story:
      ("1:02:14", 3734), (" +1.5m ", 190)],
 )  # fmt: skip
 def test_moments(text: str, to_s: float) -> None:
-    assert moment(text, 100.0) == to_s
+    assert parse_offset(text, 100.0) == to_s
 
 
 @pytest.mark.parametrize("text", ["", "x", "1:2", "+", "10 m", "\u0661", "1e9"])
 def test_no_moments(text: str) -> None:
     with pytest.raises(UsageError):
-        moment(text, 100.0)
+        parse_offset(text, 100.0)
 
 
 def test_at_the_end_it_says_what_replay_says() -> None:
@@ -63,7 +63,7 @@ def test_at_the_end_it_says_what_replay_says() -> None:
     lines = [line for record in recording.records() for line in playback.feed(record)]
     recording.close()
     told = story()
-    told.to(END_S)
+    told.seek(END_S)
     assert told.ended
     found = told.picture()
     verdicts = {line["node"]: line["kind"] for line in lines if line["type"] == "verdict"}
@@ -82,8 +82,8 @@ def test_at_the_end_it_says_what_replay_says() -> None:
 def test_forth_and_back_is_the_same_as_straight_there(moments: list[float]) -> None:
     jumping, straight = story(), story()
     for to_s in moments:
-        jumping.to(to_s)
-    straight.to(moments[-1])
+        jumping.seek(to_s)
+    straight.seek(moments[-1])
     assert jumping.picture() == straight.picture()
     assert list(jumping.events) == list(straight.events)
 
@@ -92,10 +92,10 @@ def test_from_event_to_event() -> None:
     told = story()
     seen = []
     while not told.ended:
-        told.to_next()
+        told.seek_next_event()
         seen.append(round(told.t_s, 1))
     assert seen[:3] == [3.3, 8.3, 10.3]
-    assert told.before() == pytest.approx(12.3)
+    assert told.previous_event_s() == pytest.approx(12.3)
 
 
 def damaged(tmp_path: Path, content: bytes) -> Path:
@@ -129,7 +129,7 @@ def test_odd_records_and_a_torn_end_are_survived(tmp_path: Path) -> None:
     ]
     lines = [head, *(json.dumps(each).encode() for each in odd), *rest, rest[-1][:20]]
     told = story(damaged(tmp_path, b"\n".join(lines)))
-    told.to(END_S)
+    told.seek(END_S)
     assert told.picture().nodes["n9"].state == "unreachable", "it has told nothing for long"
     assert told.picture().nodes["n2"].verdict == "faulty"
 
@@ -143,9 +143,9 @@ def test_the_same_twice_is_the_same_line_by_line() -> None:
         for line in player.listen():
             found.append(line)
             now_s[0] += 0.01
-            if player._story.ended:
+            if player._timeline.ended:
                 break
-            player._orders.put(player._on)  # a tick that does not wait
+            player._commands.put(player._advance)  # a tick that does not wait
         return found
 
     first = lines()
@@ -181,7 +181,7 @@ def test_a_replay_in_the_console_and_back_to_the_fleet() -> None:
         await pilot.press("A")
         await types(pilot, ":replay ecc-storm")
         await world.until(pilot, lambda: "REPLAY 2026-11-01 03:12" in world.text("top"))
-        assert not world.app.acting.arming.left_s
+        assert not world.app.action_flow.arming.left_s
         await pilot.press("p")
         await world.until(pilot, lambda: "PAUSED" in world.text("top"))
         await types(pilot, ":seek end")

@@ -123,7 +123,7 @@ def test_hostile_names_and_every_size() -> None:
             await pilot.pause()
             await pilot.press("G", "k", "h", "l", "pageup", "g", "pagedown")
             for line in screen(heat):
-                assert cell_len(line) == heat.room
+                assert cell_len(line) == heat.line_width
                 assert line.isprintable()
         show(heat, [])
         await pilot.pause()

@@ -86,5 +86,5 @@ def test_choosing_anew_moves_even_what_was_held() -> None:
     assert order.keys == ["a", "b"]
     order.keep = is_high
     order.sort()
-    order.choose()
+    order.refilter()
     assert order.keys == ["b"]

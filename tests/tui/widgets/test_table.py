@@ -132,7 +132,7 @@ def test_hostile_text_in_every_cell_is_shown_and_never_obeyed() -> None:
             await pilot.resize_terminal(*size)
             await pilot.pause()
             for line in screen(table):
-                assert cell_len(line) == table.room
+                assert cell_len(line) == table.line_width
                 assert line.isprintable()
         assert table.counts == (len(hostile), len(hostile))
 
@@ -146,7 +146,7 @@ def test_every_size() -> None:
             await pilot.pause()
             await pilot.press("G", "pageup", "space", "space", "l", "h")
             for line in screen(table):
-                assert cell_len(line) == table.room
+                assert cell_len(line) == table.line_width
             table.show(fleet(100), {"n003"})
             await pilot.pause()
         assert table.lines(0, 0) == []
@@ -358,7 +358,7 @@ def test_the_bar_says_where_one_is_and_the_mouse_moves_it() -> None:
         assert thumb(table) == [7]
         table.on_mouse_scroll_up()
         assert (thumb(table), screen(table)[-1][2:6]) == ([6], "n097")
-        await pilot.click(table, (table.room, 0))
+        await pilot.click(table, (table.line_width, 0))
         assert (table.top, table.cursor) == (0, "n099"), "the bar moves no cursor"
         table.show(fleet(3))
         assert (thumb(table), table.top) == ([], 0)

@@ -13,7 +13,7 @@ from support.console.hostile_text import HOSTILE
     st.text() | st.sampled_from(HOSTILE), st.integers(-1, 40), st.booleans(), st.sampled_from(["…", ">", ""])
 )
 def test_always_as_wide_as_asked_and_nothing_that_acts(text: str, width: int, right: bool, cut: str) -> None:
-    shown = fitted(text, width, right=right, cut=cut)
+    shown = fitted(text, width, right=right, ellipsis=cut)
     assert cell_len(shown) == max(0, width)
     assert shown.isprintable()
     assert len(shown) <= (MARKS + 1) * max(0, width)

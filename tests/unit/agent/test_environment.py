@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from gridagent.environment import ALL, TOLD_MAX, carried, told, withheld
+from gridagent.environment import ALL, DIGESTS_MAX, carried_variables, variable_digests, count_withheld
 
 OWN = {
     "HOSTNAME": "a", "HOME": "/root", "PWD": "/x", "SSH_AUTH_SOCK": "/s", "XDG_RUNTIME_DIR": "/r",
@@ -28,17 +28,17 @@ WEIGHS = (
 
 @pytest.mark.parametrize("name", WEIGHS)
 def test_what_may_matter_is_told_and_a_changed_value_is_seen(name: str) -> None:
-    here, there = told({**OWN, name: "1"}), told({**OWN, name: "2"})
+    here, there = variable_digests({**OWN, name: "1"}), variable_digests({**OWN, name: "2"})
     assert here is not None
     assert there is not None
     assert here.keys() == there.keys() == {name}
     assert here != there
-    assert told({name: "1", "HOME": "/y"}) == here
+    assert variable_digests({name: "1", "HOME": "/y"}) == here
 
 
 @pytest.mark.parametrize("name", OWN)
 def test_what_is_a_hosts_own_is_not_told(name: str) -> None:
-    assert told({name: OWN[name]}) == {}
+    assert variable_digests({name: OWN[name]}) == {}
 
 
 SECRETS = {"MY_API_KEY": "hush-1", "HF_TOKEN": "hush-2", "DATABASE_URL": "postgres://u:hush-3@db/x"}
@@ -46,35 +46,35 @@ SECRETS = {"MY_API_KEY": "hush-1", "HF_TOKEN": "hush-2", "DATABASE_URL": "postgr
 
 def test_no_digest_of_a_secret_is_told_but_how_many_there_are() -> None:
     environ = {**OWN, **SECRETS, "LOSS_SCALE": "0.7"}
-    assert (told(environ) or {}).keys() == {"LOSS_SCALE"}
-    assert withheld(environ) == len(SECRETS)
-    assert withheld({"XAUTHORITY": "/x", "SSH_AUTH_SOCK": "/s"}) == 0, (
+    assert (variable_digests(environ) or {}).keys() == {"LOSS_SCALE"}
+    assert count_withheld(environ) == len(SECRETS)
+    assert count_withheld({"XAUTHORITY": "/x", "SSH_AUTH_SOCK": "/s"}) == 0, (
         "of a login, which no script computes with"
     )
 
 
 def test_what_is_told_is_small_ascii_and_without_values() -> None:
     odd = {"A\x1b[2J\n": "0.7", "B\udcff": "\udcfe", "C" * 9999: "0.7"}
-    found = told(odd)
+    found = variable_digests(odd)
     assert found is not None
     assert len(found) == 3
     assert all(name.isascii() and name.isprintable() and len(name) <= 64 for name in found)
     assert "0.7" not in json.dumps(found)
-    many = {f"V{number}": "1" for number in range(TOLD_MAX + 1)}
-    assert (told(many) or {}).keys() == {ALL}
-    assert told(many) != told({**many, "V3": "2"})
-    assert len(told(dict(list(many.items())[1:])) or {}) == TOLD_MAX
+    many = {f"V{number}": "1" for number in range(DIGESTS_MAX + 1)}
+    assert (variable_digests(many) or {}).keys() == {ALL}
+    assert variable_digests(many) != variable_digests({**many, "V3": "2"})
+    assert len(variable_digests(dict(list(many.items())[1:])) or {}) == DIGESTS_MAX
 
 
 def test_what_a_process_reads_only_as_it_starts_is_not_carried() -> None:
-    assert carried({"PYTHONHASHSEED": "1", "OMP_DYNAMIC": "1", "OMP_NUM_THREADS": "1"}, ["*"]) == {
+    assert carried_variables({"PYTHONHASHSEED": "1", "OMP_DYNAMIC": "1", "OMP_NUM_THREADS": "1"}, ["*"]) == {
         "OMP_NUM_THREADS": "1"
     }
 
 
 def test_what_gridagent_reads_of_a_job_is_carried() -> None:
     kept = {"GRIDAGENT_HOLD_S": "60", "GRIDAGENT_CUDA_INNER": "gloo"}
-    assert carried({**kept, "GRIDAGENT_SOCKET": "/s", "GRIDAGENT_DAMAGE": "bit"}, []) == kept
+    assert carried_variables({**kept, "GRIDAGENT_SOCKET": "/s", "GRIDAGENT_DAMAGE": "bit"}, []) == kept
 
 
 def test_a_script_cannot_change_what_its_process_was_started_with() -> None:

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from gridagent.evidence import Order, Outcome, RankProcess, collect
 from gridagent.evidence.collect import collect as gather
-from gridagent.redact import GONE, SplitSecrets, redacted, redacted_argv, redacted_text
+from gridagent.redact import REDACTED, SplitSecrets, redacted, redacted_argv, redacted_text
 from gridagent.signals.lines import unwrap
 
 NOW_UNIX_S = 1_000_000.0
@@ -184,8 +184,8 @@ def test_programs_of_the_node(tmp_path: Path, order: Callable[..., Order]) -> No
     program(tmp_path, "nvidia-bug-report.sh", report)
     asked = order()
     found = unpacked(asked, gather(asked))
-    assert found["bmc-events.txt"] == f"1 | PSU lost | sel elist\npassword: {GONE}\n".encode()
-    assert found["nvidia-bug-report.log"] == f"report\nAWS_SECRET={GONE}\n".encode()
+    assert found["bmc-events.txt"] == f"1 | PSU lost | sel elist\npassword: {REDACTED}\n".encode()
+    assert found["nvidia-bug-report.log"] == f"report\nAWS_SECRET={REDACTED}\n".encode()
 
 
 def test_a_program_that_hangs_or_floods_is_killed_and_named(
@@ -324,7 +324,7 @@ def test_a_torn_bug_report_is_kept_as_far_as_it_goes(tmp_path: Path, order: Call
 def test_a_secret_is_taken_out(text: str) -> None:
     told = redacted_text(text.format(HIDDEN))
     assert HIDDEN not in told
-    assert GONE in told
+    assert REDACTED in told
 
 
 @pytest.mark.parametrize(
@@ -341,7 +341,7 @@ def test_a_value_on_the_line_after_its_name_is_taken_out(lines: tuple[str, str])
     kept = [split.redacted(line, unwrap(line).message) for line in (*lines, "what follows stays")]
     assert kept[0] == lines[0]
     assert HIDDEN not in kept[1]
-    assert kept[1].endswith(GONE)
+    assert kept[1].endswith(REDACTED)
     assert kept[2] == "what follows stays"
     assert split.redacted("tokens a second: 3", "tokens a second: 3") == "tokens a second: 3"
     assert split.redacted("the next line", "the next line") == "the next line"
@@ -357,19 +357,19 @@ def test_what_is_no_secret_stays() -> None:
     ):
         assert redacted_text(text) == text
     assert redacted({"password": "x", "n": 3, "deep": [{"k": "token=x"}]}) == {
-        "password": GONE,
+        "password": REDACTED,
         "n": 3,
-        "deep": [{"k": f"token={GONE}"}],
+        "deep": [{"k": f"token={REDACTED}"}],
     }
     assert redacted({"keys": ["x"], "auth": {"a": "x"}, "tokens": 7, "pass": None}) == {
-        "keys": GONE, "auth": GONE, "tokens": 7, "pass": None,
+        "keys": REDACTED, "auth": REDACTED, "tokens": 7, "pass": None,
     }  # fmt: skip
-    assert redacted_text("password=x,xid=79 key: 'a', next") == f"password={GONE},xid=79 key: {GONE}, next"
+    assert redacted_text("password=x,xid=79 key: 'a', next") == f"password={REDACTED},xid=79 key: {REDACTED}, next"
     assert redacted_argv(["train", "--auth-token", "x", "--lr", "1", "--key", "--flag"]) == [
-        "train", "--auth-token", GONE, "--lr", "1", "--key", "--flag",
+        "train", "--auth-token", REDACTED, "--lr", "1", "--key", "--flag",
     ]  # fmt: skip
     assert redacted_argv(["x", "--password=a b", "API_KEY=a b", "--token", "-a"]) == [
-        "x", f"--password={GONE}", f"API_KEY={GONE}", "--token", GONE,
+        "x", f"--password={REDACTED}", f"API_KEY={REDACTED}", "--token", REDACTED,
     ]  # fmt: skip
 
 
@@ -383,6 +383,6 @@ def test_no_surroundings_bring_a_secret_back(around: str, name: str) -> None:
 def test_a_long_text_is_searched_whole(before: int, after: int) -> None:
     lines = "a line of a log\n"
     text = f"{lines * (before // 16)}token={HIDDEN}\n{'x' * after}\n"
-    assert redacted_text(text) == text.replace(HIDDEN, GONE)
+    assert redacted_text(text) == text.replace(HIDDEN, REDACTED)
     endless = f"{'x' * before} token={HIDDEN} {'y' * after}"
-    assert redacted_text(endless) == endless.replace(HIDDEN, GONE)
+    assert redacted_text(endless) == endless.replace(HIDDEN, REDACTED)

@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from gridagent import cli
 from gridagent.enrolment import JoinToken
-from gridagent.environment import carried
+from gridagent.environment import carried_variables
 from gridagent.errors import ConfigError
 from gridagent.home import Home, boot_id, chassis_serial
 from gridagent.launcher.spec import LaunchError, Launches
 from gridagent.redact import SECRET_NAMES
-from gridagent.script import script_of
+from gridagent.script import script_args
 from gridagent.telemetry.registry import open_source
 from gridagent.wire import LaunchSpec
 
@@ -86,26 +86,26 @@ WORDS = [pattern.strip("*") for pattern in SECRET_NAMES]
 def test_no_name_of_a_secret_is_kept(word: str, before: str, after: str, case: object) -> None:
     assert callable(case)
     name = before + case(word) + after
-    assert carried({name: "v", "RANK": "1"}, ["*"]) == {"RANK": "1"}
+    assert carried_variables({name: "v", "RANK": "1"}, ["*"]) == {"RANK": "1"}
 
 
 def test_what_is_kept_is_a_short_list() -> None:
     kept = {"RANK": "0", "MASTER_ADDR": "a", "OMP_NUM_THREADS": "1", "HF_HOME": "/x", "PYTHONPATH": "/p"}
-    assert carried({**kept, "AWS_REGION": "r", "HOME": "/h", "XRANK": "1"}, []) == kept
-    assert carried({"AWS_REGION": "r", "AWS_SECRET": "s"}, ["AWS_*"]) == {"AWS_REGION": "r"}
+    assert carried_variables({**kept, "AWS_REGION": "r", "HOME": "/h", "XRANK": "1"}, []) == kept
+    assert carried_variables({"AWS_REGION": "r", "AWS_SECRET": "s"}, ["AWS_*"]) == {"AWS_REGION": "r"}
 
 
 def test_launches_follow_the_rank(tmp_path: Path) -> None:
     launches = Launches(tmp_path)
     spec = LaunchSpec(job="j", rank=2, world_size=3, argv=["python", "t.py"], cwd="/", gpus=[5])
     assert launches.get("j", 2) is None
-    launches.promise("s1", spec)
-    assert (launches.promised("s1"), launches.get("j", 2)) == (True, None)
+    launches.assign("s1", spec)
+    assert (launches.is_assigned("s1"), launches.get("j", 2)) == (True, None)
     taken = launches.take("s1", [7])
     assert taken is not None
     assert taken.gpus == [7]
     assert launches.get("j", 2) == taken
-    assert (launches.promised("s1"), launches.take("s1", [])) == (False, None)
+    assert (launches.is_assigned("s1"), launches.take("s1", [])) == (False, None)
     launches.drop("j", 2)
     launches.drop("j", 2)
     assert launches.get("j", 2) is None
@@ -188,4 +188,4 @@ def test_a_relative_home_is_measured_as_sessions_see_it(
     ],
 )
 def test_which_command_lines_a_spare_can_run(line: str, words: str) -> None:
-    assert script_of(line.split()) == words.split()
+    assert script_args(line.split()) == words.split()

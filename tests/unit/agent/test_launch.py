@@ -8,13 +8,13 @@ import sys
 
 import pytest
 
-from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, carried, told
-from gridagent.launcher.command import default_job, launcher_first
+from gridagent.environment import EXIT_LEFT, EXIT_REQUEUE, carried_variables, variable_digests
+from gridagent.launcher.command import default_job, rewrite_launcher_command
 from gridagent.launcher.detect import launcher_name, parse_address
 from gridagent.launcher.notices import Ended, Holding
 from gridagent.launcher.outcome import GRACE_S, SILENT_S, Outcome
 from gridagent.launcher.spec import LaunchError, command_to_run
-from gridagent.names import job_flaw
+from gridagent.names import job_name_error
 from gridctl.runbook.engine.references import resolve
 
 HOLD_S = 600.0
@@ -33,7 +33,7 @@ HOLD_S = 600.0
 def test_auto_wraps_a_python_command_and_names_any_other(given, run, monkeypatch, capsys):
     monkeypatch.setenv("GRIDAGENT_AUTO", "1")
     assert command_to_run(given.split()) == (run or given).split()
-    assert ("GRIDAGENT_AUTO" in carried(os.environ, ())) == bool(run)
+    assert ("GRIDAGENT_AUTO" in carried_variables(os.environ, ())) == bool(run)
     assert capsys.readouterr().err.count("runs unchanged\n") == (not run)
 
 
@@ -49,14 +49,14 @@ def test_auto_wraps_a_python_command_and_names_any_other(given, run, monkeypatch
     ],
 )
 def test_a_launcher_after_exec_comes_first(given, run):
-    line = " ".join(launcher_first(given.split(), ["exec", "--job=lm"]))
+    line = " ".join(rewrite_launcher_command(given.split(), ["exec", "--job=lm"]))
     assert line == run.replace("EXEC", "gridagent exec --job=lm --").replace("PYTHON", sys.executable)
 
 
 @pytest.mark.parametrize("given", ["srun python t.py", "mpirun -n 2 t", "torchrun --run-path t.py"])
 def test_a_launcher_that_cannot_come_first_is_an_error_with_the_right_line(given):
     with pytest.raises(LaunchError, match=r"torchrun --no-python \.\.\. gridagent exec"):
-        launcher_first(given.split(), ["exec"])
+        rewrite_launcher_command(given.split(), ["exec"])
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_a_default_name_is_always_valid():
     for _ in range(500):
         word = "".join(draw.choices("./- \né\\a1", k=draw.choice((0, 1, 2, 5, 90))))
         environ = {draw.choice(("TORCHELASTIC_RUN_ID", "SLURM_JOB_ID", "OTHER")): word}
-        assert not job_flaw(
+        assert not job_name_error(
             default_job(environ, draw.choice(([word], ["python", word], ["python", "-m", word])))
         )
 
@@ -108,7 +108,7 @@ def test_what_accelerate_launch_sets_is_no_difference():
         "FSDP_VERSION": "2",
         "KMP_BLOCKTIME": "1",
     }
-    assert told({**spare, **carried(rank, ())}) == told(rank) != told({**rank, "SCALE": "3"})
+    assert variable_digests({**spare, **carried_variables(rank, ())}) == variable_digests(rank) != variable_digests({**rank, "SCALE": "3"})
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def test_a_rank_of_a_dead_node_gets_its_own_place_from_another_ranks_launch(vari
 
 def dead_rank(*, recoverable=True):
     outcome = Outcome(HOLD_S)
-    outcome.hear(Holding(0, moved=False, recoverable=recoverable), 0.0)
+    outcome.apply_notice(Holding(0, moved=False, recoverable=recoverable), 0.0)
     outcome.child_ended(-9, 10.0)
     return outcome
 
@@ -163,7 +163,7 @@ def test_a_death_is_hidden_only_while_somebody_can_recover_it():
     for answers, status in (([False, False], -9), ([False, None], None), ([False, True], None)):
         (outcome := dead_rank()).probed(answers, 11.0)
         assert outcome.status(soon_s) == status
-    (outcome := dead_rank()).hear(Ended(EXIT_REQUEUE), 11.0)
+    (outcome := dead_rank()).apply_notice(Ended(EXIT_REQUEUE), 11.0)
     assert outcome.status(soon_s) == -9
 
 
@@ -174,13 +174,13 @@ def test_the_newest_holder_decides_whatever_the_order_of_notices():
         outcome.child_ended(draw.choice((EXIT_LEFT, -9, 1, EXIT_REQUEUE)), 0.0)
         notices = [Holding(epoch, epoch > 0, True, draw.choice((None, 0, 1))) for epoch in range(last)]
         for notice in draw.sample([*notices, Holding(last, True, True), Ended(0)], last + 2):
-            outcome.hear(notice, 1.0)
+            outcome.apply_notice(notice, 1.0)
         assert outcome.status(SILENT_S) is None
-        outcome.hear(Holding(last, True, True, 0), SILENT_S)
+        outcome.apply_notice(Holding(last, True, True, 0), SILENT_S)
         assert outcome.status(SILENT_S) == 0
 
 
 def test_a_spare_that_falls_silent_is_waited_for_like_a_dead_rank():
-    (outcome := dead_rank()).hear(Holding(1, moved=True, recoverable=True), 20.0)
+    (outcome := dead_rank()).apply_notice(Holding(1, moved=True, recoverable=True), 20.0)
     assert outcome.status(20 + SILENT_S + HOLD_S) is None
     assert outcome.status(21 + SILENT_S + HOLD_S + GRACE_S) == EXIT_REQUEUE

@@ -25,7 +25,7 @@ class Clock:
 
 
 def ask(lease: Lease, holder: str, fence: int, ttl_s: float = 15.0) -> LeaseReply:
-    return lease.ask(LeaseRequest(holder=holder, fence=fence, ttl_s=ttl_s))
+    return lease.acquire(LeaseRequest(holder=holder, fence=fence, ttl_s=ttl_s))
 
 
 def may_act(lease: Lease, holder: str, fence: int) -> bool:

@@ -13,15 +13,15 @@ from msgspec.structs import replace
 
 from gridagent.train.checkpoint.loading import vitals
 from gridagent.train.checkpoint.shards import Placement
-from gridagent.train.checkpoint.staging import Room, Stager, Torn
+from gridagent.train.checkpoint.staging import StagingBuffer, Stager, TornCopyError
 from gridagent.train.state.inventory import Entry, RankState
 from gridagent.wire import Checkpointing, Copy, Schedule, Shard
 from gridctl.assess.cadence import Conditions, advise, daly_s, young_s
-from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, nonsense, removals
+from gridctl.assess.checkpoints import Marks, assemble, may_retry, named, sanity_problem, removals
 from gridctl.errors import Refused
 from gridctl.model.checkpoints import Catalog
 from gridctl.model.fleet import Node
-from gridctl.runbook.checkpointing import orders
+from gridctl.runbook.checkpointing import node_settings
 
 ORDER = Checkpointing("ab" * 4, "t", "0" * 64, Schedule(100))
 KINDS = ("plain", "verified", "pinned", "half", "damaged", "nan")
@@ -109,7 +109,7 @@ def test_a_name_means_one_checkpoint() -> None:
 
 def test_a_stripe_goes_round_the_racks() -> None:
     nodes = {f"n{i}": Node(name=f"n{i}", url="", rack=f"r{i // 3}") for i in range(9)}
-    for name, order in orders(nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))).items():
+    for name, order in node_settings(nodes, nodes, replace(ORDER, schedule=Schedule(1, erasure_each=1))).items():
         assert len({nodes[its.node].rack for its in order.stripe if its.node != name}) == 3
 
 
@@ -150,7 +150,7 @@ def test_statistics(value: float, why: str) -> None:
     tensors = {"w": torch.full((3,), value), "bias": torch.zeros(1)}
     mask = Entry("m/mask", "buffers", torch.tensor(-math.inf))
     found = vitals([mask, *(Entry(f"m/{name}", "parameters", its) for name, its in tensors.items())])
-    said = nonsense([found], 1.0, 1e-30, (1e-3, 1e3))
+    said = sanity_problem([found], 1.0, 1e-30, (1e-3, 1e3))
     assert why in said if why else not said
 
 
@@ -161,18 +161,18 @@ def test_what_is_written_after_the_boundary_is_in_no_checkpoint(written: str) ->
     model(torch.ones(4)).sum().backward()
     optimizer.step()
 
-    class Slow(Room):
+    class Slow(StagingBuffer):
         def tensor(self, item: Any) -> torch.Tensor:
             assert threading.current_thread().name != "gridagent-staging" or go.wait(60)
             return super().tensor(item)
 
     state, before = RankState({"model": model, "optimizer": optimizer}), model.weight.detach().clone()
     stager = Stager(state.inventory(), Placement(state, 0, 1), overlap=True)
-    stager.room = Slow(stager.size_bytes)
+    stager.buffer = Slow(stager.size_bytes)
     staged = stager.stage({})
     (model.weight.data if written == "parameter" else optimizer.state[model.weight]["exp_avg"]).add_(1)
     go.set()
     if written == "parameter":
         assert torch.equal(staged.result()["model/weight"].tensor, before)
     else:
-        assert isinstance(staged.exception(), Torn)
+        assert isinstance(staged.exception(), TornCopyError)

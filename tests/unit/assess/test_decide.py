@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.assess.caps import Act, fleet_limit, full
+from gridctl.assess.caps import HandoverRecord, fleet_limit, exceeded_limits
 from gridctl.assess.decide import AUTOMATIC, LADDER, LEAVING, Case, Choice, decide
 from gridctl.assess.forecast import NodeHistory, forecast
 from gridctl.assess.record import DAY_S, Entry, FleetRecord, hindcast
@@ -228,7 +228,7 @@ def test_the_order_of_findings_changes_no_choice(its: Case, chance: Any) -> None
 
 
 ACTS = st.builds(
-    Act,
+    HandoverRecord,
     t_unix_s=st.floats(0, 200_000),
     node=st.sampled_from(["n1", "n2", "n3"]),
     job=st.sampled_from(["", "a", "b"]),
@@ -249,7 +249,7 @@ CAPS = st.builds(
 
 
 @given(CAPS, st.lists(ACTS, max_size=12), ACTS, st.integers(1, 600))
-def test_caps_against_a_slow_twin(caps: Caps, acts: list[Act], wanted: Act, nodes: int) -> None:
+def test_caps_against_a_slow_twin(caps: Caps, acts: list[HandoverRecord], wanted: HandoverRecord, nodes: int) -> None:
     broken = 0
     domain = wanted.nvlink_domain
     for limit, same, within_s in (
@@ -265,8 +265,8 @@ def test_caps_against_a_slow_twin(caps: Caps, acts: list[Act], wanted: Act, node
                 count += 1
         applies = within_s == 86400 or same(wanted)
         broken += applies and count >= limit
-    assert len(full(caps, acts, wanted, nodes)) == (0 if wanted.recovery else broken)
-    assert full(caps, [*acts, *acts], msgspec.structs.replace(wanted, recovery=True), nodes) == []
+    assert len(exceeded_limits(caps, acts, wanted, nodes)) == (0 if wanted.recovery else broken)
+    assert exceeded_limits(caps, [*acts, *acts], msgspec.structs.replace(wanted, recovery=True), nodes) == []
 
 
 def test_the_fleet_s_limit_is_both_a_share_and_a_number() -> None:
@@ -274,8 +274,8 @@ def test_the_fleet_s_limit_is_both_a_share_and_a_number() -> None:
     assert [fleet_limit(caps, nodes) for nodes in (2, 64, 200, 10_000)] == [4, 6, 20, 32]
     with pytest.raises(ValueError, match="fleet_hour_max"):
         Caps(fleet_hour_min=9, fleet_hour_max=3)
-    acts = [Act(t_unix_s=float(i), node=f"n{i}", rack=f"r{i}") for i in range(4)]
-    over = full(caps, acts, Act(t_unix_s=9.0, node="n9"), 8)
+    acts = [HandoverRecord(t_unix_s=float(i), node=f"n{i}", rack=f"r{i}") for i in range(4)]
+    over = exceeded_limits(caps, acts, HandoverRecord(t_unix_s=9.0, node="n9"), 8)
     assert over == ["the fleet: 4 hand-overs within an hour, the limit is 4"]
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.environment import seat_of
+from gridagent.environment import seat_from_environment
 from gridagent.wire import Seat
 from gridctl.assess.spares import Candidate, rank
 from gridctl.assess.topology import pairs, places
@@ -131,10 +131,10 @@ def test_a_spare_that_somebody_has_in_slurm_is_taken_only_by_name() -> None:
     ],
 )
 def test_parts_of_gpus_are_not_swapped_blindly(variables: dict[str, str]) -> None:
-    part = {"n2": {"ranks": [rank_status(1, seat=seat_of(variables))]}}
+    part = {"n2": {"ranks": [rank_status(1, seat=seat_from_environment(variables))]}}
     with pytest.raises(Refused, match="a whole one"):
         plan_for(fleet(**part))
-    plan = plan_for(fleet(**part, n4={"spares": [spare(seat=seat_of(variables))]}))
+    plan = plan_for(fleet(**part, n4={"spares": [spare(seat=seat_from_environment(variables))]}))
     assert [blocker.code for blocker in plan.blockers] == ["fraction"]
 
 

@@ -12,8 +12,8 @@ from gridagent.journal import Record
 from gridagent.wire import Evidence, EvidenceItem
 from gridctl.journal.incidents import Incidents
 from gridctl.model.runs import Incident
-from gridctl.ports.archive import ArchiveFile, NotAsTold
-from gridctl.runbook.engine.evidence import LOST_BY, missing, taken
+from gridctl.ports.archive import ArchiveFile, ArchiveMismatch
+from gridctl.runbook.engine.evidence import DESTROYED_BY, missing, taken
 
 CONTENT = b"NVRM: Xid 79\n" * 100
 
@@ -39,9 +39,9 @@ def take(path: Path, about: Evidence, data: bytes) -> None:
     try:
         for start in range(0, len(data), 100):
             archive.write(data[start : start + 100])
-        archive.keep()
+        archive.commit()
     finally:
-        archive.drop()
+        archive.discard()
 
 
 def test_what_is_as_told_is_kept(tmp_path: Path) -> None:
@@ -63,7 +63,7 @@ def test_what_is_as_told_is_kept(tmp_path: Path) -> None:
     ],
 )
 def test_what_is_not_as_told_leaves_nothing(tmp_path: Path, about: Evidence, data: bytes, why: str) -> None:
-    with pytest.raises(NotAsTold, match=why):
+    with pytest.raises(ArchiveMismatch, match=why):
         take(tmp_path / "a.tar.gz", about, data)
     assert list(tmp_path.iterdir()) == []
 
@@ -86,13 +86,13 @@ def test_two_may_fetch_one_archive_at_once(tmp_path: Path) -> None:
     for archive in both:
         archive.write(data)
     for archive in both:
-        archive.keep()
-        archive.drop()
+        archive.commit()
+        archive.discard()
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [data]
 
 
 def test_a_node_cannot_fill_this_disk(tmp_path: Path) -> None:
-    with pytest.raises(NotAsTold, match="taken from nobody"):
+    with pytest.raises(ArchiveMismatch, match="taken from nobody"):
         ArchiveFile(tmp_path / "a", Evidence(id="e", bytes=1 << 40, sha256="", t_unix_s=1.0))
 
 
@@ -126,5 +126,5 @@ def test_an_incident_knows_its_evidence_and_the_rule_asks_for_it() -> None:
     incident = add(3, "audit", **asked, state="collected", file="/x")
     assert taken(incident)
     assert [(e["id"], e["state"], e["t_unix_s"]) for e in incident.evidence] == [("ev-1", "collected", 3.0)]
-    assert all(missing(incident, action) is None for action in LOST_BY)
+    assert all(missing(incident, action) is None for action in DESTROYED_BY)
     assert [moment.what for moment in incident.timeline][1:] == ["ann asks n2", "ann asks n2"]

@@ -117,7 +117,7 @@ def test_a_controller_that_does_not_answer_is_not_waited_for(
     with Answering(home, None):
         assert complete.incidents("") == []
     assert waits_s
-    assert max(waits_s) <= complete.BOUND_S
+    assert max(waits_s) <= complete.TIMEOUT_S
 
 
 def test_without_a_home_there_is_nothing_and_no_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:

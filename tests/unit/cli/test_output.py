@@ -17,15 +17,15 @@ from gridctl.cli.output import (
     as_csv,
     as_json,
     as_yaml,
-    cells,
-    clean,
-    cut,
+    display_width,
+    escape,
+    truncate,
     encodable,
     fit,
     table,
     wrap,
 )
-from gridctl.cli.page import Page, duration, full, listing, size
+from gridctl.cli.page import Page, duration, to_full_builtins, listing, size
 
 TEXT = st.text(st.characters(exclude_categories=("Cs",)), max_size=40)
 HOSTILE = "\x1b]0;owned\x07\x1b[2J\r\n\u202egnp.exe[/red]\x9b31m{}%s"
@@ -38,13 +38,13 @@ def acts_on_a_terminal(text: str) -> set[str]:
 
 @given(TEXT)
 def test_clean_text_has_nothing_that_acts(text: str) -> None:
-    assert acts_on_a_terminal(clean(text)) == set()
-    assert "\n" not in clean(text)
+    assert acts_on_a_terminal(escape(text)) == set()
+    assert "\n" not in escape(text)
 
 
 def test_clean_shows_what_was_there() -> None:
-    assert clean(HOSTILE) == r"\x1b]0;owned\x07\x1b[2J\x0d\x0a\u202egnp.exe[/red]\x9b31m{}%s"
-    assert clean("rück naïve 節點") == "rück naïve 節點"
+    assert escape(HOSTILE) == r"\x1b]0;owned\x07\x1b[2J\x0d\x0a\u202egnp.exe[/red]\x9b31m{}%s"
+    assert escape("rück naïve 節點") == "rück naïve 節點"
 
 
 @given(st.lists(st.tuples(TEXT, st.integers()), min_size=1, max_size=5), st.booleans())
@@ -54,15 +54,15 @@ def test_every_form_is_inert_and_the_data_survives(items: list[tuple[str, int]],
     assert yaml.safe_load(as_yaml(data)) == data
     rows = list(csv.reader(io.StringIO(as_csv(COLUMNS, items))))
     shown = [[name.removeprefix("'"), n] for name, n in rows]  # a guard: see below
-    assert shown == [["name", "n"], *([clean(name).removeprefix("'"), str(n)] for name, n in items)]
+    assert shown == [["name", "n"], *([escape(name).removeprefix("'"), str(n)] for name, n in items)]
     for text in (as_json(data), as_yaml(data), as_csv(COLUMNS, items)):
         assert acts_on_a_terminal(text) == set()
 
 
 @given(TEXT, st.integers(1, 50))
 def test_cut_text_fits(text: str, room: int) -> None:
-    short = cut(text, room)
-    assert cells(short) <= room
+    short = truncate(text, room)
+    assert display_width(short) <= room
     assert short == text or short.endswith("…")
 
 
@@ -88,15 +88,15 @@ def test_fit_agrees_with_its_slow_twin(widths: list[int], room: int) -> None:
 @given(st.lists(st.tuples(TEXT, st.integers()), max_size=5), st.integers(1, 120))
 def test_a_table_is_never_wider_than_the_terminal(items: list[tuple[str, int]], width: int) -> None:
     text = table(COLUMNS, items, width=width, colour=False)
-    assert all(cells(line) <= width for line in text.splitlines())
+    assert all(display_width(line) <= width for line in text.splitlines())
     assert len(text.split("\n")) == (len(items) + 2 if items else 1)
 
 
 @given(TEXT, st.integers(2, 60))
 def test_wrapped_text_fits_and_nothing_is_lost(text: str, room: int) -> None:
-    lines = wrap(clean(text), room)
-    assert all(cells(line) <= room for line in lines)
-    assert "".join(lines).replace(" ", "") == clean(text).replace(" ", "")
+    lines = wrap(escape(text), room)
+    assert all(display_width(line) <= room for line in lines)
+    assert "".join(lines).replace(" ", "") == escape(text).replace(" ", "")
     assert lines
 
 
@@ -104,9 +104,9 @@ def test_wrapped_text_fits_and_nothing_is_lost(text: str, room: int) -> None:
 def test_the_last_column_may_go_on_below(items: list[tuple[int, str]], width: int) -> None:
     columns = (Column("n", lambda item: item[0]), Column("text", lambda item: item[1], wraps=True))
     text = table(columns, items, width=width, colour=False)
-    assert all(cells(line) <= width for line in text.splitlines())
+    assert all(display_width(line) <= width for line in text.splitlines())
     shown = "".join(text.split())
-    assert shown == "".join(["N", "TEXT", *(f"{n}{clean(what) or '-'}" for n, what in items)]).replace(
+    assert shown == "".join(["N", "TEXT", *(f"{n}{escape(what) or '-'}" for n, what in items)]).replace(
         " ", ""
     )
 
@@ -145,7 +145,7 @@ def test_scripts_find_every_member_also_defaults() -> None:
     page = listing([Thing("a", [Thing("b")])], (), "nothing")
     inner = {"name": "b", "inner": [], "note": ""}
     assert page.data == [{"name": "a", "inner": [inner], "note": ""}]
-    assert full({"x": (1, 2.5, None)}) == {"x": [1, 2.5, None]}
+    assert to_full_builtins({"x": (1, 2.5, None)}) == {"x": [1, 2.5, None]}
 
 
 def test_a_page_shows_facts_then_tables() -> None:
@@ -186,5 +186,5 @@ def test_no_cell_of_csv_is_a_formula() -> None:
 @given(TEXT, st.integers() | st.floats(allow_nan=False))
 def test_a_csv_cell_is_guarded_only_where_it_must_be(text: str, number: float) -> None:
     ((cell, n),) = csv.reader(io.StringIO(as_csv(COLUMNS, [(text, number)], header=False)))
-    assert cell.removeprefix("'" if cell != clean(text) else "") == clean(text)
+    assert cell.removeprefix("'" if cell != escape(text) else "") == escape(text)
     assert n == str(number)

@@ -14,12 +14,12 @@ from hypothesis import strategies as st
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
-from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, act
+from gridctl.control.incidents.actions import REASON_BYTES_MAX, VERBS, apply_action
 from gridctl.control.incidents.monitor import IncidentMonitor
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
-from gridctl.model.runs import Act, Incident
+from gridctl.model.runs import IncidentAction, Incident
 from gridctl.runbook.engine.events import Started
 from support.samples.runbook_world import World, fleet, plan_for
 
@@ -51,9 +51,9 @@ def do(
     ledger: JournalState, name: str, verb: str, value: str = "", who: str = "ann", reason: str = "why"
 ) -> Incident:
     """Does it twice: the second time nothing is written."""
-    found = act(ledger, name, verb, Act(who=who, reason=reason, value=value))
+    found = apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value))
     seq = ledger.seq
-    assert act(ledger, name, verb, Act(who=who, reason=reason, value=value)) == found
+    assert apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value)) == found
     assert ledger.seq == seq, "the same again writes nothing"
     return found
 
@@ -73,7 +73,7 @@ def refused(
 ) -> Refused:
     seq = ledger.seq
     with pytest.raises(Refused) as told:
-        act(ledger, name, verb, Act(who=who, reason=reason, value=value))
+        apply_action(ledger, name, verb, IncidentAction(who=who, reason=reason, value=value))
     assert ledger.seq == seq, "nothing was written"
     return told.value
 
@@ -197,7 +197,7 @@ def test_whatever_people_do_the_journal_tells_it_again_and_nothing_is_a_part_of_
             opened(ledger, name)
         for name, verb, value, who in deeds:
             with contextlib.suppress(Refused):
-                act(ledger, name, verb, Act(who=who, reason="why", value=value))
+                apply_action(ledger, name, verb, IncidentAction(who=who, reason="why", value=value))
         found = {incident.id: incident for incident in ledger.incidents.all()}
         for incident in found.values():
             whole = incident
@@ -214,10 +214,10 @@ def test_what_a_person_reopened_is_not_closed_because_nobody_applied_a_plan(tmp_
     ledger = JournalState(Home.at(tmp_path), "ctl")
     about = {"incident": "i1", "kind": "manual", "node": "n1", "job": "lm", "title": "t"}
     ledger.append("incident", {**about, "state": "open"})
-    assert [i.id for i in ledger.incidents.forgotten(2e9, {})] == ["i1"]
+    assert [i.id for i in ledger.incidents.abandoned(2e9, {})] == ["i1"]
     close_incident(ledger, "i1", "no plan of it was applied")
     assert do(ledger, "i1", "reopen").reopened_by == "ann"
-    assert ledger.incidents.forgotten(2e9, {}) == []
+    assert ledger.incidents.abandoned(2e9, {}) == []
     assert do(ledger, "i1", "close", "unknown").reopened_by == ""
     ledger.close()
 

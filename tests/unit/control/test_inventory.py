@@ -8,7 +8,7 @@ import pytest
 
 from gridagent.journal import read
 from gridagent.wire import StreamRecord
-from gridctl.control.fleet.inventory import WRITTEN_A_TURN, journal_facts
+from gridctl.control.fleet.inventory import WRITES_PER_TICK, journal_facts
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.device_cache import DeviceLog
@@ -78,9 +78,9 @@ def test_a_node_of_which_nothing_certain_is_known_stays_what_it_was(home: Home) 
 
 def test_a_large_fleet_takes_several_turns(home: Home) -> None:
     ledger, devices = JournalState(home, "ann-1"), DeviceLog()
-    nodes = [msgspec.structs.replace(node(), name=f"n{number}") for number in range(WRITTEN_A_TURN + 5)]
+    nodes = [msgspec.structs.replace(node(), name=f"n{number}") for number in range(WRITES_PER_TICK + 5)]
     journal_facts(ledger, devices, nodes)
-    assert len(facts(home)) == WRITTEN_A_TURN
+    assert len(facts(home)) == WRITES_PER_TICK
     journal_facts(ledger, devices, nodes)
     assert {its["node"] for its in facts(home)} == {its.name for its in nodes}
 

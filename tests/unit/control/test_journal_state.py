@@ -10,7 +10,7 @@ import pytest
 from gridagent.journal import Record, read
 from gridagent.wire import StreamRecord
 from gridctl.config import load_fleet, load_policy
-from gridctl.control.fleet.step_cache import KEPT, StepLog
+from gridctl.control.fleet.step_cache import STEPS_MAX, StepLog
 from gridctl.errors import ConfigError, GridctlError, Refused
 from gridctl.home import Home
 from gridctl.journal.state import JournalState, close_incident
@@ -69,19 +69,19 @@ def test_another_process_reads_the_same_out_of_the_journal(home: Home) -> None:
 def test_an_incident_whose_plans_were_never_applied_is_forgotten(home: Home) -> None:
     expiry = PLAN.expires_unix_s
     ledger = filled(home, 0)
-    assert ledger.incidents.forgotten(expiry - 1, ledger.plans) == []
+    assert ledger.incidents.abandoned(expiry - 1, ledger.plans) == []
     later = msgspec.structs.replace(PLAN, id="p2", expires_unix_s=expiry + 100)
     ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(later)})
-    assert ledger.incidents.forgotten(expiry + 1, ledger.plans) == [], "a newer plan can still be applied"
-    assert [found.id for found in ledger.incidents.forgotten(expiry + 100, ledger.plans)] == ["i1"]
+    assert ledger.incidents.abandoned(expiry + 1, ledger.plans) == [], "a newer plan can still be applied"
+    assert [found.id for found in ledger.incidents.abandoned(expiry + 100, ledger.plans)] == ["i1"]
     assert ledger.incidents.open_for("n2", "lm") is not None
     assert ledger.incidents.open_for("n2", "other") is None
     close_incident(ledger, "i1", "expired")
-    assert ledger.incidents.forgotten(expiry + 100, ledger.plans) == []
+    assert ledger.incidents.abandoned(expiry + 100, ledger.plans) == []
     assert ledger.incidents.open_for("n2", "lm") is None
     ledger.close()
     started = filled(Home.at(home.state / "started"))
-    assert started.incidents.forgotten(expiry + 1, started.plans) == [], "one that was applied has its run"
+    assert started.incidents.abandoned(expiry + 1, started.plans) == [], "one that was applied has its run"
     started.close()
 
 
@@ -111,9 +111,9 @@ def test_what_is_left_of_a_damaged_journal_is_shown(home: Home, damage: bytes) -
         assert f"record {number + 1}" in ledger.damage
         assert len(ledger.plans) == (number != 1)
         assert len(ledger.all_runs()) <= 1
-        ledger.incidents.forgotten(1e12, ledger.plans)
+        ledger.incidents.abandoned(1e12, ledger.plans)
         ledger.open_plan("i1", PLAN.created_unix_s)
-        ledger.cut_rates()
+        ledger.cutover_rates()
         assert asyncio.run(first_event(ledger)).seq >= 1
         ledger.close()
 
@@ -168,17 +168,17 @@ def test_a_freeze_that_cannot_be_written_is_in_force_and_written_before_anything
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
-        ledger.insist({"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
-        ledger.insist({"what": "relayed", "scope": "fleet", "missed": ["n3"]})
+        ledger.append_or_defer({"what": "freeze", "scope": "fleet", "who": "ann", "reason": "r"})
+        ledger.append_or_defer({"what": "relayed", "scope": "fleet", "missed": ["n3"]})
         with pytest.raises(Refused):
             ledger.append("note", {"text": "lost"})
         with pytest.raises(Refused):
-            ledger.settle()
+            ledger.flush_unwritten()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert (ledger.freezes["fleet"]["what"], ledger.missed) == ("freeze", {"fleet": {"n3"}})
     ledger.append("note", {"text": "after"})
-    assert ledger.owed == []
+    assert ledger.unwritten == []
     ledger.close()
     written = [record.data.get("what", record.data.get("text")) for record in read(home.journal)]
     assert written == ["before", "freeze", "relayed", "after"]
@@ -207,12 +207,12 @@ def test_events_are_told_from_any_point_and_as_they_come(home: Home) -> None:
 
 def test_the_newest_steps_are_kept_apart_by_epoch() -> None:
     log = StepLog()
-    for step in range(KEPT + 5):
-        v = {"job": "lm", "rank": 1, "epoch": int(step >= KEPT), "step": step, "loss": 1.0, "step_s": 0.1}
+    for step in range(STEPS_MAX + 5):
+        v = {"job": "lm", "rank": 1, "epoch": int(step >= STEPS_MAX), "step": step, "loss": 1.0, "step_s": 0.1}
         log.feed(StreamRecord(seq=step + 1, boot="b", t_unix_s=1.0, node="n2", kind="progress", v=v))
     log.feed(StreamRecord(seq=9999, boot="b", t_unix_s=1.0, node="n2", kind="beat"))
-    assert [e.step for e in log.after("lm", [1], 1)[1]] == list(range(KEPT, KEPT + 5))
-    assert [e.step for e in log.before("lm", [1], 1, 3)[1]] == [KEPT - 3, KEPT - 2, KEPT - 1]
+    assert [e.step for e in log.after("lm", [1], 1)[1]] == list(range(STEPS_MAX, STEPS_MAX + 5))
+    assert [e.step for e in log.before("lm", [1], 1, 3)[1]] == [STEPS_MAX - 3, STEPS_MAX - 2, STEPS_MAX - 1]
     assert log.after("lm", [0], 1) == {0: []}
 
 
@@ -259,8 +259,8 @@ def test_the_newest_sample_of_each_device_is_kept_and_a_node_cannot_fill_the_mem
     tell(3.0, "gpu:0", {"lost": 2}, kind="log")
     tell(3.0, ["gpu:0"], {})
     tell(3.0, "gpu:1", None)
-    assert log.of("n1") == {"gpu:0": Sample(2.0, {"lost": 1})}
-    assert log.of("n2") == {}
+    assert log.samples_for("n1") == {"gpu:0": Sample(2.0, {"lost": 1})}
+    assert log.samples_for("n2") == {}
     card = {"device": "gpu:0", "pci": "0000:1a:00.0", "v": {}}
     for more, about in (
         ({"uuid": "GPU-0", "serial": ""}, {"uuid": "GPU-0"}),
@@ -269,8 +269,8 @@ def test_the_newest_sample_of_each_device_is_kept_and_a_node_cannot_fill_the_mem
     ):
         v = {**card, **more}
         log.feed(StreamRecord(seq=1, boot="b", t_unix_s=3.0, node="n1", kind="sample", v=v))
-        assert log.of("n1")["gpu:0"].about == {"pci": "0000:1a:00.0", **about}
+        assert log.samples_for("n1")["gpu:0"].about == {"pci": "0000:1a:00.0", **about}
     for number in range(2 * DEVICES_MAX):
         tell(4.0, f"x:{number}", {})
     tell(5.0, "gpu:0", {"lost": 0})
-    assert (len(log.of("n1")), log.of("n1")["gpu:0"].t_unix_s) == (DEVICES_MAX, 5.0)
+    assert (len(log.samples_for("n1")), log.samples_for("n1")["gpu:0"].t_unix_s) == (DEVICES_MAX, 5.0)

@@ -13,7 +13,7 @@ from gridagent.journal import read
 from gridagent.wire import NodeStatus, RankStatus, StreamRecord
 from gridctl.control.fleet.step_cache import StepLog
 from gridctl.control.incidents import monitor
-from gridctl.detect.job.dead_ranks import ENDED, GOES_ON, REPLACED
+from gridctl.detect.job.dead_ranks import ENDED, RESUMED, REPLACED
 from gridctl.home import Home
 from gridctl.journal.state import JournalState
 from gridctl.model.findings import Decision
@@ -198,7 +198,7 @@ def test_two_ranks_that_die_on_one_node_are_both_told_of(watching: Watching) -> 
 @pytest.mark.parametrize(
     ("later", "why"),
     [
-        ([stood("a", 0, epoch=1, state="training"), rank(1, job="a", world_size=2, epoch=1)], GOES_ON),
+        ([stood("a", 0, epoch=1, state="training"), rank(1, job="a", world_size=2, epoch=1)], RESUMED),
         ([stood("a", 0, state="lost"), stood("a", 1, state="lost")], ENDED),
         ([], ENDED),
     ],

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridctl.control.fleet.poller import PAUSE_S_MAX, POLL_S, SPREAD, pause_s
+from gridctl.control.fleet.poller import PAUSE_S_MAX, POLL_S, JITTER, pause_s
 
 CHANCES = st.floats(0, 1, exclude_max=True)
 SILENCES = st.integers(0, 10**6)
@@ -17,7 +17,7 @@ def test_pauses_grow_with_every_silence_to_a_bound() -> None:
 def test_chance_takes_away_a_quarter_at_most(silences: int, chance: float) -> None:
     longest = pause_s(silences, 0.0)
     assert POLL_S <= longest <= PAUSE_S_MAX
-    assert longest * (1 - SPREAD) <= pause_s(silences, chance) <= longest
+    assert longest * (1 - JITTER) <= pause_s(silences, chance) <= longest
 
 
 @given(SILENCES, CHANCES)

@@ -11,7 +11,7 @@ import pytest
 
 from gridagent.wire import Blocker
 from gridctl.control.runs.autopilot import Autopilot
-from gridctl.detect.job.dead_ranks import Standing
+from gridctl.detect.job.dead_ranks import StalledJobs
 from gridctl.errors import Refused
 from gridctl.home import Home
 from gridctl.journal.state import POLICY, JournalState
@@ -20,7 +20,7 @@ from gridctl.model.fleet import Node, jobs
 from gridctl.model.plans import PROPOSER, Gate, Plan, Request
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Run
-from gridctl.runbook.engine.gates import seal
+from gridctl.runbook.engine.gates import with_digest
 from support.samples.runbook_world import fleet, plan_for, rank
 
 STANDS = {
@@ -44,7 +44,7 @@ class Seat:
         self.stands = True
         self.policy, self.read_only = Policy(auto=True, plan_expiry_s=1e12), ""
         self.nodes: dict[str, Node] = fleet()
-        self.assessor: Any = SimpleNamespace(weigh=self._weigh)
+        self.assessor: Any = SimpleNamespace(choice_for=self._weigh)
         self.ledger = JournalState(Home.at(folder), "ann-1")
         if not self.ledger.incidents.all():
             self.ledger.append("incident", OPENED)
@@ -58,7 +58,7 @@ class Seat:
         made = plan_for(fleet(**STANDS), self.policy, job=request.job)
         name = f"p{len(self.ledger.plans) + 1}"
         changes = {"blockers": self.blockers, "standing": self.stands}
-        made = seal(msgspec.structs.replace(made, who=PROPOSER, id=name, **changes))
+        made = with_digest(msgspec.structs.replace(made, who=PROPOSER, id=name, **changes))
         self.ledger.append("plan", {"incident": "i1", "plan": msgspec.to_builtins(made)})
         return made
 
@@ -78,7 +78,7 @@ class Seat:
 
     def propose(self) -> bool:
         (decision,) = [
-            out for out in Standing().look(jobs(fleet(**STANDS).values()), 1.0) if isinstance(out, Decision)
+            out for out in StalledJobs().update(jobs(fleet(**STANDS).values()), 1.0) if isinstance(out, Decision)
         ]
         return asyncio.run(self.autopilot.propose(self.ledger.incident("i1"), decision))
 
@@ -94,7 +94,7 @@ class Seat:
         self.autopilot = Autopilot(self, self.assessor, self)
 
     def take_up(self) -> None:
-        asyncio.run(self.autopilot.take_up())
+        asyncio.run(self.autopilot.resume_interrupted())
 
 
 @pytest.fixture

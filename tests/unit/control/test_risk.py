@@ -25,7 +25,7 @@ from gridctl.journal.state import JournalState
 from gridctl.model.fleet import Node
 from gridctl.model.plans import PROPOSER, Request
 from gridctl.model.policy import Caps, Policy
-from gridctl.runbook.swap.cost import price
+from gridctl.runbook.swap.cost import estimate_cost
 from gridctl.runbook.swap.selection import select
 from support.samples.findings import BASE, finding
 from support.samples.reset_plans import plan as reset_plan
@@ -76,8 +76,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
 def test_a_quiet_node_has_the_base_rate_and_nothing_to_be_done(world: World) -> None:
     world.say("n2", {"temp_c": 40.0})
-    found = {its.node: its for its in world.assessor.all()}
-    glanced = world.assessor.glance(found)
+    found = {its.node: its for its in world.assessor.all_risks()}
+    glanced = world.assessor.summaries(found)
     assert {name: index for name, (index, _, _) in glanced.items()} == {
         name: its.indices[0].index for name, its in found.items()
     }
@@ -88,18 +88,18 @@ def test_a_quiet_node_has_the_base_rate_and_nothing_to_be_done(world: World) -> 
     assert quiet.forecast.basis == "base rate"
     assert quiet.forecast.base_24h == pytest.approx(0.0039 / 8, rel=0.02)  # one GPU, not eight
     assert found["n1"].verdict == "blind"
-    assert world.assessor.one("n2") == quiet
+    assert world.assessor.risk_for("n2") == quiet
     with pytest.raises(Refused, match="has no node"):
-        world.assessor.one("n9")
-    world.assessor.turn()
+        world.assessor.risk_for("n9")
+    world.assessor.tick()
     assert not world.ledger.incidents.all()
 
 
 def test_the_choice_stands_in_the_incident_once_and_again_only_when_it_changes(world: World) -> None:
     world.say("n2", {"remap_pending": 1.0})
     seq = world.ledger.seq
-    world.assessor.turn()
-    world.assessor.turn()
+    world.assessor.tick()
+    world.assessor.tick()
     assert world.ledger.seq == seq + 1
     (incident,) = world.ledger.incidents.all()
     assert incident.choice["wanted"] in ("reset_after_job", "swap_now")
@@ -109,7 +109,7 @@ def test_the_choice_stands_in_the_incident_once_and_again_only_when_it_changes(w
         "watch", "reset_after_job", "swap_in_window", "swap_now",
     ]  # fmt: skip
     world.say("n2", {"remap_failed": 1.0}, NOW + 1)
-    world.assessor.turn()
+    world.assessor.tick()
     (incident,) = world.ledger.incidents.all()
     assert (incident.choice["wanted"], incident.choice["action"]) == ("swap_now", "swap_now")
     assert incident.choice["p_24h"] == 1.0
@@ -130,11 +130,11 @@ def _failed(world: World) -> None:
 @pytest.mark.usefixtures("_failed")
 def test_only_an_armed_site_acts_by_itself_and_no_further_than_its_caps(world: World) -> None:
     (incident,) = world.ledger.incidents.all()
-    assert not world.assessor.weigh(incident).automatic
+    assert not world.assessor.choice_for(incident).automatic
     world.policy = Policy(auto=True)
-    assert world.assessor.weigh(incident).automatic
+    assert world.assessor.choice_for(incident).automatic
     world.policy = Policy(auto=True, caps=Caps(node_day=0))
-    held_back = world.assessor.weigh(incident)
+    held_back = world.assessor.choice_for(incident)
     assert (held_back.action, held_back.automatic) == ("ask", False)
     assert "node n2: 0 hand-overs within 24 hours, the limit is 0" in held_back.why[0]
 
@@ -151,7 +151,7 @@ def test_a_reset_leaves_no_node_and_counts_in_no_cap(world: World, monkeypatch: 
         plan = msgspec.structs.replace(plan, id=run, node="n2")
         world.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
         world.ledger.append("run", {**about, "plan": run, "state": "running"})
-        automatic = world.assessor.weigh(incident).automatic
+        automatic = world.assessor.choice_for(incident).automatic
         assert automatic == (plan.runbook == "reset"), "a hand-over counts"
     shown = world.ledger.incident(incident.id)
     assert "plan r-reset: gpu:1 is reset, without evidence: it burns" in [m.what for m in shown.timeline]
@@ -179,7 +179,7 @@ def test_whoever_holds_the_node_decides(world: World, status: dict[str, Any], ac
     assert before.status is not None
     changed = msgspec.structs.replace(before.status, **status)
     world.nodes["n2"] = msgspec.structs.replace(before, status=changed)
-    found = world.assessor.one("n2").choice
+    found = world.assessor.risk_for("n2").choice
     assert (found.wanted, found.action) == ("swap_now", action)
     assert why in found.why[0]
 
@@ -187,7 +187,7 @@ def test_whoever_holds_the_node_decides(world: World, status: dict[str, Any], ac
 @pytest.mark.usefixtures("_failed")
 def test_without_a_spare_a_person_is_asked(world: World) -> None:
     world.nodes.update(fleet(n4={"spares": []}, n2=ONE_GPU))
-    found = world.assessor.one("n2").choice
+    found = world.assessor.risk_for("n2").choice
     assert found.action == "ask"
     assert "1 ranks would move, and spares take 0" in found.why[0]
 
@@ -195,7 +195,7 @@ def test_without_a_spare_a_person_is_asked(world: World) -> None:
 @pytest.mark.usefixtures("_failed")
 def test_a_node_without_ranks_is_quarantined(world: World) -> None:
     world.nodes.update(fleet(n2={"ranks": []}))
-    assert world.assessor.one("n2").choice.action == "quarantine"
+    assert world.assessor.risk_for("n2").choice.action == "quarantine"
 
 
 def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
@@ -212,7 +212,7 @@ def test_history_outlives_the_controller(world: World, tmp_path: Path) -> None:
 
 def test_every_answer_goes_through_json(world: World) -> None:
     world.say("n2", {"remap_failed": 1.0})
-    found = world.assessor.all()
+    found = world.assessor.all_risks()
     assert msgspec.json.decode(msgspec.json.encode(found), type=list[NodeRisk]) == found
     page = risk_page(next(its for its in found if its.node == "n2"))
     shown = page.text(None, False)
@@ -227,7 +227,7 @@ def test_a_plan_weighs_the_forecast_of_both_nodes() -> None:
     reports = [session_report(1)]
     leaves = forecast(BASE, [finding("row_remap_pending")])
     takes = forecast(BASE, node=NodeHistory(repaired_h_ago=1.0))
-    found = price(selection, reports, policy, (), {"n2": leaves, "n4": takes})
+    found = estimate_cost(selection, reports, policy, (), {"n2": leaves, "n4": takes})
     assert (found.defer_h, found.p_fault) == (12.0, pytest.approx(leaves.p(12)))
     assert "row_remap_pending" in found.p_fault_basis
     pause_gpu_h = 3 * found.pause_s / 3600
@@ -236,7 +236,7 @@ def test_a_plan_weighs_the_forecast_of_both_nodes() -> None:
     assert any(
         "recovery if the spare fails" in line and "repaired 1 h ago" in line for line in found.comparison
     )
-    bare = price(selection, reports, Policy(), (), {})
+    bare = estimate_cost(selection, reports, Policy(), (), {})
     assert bare.p_fault_basis.startswith("base rate")
     assert bare.defer_h == 24.0
 
@@ -257,7 +257,7 @@ def stand(world: World, **more: Any) -> None:
 def test_while_a_job_stands_its_node_is_not_one_of_which_nothing_is_known(world: World) -> None:
     world.policy = Policy(auto=True, caps=Caps(node_day=0, fleet_hour_min=0))
     stand(world)
-    world.assessor.turn()
+    world.assessor.tick()
     (incident,) = world.ledger.incidents.all()
     assert (incident.kind, incident.job) == ("rank_died", "lm")
     assert (incident.choice["action"], incident.choice["automatic"]) == ("swap_now", True)
@@ -268,14 +268,14 @@ def test_while_a_job_stands_its_node_is_not_one_of_which_nothing_is_known(world:
     (told,) = [line for line in shown.splitlines() if "finding rank_died" in line]
     assert "GRIDAGENT_HOLD_S" in told
     assert "gridctl swap plan n2" in told
-    assert world.assessor.one("n2").verdict == "blind"
+    assert world.assessor.risk_for("n2").verdict == "blind"
     world.nodes.update(fleet(n4={"spares": []}, **STANDS, n2={"ranks": [rank(1, state="lost")]}))
-    held = world.assessor.one("n2").choice
+    held = world.assessor.risk_for("n2").choice
     assert (held.action, held.automatic) == ("ask", False)
     assert "park one" in held.why[0]
     world.nodes.update(fleet())
     world.monitor.nodes_changed(world.nodes.values())
-    assert world.assessor.one("n2").choice.action != "swap_now"
+    assert world.assessor.risk_for("n2").choice.action != "swap_now"
     assert world.ledger.incidents.all()[0].state == "closed"
 
 
@@ -283,26 +283,26 @@ def test_nothing_is_said_to_be_done_by_itself_that_waits_for_a_person(world: Wor
     world.policy = Policy(auto=True)
     stand(world)
     (incident,) = world.ledger.incidents.all()
-    world.assessor.turn()
+    world.assessor.tick()
     assert world.ledger.incident(incident.id).choice["automatic"]
     unproven = Blocker(code="not-proven", text="rank 1 died too early", fatal=False)
     spoken = {"who": PROPOSER, "blockers": [unproven], "standing": True}
     nodes = fleet(**STANDS, n2={"ranks": [rank(1, state="lost", mark="50 aa")]})
     plan = msgspec.structs.replace(plan_for(nodes), incident=incident.id, **spoken)
     world.ledger.append("plan", {"incident": incident.id, "plan": msgspec.to_builtins(plan)})
-    world.assessor.turn()
+    world.assessor.tick()
     choice = world.ledger.incident(incident.id).choice
     assert (choice["action"], choice["automatic"]) == ("swap_now", False)
     assert choice["why"][0] == "a person applies the plan: rank 1 died too early"
     shown = " ".join(incident_page(world.ledger.incident(incident.id)).text(None, False).split())
     assert "ought to be done: swap_now because: a person applies" in shown
     world.read_only = "it is read-only"
-    assert not world.assessor.one("n2").choice.automatic
+    assert not world.assessor.risk_for("n2").choice.automatic
 
 
 def test_a_person_s_cordon_holds_a_recovery_as_well(world: World) -> None:
     world.policy = Policy(auto=True)
     stand(world, cordoned=True, cordon_owner="bob", cordon_reason="dimm")
-    found = world.assessor.one("n2").choice
+    found = world.assessor.risk_for("n2").choice
     assert (found.action, found.automatic) == ("watch", False)
     assert "cordoned by bob: dimm" in found.why[0]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from gridctl.control.controller import Controller
-from gridctl.control.services import turn_for_ever
+from gridctl.control.services import run_forever
 from gridctl.errors import GridctlError, Refused
 from gridctl.home import Home
 from gridctl.trust.authority import Authority
@@ -29,7 +29,7 @@ def test_a_part_that_fails_is_tried_again_and_holds_up_no_other(caplog: pytest.L
             enough.set()
 
     async def both() -> None:
-        loop = asyncio.create_task(turn_for_ever((("the first", failing), ("the second", working)), 0.0))
+        loop = asyncio.create_task(run_forever((("the first", failing), ("the second", working)), 0.0))
         await asyncio.wait_for(enough.wait(), 60)
         loop.cancel()
 
@@ -51,10 +51,10 @@ def test_a_controller_whose_loop_ends_says_so_and_ends(tmp_path: Path) -> None:
     async def ended() -> None:
         controller = Controller(home)
         await controller.start()
-        assert controller._turning is not None
-        controller._turning.cancel()
+        assert controller._service_loop is not None
+        controller._service_loop.cancel()
         try:
-            await asyncio.wait_for(controller.until(asyncio.Event()), 60)
+            await asyncio.wait_for(controller.wait_until(asyncio.Event()), 60)
         finally:
             await controller.close()
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from gridagent.wire import StepEntry, StreamRecord
-from gridctl.control.fleet.step_cache import BEHIND, KEPT, StepLog
+from gridctl.control.fleet.step_cache import LAG_STEPS_MAX, STEPS_MAX, StepLog
 
 
 def told(rank: int, step: int, t_unix_s: float, **more: Any) -> StreamRecord:
@@ -14,14 +14,14 @@ def told(rank: int, step: int, t_unix_s: float, **more: Any) -> StreamRecord:
 def test_the_steps_of_the_lowest_rank_that_is_not_behind_and_no_more_than_are_kept() -> None:
     log = StepLog()
     assert log.newest("llm") == []
-    for step in range(KEPT + 5):
+    for step in range(STEPS_MAX + 5):
         log.feed(told(0, step, float(step)))
         log.feed(told(1, step, step + 0.5, loss=None))
     log.feed(told(0, 0, 9999.0, job="other"))
-    log.feed(told(1, KEPT + 5, KEPT + 5.0))
+    log.feed(told(1, STEPS_MAX + 5, STEPS_MAX + 5.0))
     steps = log.newest("llm")
-    assert len(steps) == KEPT
-    assert steps[-1] == StepEntry(KEPT + 4, KEPT + 4.0, 0.5, 2.0, None)
-    log.feed(told(1, KEPT + 5 + BEHIND, 9999.0, loss=1.0))
+    assert len(steps) == STEPS_MAX
+    assert steps[-1] == StepEntry(STEPS_MAX + 4, STEPS_MAX + 4.0, 0.5, 2.0, None)
+    log.feed(told(1, STEPS_MAX + 5 + LAG_STEPS_MAX, 9999.0, loss=1.0))
     assert log.newest("llm")[-1].loss == 1.0, "the other one has told nothing for a while"
     assert log.newest("none") == []

@@ -35,7 +35,7 @@ def test_a_node_that_tells_much_leaves_others_their_turn() -> None:
     async def follow() -> None:
         agents: Any = Agents()
         followers = NodeStreams(agents, feed)
-        followers.keep({"n1": node(status("n1", stream_seq=0))})
+        followers.sync({"n1": node(status("n1", stream_seq=0))})
         await others()
         await followers.close()
         assert followers.seqs == {"n1": RECORDS}

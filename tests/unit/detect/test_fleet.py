@@ -6,7 +6,7 @@ import pytest
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.fleet.breaker import Breaker
-from gridctl.detect.liveness.heartbeat import Observers, Rhythm
+from gridctl.detect.liveness.heartbeat import Observers, PhiAccrualDetector
 from gridctl.detect.watchdog import Watch
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, WatchedNode
 from gridctl.rules.tables import builtin
@@ -240,14 +240,14 @@ def test_a_mass_fault_trips_the_breaker_which_stays_until_a_person_comes() -> No
 def test_the_breaker_counts_nodes_and_frees_them_with_time() -> None:
     breaker = Breaker(LIMITS.breaker)
     rack = [WatchedNode(name=f"n{number}", rack="r1") for number in range(4)]
-    assert [breaker.refuses(10.0, node, 100) is None for node in rack] == [True, True, False, False]
-    assert breaker.refuses(20.0, rack[0], 100) is None, "the same node again is no further one"
-    assert breaker.refuses(10.0 + LIMITS.breaker.group_window_s + 11.0, rack[2], 100) is None
+    assert [breaker.check_eviction(10.0, node, 100) is None for node in rack] == [True, True, False, False]
+    assert breaker.check_eviction(20.0, rack[0], 100) is None, "the same node again is no further one"
+    assert breaker.check_eviction(10.0 + LIMITS.breaker.group_window_s + 11.0, rack[2], 100) is None
 
 
 def test_phi_follows_the_rhythm_of_the_node() -> None:
     limits = LIMITS.heartbeat
-    slow, fast = Rhythm(), Rhythm()
+    slow, fast = PhiAccrualDetector(), PhiAccrualDetector()
     for number in range(50):
         slow.beat(number * 20.0, limits)
         fast.beat(number * 1.0, limits)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 from gridctl.model.findings import Decision, Finding, Output, Suppressed, Verdict, WatchedNode
 from gridctl.rules.tables import builtin
 
@@ -235,7 +235,7 @@ def test_a_programs_line_means_what_diagnose_says_and_is_no_second_layer(line: s
     watch = Watch(builtin(), [WatchedNode(name="n1", gpus=8)])
     assert findings(watch.feed(record(1.0, "log", {"source": "kmsg", "line": f"[900.0] {_UE}"})))
     (out,) = watch.feed(record(2.0, "log", {"source": "torch", "line": line}))
-    diagnosis = diagnose([Material("-", line)])[0]
+    diagnosis = diagnose([InputText("-", line)])[0]
     assert (type(out), out.rule, out.kind) == (said, diagnosis.why.rule, diagnosis.kind)
     assert not out.preempt_job
 

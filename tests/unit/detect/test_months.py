@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from gridctl.detect.liveness.heartbeat import Rhythm
+from gridctl.detect.liveness.heartbeat import PhiAccrualDetector
 from gridctl.rules.tables import builtin
 from gridctl.simulate.emit import Quiet, play
 from gridctl.simulate.layout import Fleet, fleet
@@ -83,7 +83,7 @@ def test_most_records_are_passed_over() -> None:
 def test_a_row_of_beats_leaves_the_rhythm_that_single_ones_leave() -> None:
     limits = builtin().thresholds.heartbeat
     for lag_s in (0.5, 0.0703, 0.1406):
-        single, row = Rhythm(), Rhythm()
+        single, row = PhiAccrualDetector(), PhiAccrualDetector()
         for first, times in ((100, 30), (251, 3), (512, 700), (8192, 3000), (300_000, 500)):
             first_s = round(first + lag_s, 4)
             row.beats(first_s, 5.0, times, limits)

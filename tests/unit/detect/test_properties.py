@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from gridagent.wire import StreamRecord
 from gridctl.detect.watchdog import Watch
-from gridctl.model.actions import ACTIONS, rung, stronger
+from gridctl.model.actions import ACTIONS, strength, stronger
 from gridctl.model.findings import SEVERITIES, Decision, Output, WatchedNode
 from gridctl.ports.recording.reader import Recording
 from gridctl.replay.playback import Playback
@@ -184,7 +184,7 @@ def test_the_ladder_of_actions_is_a_total_order(a: str, b: str, c: str) -> None:
     assert stronger(a, b) in (a, b)
     assert stronger(a, b) == stronger(b, a), "of any two, one is the stronger, whoever comes first"
     assert stronger(stronger(a, b), c) == stronger(a, stronger(b, c))
-    assert rung(stronger(a, b)) == max(rung(a), rung(b)), "more never asks for less"
+    assert strength(stronger(a, b)) == max(strength(a), strength(b)), "more never asks for less"
 
 
 def test_every_action_of_the_policy_has_a_rung() -> None:

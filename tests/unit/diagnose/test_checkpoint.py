@@ -12,7 +12,7 @@ from gridctl.diagnose.adhoc.replicas import replicas
 from gridctl.diagnose.adhoc.resume import resume
 from gridctl.diagnose.job.checkpoint_content import checkpoint_facts
 from gridctl.diagnose.job.checkpoint_files import checkpoint_files
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 from support.samples.checkpoint_documents import JSON, KEYS
 
 PREVIOUS = ("checkpoint_incomplete", "use_previous_checkpoint")
@@ -34,7 +34,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str]]:
 
 def of(layer: Any, *documents: Any) -> list[Diagnosis]:
     texts = [one if isinstance(one, str) else json.dumps(one) for one in documents]
-    return list(layer([Material(f"m{n}", text) for n, text in enumerate(texts)]))
+    return list(layer([InputText(f"m{n}", text) for n, text in enumerate(texts)]))
 
 
 def rows(layer: Any, *records: dict[str, Any]) -> list[Diagnosis]:
@@ -137,10 +137,10 @@ def test_a_listing_without_the_folder_s_name() -> None:
     row = "-rw-r--r-- 1 u g {:>10} Jul 14 09:00 {}"
     names = [f"shard_{number:03}.pt" for number in range(4)]
     listing = [row.format(0 if name == "shard_002.pt" else 1 << 30, name) for name in names]
-    (found,) = checkpoint_files([Material("ls.txt", "\n".join(["total 3145728", *listing]))])
+    (found,) = checkpoint_files([InputText("ls.txt", "\n".join(["total 3145728", *listing]))])
     assert (found.kind, found.action) == ("checkpoint_incomplete", "reject_checkpoint")
     scripts = [row.format(size, name) for size, name in ((0, "model.py"), (7, "notes.txt"))]
-    assert list(checkpoint_files([Material("ls.txt", "\n".join(scripts))])) == []
+    assert list(checkpoint_files([InputText("ls.txt", "\n".join(scripts))])) == []
 
 
 def test_other_listings_are_no_checkpoints() -> None:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gridctl.diagnose.adhoc.progress import progress
 from gridctl.diagnose.adhoc.serials import spares
 from gridctl.diagnose.fleet import fleet
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 from support.samples.fleet_documents import JSON, KEYS
 
 FABRIC = ("shared_fabric_event", "evacuate_domain_check_switch", True)
@@ -25,8 +25,8 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
     return [(one.kind, one.action, one.preempt_job) for one in found]
 
 
-def lines(*rows: dict[str, Any]) -> list[Material]:
-    return [Material("input.jsonl", "\n".join(json.dumps(row) for row in rows))]
+def lines(*rows: dict[str, Any]) -> list[InputText]:
+    return [InputText("input.jsonl", "\n".join(json.dumps(row) for row in rows))]
 
 
 def of_fleet(*rows: dict[str, Any]) -> list[Diagnosis]:
@@ -193,7 +193,7 @@ def test_a_hang_with_errors_of_hardware_is_not_silent() -> None:
 @pytest.mark.parametrize("value", ["NaN", "Infinity", '"nan"', '"-inf"'])
 def test_a_loss_that_is_no_number_asks_for_a_trial(value: str) -> None:
     text = "\n".join(f'{{"step": {n}, "loss": {2.5 if n < 4 else value}}}' for n in range(6))
-    assert brief(list(progress([Material("x", text)]))) == [NAN]
+    assert brief(list(progress([InputText("x", text)]))) == [NAN]
 
 
 def test_losses_in_logs_and_as_null() -> None:
@@ -201,17 +201,17 @@ def test_losses_in_logs_and_as_null() -> None:
         " iteration      {n}/   900 | consumed samples: 8 | lm loss: {v} | grad norm: 1.2 | number of skipped"
     )
     text = "\n".join(log.format(n=n, v="2.1E+00" if n < 3 else "NAN") for n in range(5))
-    assert brief(list(progress([Material("x", text)]))) == [NAN]
+    assert brief(list(progress([InputText("x", text)]))) == [NAN]
     rows = [{"t": n, "step": n, "loss": 2.0 if n < 3 else None} for n in range(8)]
     assert brief(list(progress(lines(*rows)))) == [NAN]
     assert brief(list(progress(lines(*rows[:4])))) == [WELL]
     assert brief(list(progress(lines(*({**row, "loss": None} for row in rows))))) == [WELL]
-    assert list(progress([Material("x", "finance: the information is nan\nbanana loss of inference")])) == []
+    assert list(progress([InputText("x", "finance: the information is nan\nbanana loss of inference")])) == []
 
 
 def of_spares(*documents: Any) -> list[Diagnosis]:
     return list(
-        spares([Material(f"d{n}.json", json.dumps(document)) for n, document in enumerate(documents)])
+        spares([InputText(f"d{n}.json", json.dumps(document)) for n, document in enumerate(documents)])
     )
 
 
@@ -247,8 +247,8 @@ def test_a_machine_that_was_sent_away_is_refused_under_any_name(documents: list[
 
 def test_uuids_and_files_tell_it_too() -> None:
     uuid = "GPU-0a1b2c3d-1111-2222-3333-444455556666"
-    away = Material("/x/quarantine.jsonl", json.dumps({"uuid": uuid}))
-    offered = Material(
+    away = InputText("/x/quarantine.jsonl", json.dumps({"uuid": uuid}))
+    offered = InputText(
         "/x/candidate.json", json.dumps({"gpus": [{"uuid": uuid.removeprefix("GPU-").upper()}]})
     )
     assert brief(list(spares([offered, away]))) == [REFUSED]
@@ -266,7 +266,7 @@ def test_other_serials_names_and_placeholders_do_not_match() -> None:
 
 @given(st.lists(st.dictionaries(KEYS, JSON, max_size=8), max_size=8))
 def test_no_telemetry_makes_these_layers_raise(rows: list[dict[str, Any]]) -> None:
-    for materials in (lines(*rows), [Material("quarantine.json", json.dumps(rows))]):
+    for materials in (lines(*rows), [InputText("quarantine.json", json.dumps(rows))]):
         for layer in (fleet, progress, spares):
             for one in layer(materials):
                 assert one.why.evidence

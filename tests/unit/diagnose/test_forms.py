@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.hardware import Reader
 from gridctl.diagnose.input import text as sifting
-from gridctl.diagnose.input.prefilter import Sieve, form_of, holding
+from gridctl.diagnose.input.prefilter import Sieve, form_of, containing
 from gridctl.diagnose.input.text import lines_with
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 from gridctl.rules.tables import builtin
 from support.samples.hardware_lines import lines as hardware_lines
 from support.samples.log_lines import LITERALS, in_pieces
@@ -51,11 +51,11 @@ texts = st.builds(
 )
 
 
-def said(given: list[Material]) -> bytes:
+def said(given: list[InputText]) -> bytes:
     return msgspec.json.encode(diagnose(given))
 
 
-def said_of_every_line(given: list[Material]) -> bytes:
+def said_of_every_line(given: list[InputText]) -> bytes:
     """The same where no line is passed over."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Sieve, "numbers", lambda _, piece: [range(piece.count("\n") + 1)] * 2)
@@ -65,7 +65,7 @@ def said_of_every_line(given: list[Material]) -> bytes:
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
 def test_what_is_passed_over_changes_nothing(inputs: list[tuple[str, set[int]]]) -> None:
-    given = [Material(f"m{n}", in_pieces(text, cuts)) for n, (text, cuts) in enumerate(inputs)]
+    given = [InputText(f"m{n}", in_pieces(text, cuts)) for n, (text, cuts) in enumerate(inputs)]
     assert said(given) == said_of_every_line(given)
 
 
@@ -73,13 +73,13 @@ def test_every_line_that_means_something_is_found_in_a_large_log() -> None:
     """One by one, so that none hides behind another."""
     dull = "\n".join(line.format(n=n) for n in range(7) for line in DULL)
     for line, wrapper in zip(LITERALS, cycle(("{}", "[ 17.25] {}", "{}\r"))):
-        given = [Material("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
+        given = [InputText("m", f"{dull}\n{wrapper.format(line)}\n{DULL[0]}\n")]
         assert said(given) == said_of_every_line(given), line
 
 
 @given(st.text(), st.text(alphabet=st.characters(exclude_characters="\n")), st.text())
 def test_the_form_of_a_line_holds_the_forms_of_its_words(before: str, word: str, after: str) -> None:
-    sieve = Sieve([holding(word)])
+    sieve = Sieve([containing(word)])
     text = f"{before}{word}{after}"
     for _ in range(2):  # the second time forms are known
         assert before.count("\n") in sieve.numbers(text)[0]
@@ -92,7 +92,7 @@ def test_where_more_is_telling_than_is_held_the_rest_is_read(
 ) -> None:
     monkeypatch.setattr(sifting, "_HELD_CHARS", 100)
     pieces = [f"{n} {word}\n{n}\n" for n in range(50)]
-    sifted = Reader(builtin()).read(Material("m", lambda: iter(pieces)))
+    sifted = Reader(builtin()).read(InputText("m", lambda: iter(pieces)))
     assert list(lines_with(sifted, word)) == [f"{n} {word}" for n in range(50)]
 
 
@@ -106,5 +106,5 @@ def test_a_log_without_faults_is_read_once() -> None:
         ends += 1
         yield DULL[0]
 
-    diagnose([Material("m", pieces)])
+    diagnose([InputText("m", pieces)])
     assert ends == 1

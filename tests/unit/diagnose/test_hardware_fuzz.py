@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 from gridctl.model.findings import SEVERITIES
 from gridctl.rules.hardware import hardware
 from gridctl.rules.tables import PREEMPT, WHEN
@@ -33,7 +33,7 @@ texts = st.one_of(st.lists(lines(), max_size=25).map("\n".join), st.text(max_siz
 
 
 def diagnosed(*texts: str) -> list[Diagnosis]:
-    return list(devices([Material(f"input.{index}", text) for index, text in enumerate(texts)]))
+    return list(devices([InputText(f"input.{index}", text) for index, text in enumerate(texts)]))
 
 
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)

@@ -10,14 +10,14 @@ from gridctl.diagnose.host.rdma import rdma, slurmstepd
 from gridctl.diagnose.job.flight_recorder import flight_recorder
 from gridctl.diagnose.job.nccl import nccl
 from gridctl.diagnose.job.torch_log import torch_log
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 
 SILENT = ("peer_unreachable", "isolate_suspect_peer", True)
 FLAP = ("link_flap", "drain_and_check_cable", False)
 
 
-def materials(*texts: str) -> list[Material]:
-    return [Material(f"input{number}", text) for number, text in enumerate(texts)]
+def materials(*texts: str) -> list[InputText]:
+    return [InputText(f"input{number}", text) for number, text in enumerate(texts)]
 
 
 def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gridctl.diagnose.host.nic import nic
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 
 OBSERVE = ("link_flap", "observe", False)
 CABLE = ("link_flap", "drain_and_check_cable", False)
@@ -22,7 +22,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
 
 
 def of_text(*texts: str) -> list[Diagnosis]:
-    return list(nic([Material(f"m{n}", text) for n, text in enumerate(texts)]))
+    return list(nic([InputText(f"m{n}", text) for n, text in enumerate(texts)]))
 
 
 def of_rows(*rows: dict[str, Any]) -> list[Diagnosis]:

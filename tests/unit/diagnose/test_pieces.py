@@ -16,9 +16,9 @@ from gridctl.diagnose.input import json_docs
 from gridctl.diagnose.input.text import all_lines, lines_of, lines_with
 from gridctl.errors import ConfigError
 from gridctl.model import diagnosis
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 from gridctl.ports import inputs as opened
-from gridctl.ports.inputs import materials, whole_lines
+from gridctl.ports.inputs import open_inputs, whole_lines
 from support.samples.log_lines import (
     LITERALS,
     NOISE,
@@ -35,7 +35,7 @@ texts = st.lists(lines, max_size=40).map("\n".join)
 @settings(suppress_health_check=[HealthCheck.too_slow], deadline=None)
 @given(st.lists(st.tuples(texts, st.sets(st.integers(0, 60))), min_size=1, max_size=3))
 def test_in_pieces_every_layer_says_what_it_says_of_the_whole(inputs: list[tuple[str, set[int]]]) -> None:
-    whole = [Material(f"rank_{n}.quarantine", text) for n, (text, _) in enumerate(inputs)]
+    whole = [InputText(f"rank_{n}.quarantine", text) for n, (text, _) in enumerate(inputs)]
     cut = [msgspec.structs.replace(m, text=in_pieces(t, c)) for m, (t, c) in zip(whole, inputs, strict=True)]
     assert msgspec.json.encode(diagnose(cut)) == msgspec.json.encode(diagnose(whole))
 
@@ -43,14 +43,14 @@ def test_in_pieces_every_layer_says_what_it_says_of_the_whole(inputs: list[tuple
 def test_the_lines_above_wake_every_layer_that_reads_lines() -> None:
     """What no line wakes would be compared for nothing."""
     texts = ["\n".join(LITERALS), *LITERALS]
-    awake = {layer.__name__ for layer in LAYERS for text in texts if list(layer([Material("m", text)]))}
+    awake = {layer.__name__ for layer in LAYERS for text in texts if list(layer([InputText("m", text)]))}
     assert awake >= {"nccl", "nic", "rdma", "torch_log", "flight_recorder", "slurm", "slurmstepd"}
     assert awake >= {"progress", "checkpoint_files", "checkpoint_facts"}
 
 
 @given(st.text(alphabet="ab\n\r\ufeff{é"), st.sets(st.integers(0, 20)))
 def test_the_lines_are_those_of_the_whole(text: str, cuts: set[int]) -> None:
-    material = Material("m", in_pieces(text, cuts))
+    material = InputText("m", in_pieces(text, cuts))
     assert list(all_lines(material)) == list(lines_of(text))
     assert list(lines_with(material, "a", "é")) == [n for n in lines_of(text) if "a" in n or "é" in n]
     assert material.head(5) == text[:5]
@@ -89,7 +89,7 @@ def test_a_loss_is_seen_in_any_encoding_and_colour(
     lost = "\x1b[0m\x1b[33mNVRM: \x1b[0mXid (PCI:0000:3b:00): 79, pid=1, GPU has fallen off the bus."
     path = tmp_path / "dmesg.txt"
     path.write_bytes(f"{begin}[  1.0] {lost}\r\n[  2.0] usb 1-1: new device\r\n".encode(encoding))
-    with materials([path]) as given:
+    with open_inputs([path]) as given:
         (found,) = diagnose(given)
     assert (found.kind, found.xid, found.pci, found.raw_lines) == ("gpu_lost", 79, "0000:3b:00.0", 1)
 
@@ -123,7 +123,7 @@ def test_large_files_and_pipes_are_read_as_often_as_asked(
     with path.open("rb") as redirected:
         for stdin in (io.BytesIO(STORM.encode()), redirected):
             monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(stdin))
-            with materials([path, Path("-")]) as given:
+            with open_inputs([path, Path("-")]) as given:
                 for material in given:
                     both = zip(material.pieces(), material.pieces(), strict=True)
                     assert "".join(one for one, other in both if one == other) == STORM
@@ -134,7 +134,7 @@ def test_large_files_and_pipes_are_read_as_often_as_asked(
 
 def test_a_file_that_grows_is_read_as_far_as_it_went(inputs: Inputs) -> None:
     path = inputs.file(STORM)
-    with materials([path]) as given, path.open("a") as file:
+    with open_inputs([path]) as given, path.open("a") as file:
         file.write("\nmore")
         file.flush()
         assert "".join(given[0].pieces()) == STORM
@@ -148,7 +148,7 @@ def test_a_pipe_that_finds_no_room_is_refused_with_what_to_do(
 
     monkeypatch.setattr(opened.tempfile, "TemporaryFile", full)
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(STORM.encode())))
-    with pytest.raises(ConfigError, match="TMPDIR"), materials([Path("-")]):
+    with pytest.raises(ConfigError, match="TMPDIR"), open_inputs([Path("-")]):
         pass
 
 
@@ -161,11 +161,11 @@ def test_a_document_that_cannot_be_cut_is_refused_with_what_to_do(
     rows = [{"t": n, "step": n, "loss": 1.5} for n in range(300)]
     text = json.dumps(rows, indent=indent)
     for form in (text, lambda: whole_lines([text.encode()])):
-        (said,) = diagnose([Material("rows.json", form)])
+        (said,) = diagnose([InputText("rows.json", form)])
         assert (said.kind, said.why.rule) == ("missing_data", "reading.too-large")
         assert "one a line" in said.why.evidence[-1]
     lines = "\n".join(json.dumps(row) for row in rows)
-    assert [one.why.rule for one in diagnose([Material("rows.jsonl", lines)])] == ["progress.well"]
+    assert [one.why.rule for one in diagnose([InputText("rows.jsonl", lines)])] == ["progress.well"]
 
 
 @pytest.mark.parametrize("noise", [*NOISE[:2], LITERALS[-1], *STORM.split("\n")[:1]])
@@ -175,7 +175,7 @@ def test_memory_does_not_grow_with_the_log(noise: str) -> None:
     def peak_bytes(lines: int) -> int:
         piece = f"{noise}\n" * 500
         tracemalloc.start()
-        diagnose([Material("m", lambda: (piece for _ in range(lines // 500)))])
+        diagnose([InputText("m", lambda: (piece for _ in range(lines // 500)))])
         peak = tracemalloc.get_traced_memory()[1]
         tracemalloc.stop()
         return peak

@@ -3,7 +3,7 @@
 import pytest
 
 from gridctl.diagnose import diagnose
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ from gridctl.model.diagnosis import Material
     ],
 )
 def test_what_ended_a_program_by_cuda_s_own_words(line: str, kind: str, action: str) -> None:
-    found = diagnose([Material("train.log", f"starting\n{line}\n{line}\n")])
+    found = diagnose([InputText("train.log", f"starting\n{line}\n{line}\n")])
     assert [(one.kind, one.action, one.preempt_job) for one in found] == [(kind, action, False)]
 
 
@@ -48,10 +48,10 @@ def test_what_ended_a_program_by_cuda_s_own_words(line: str, kind: str, action: 
     ],
 )
 def test_a_loss_that_is_no_number_in_the_words_of_several_trainers(line: str) -> None:
-    found = diagnose([Material("train.log", f"{line}\n" * 4)])
+    found = diagnose([InputText("train.log", f"{line}\n" * 4)])
     assert [(one.kind, one.action) for one in found] == [("numerical_corruption", "run_ab_test")]
 
 
 def test_a_loss_that_is_information_is_none() -> None:
-    found = diagnose([Material("train.log", "loss information follows\nstep 3 loss 2.1\n")])
+    found = diagnose([InputText("train.log", "loss information follows\nstep 3 loss 2.1\n")])
     assert [one.kind for one in found] == ["missing_data"]

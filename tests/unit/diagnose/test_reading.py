@@ -13,8 +13,8 @@ from gridctl.diagnose import diagnose
 from gridctl.diagnose.input.fields import Row, bare, field, hosts_in, log_lines, ranks_in, rows_of, words_of
 from gridctl.diagnose.input.json_docs import documents, looks_like_json
 from gridctl.diagnose.input.text import lines_of, mentions
-from gridctl.model.diagnosis import Material
-from gridctl.rules.rulings import clean, limits, rule_says, rules
+from gridctl.model.diagnosis import InputText
+from gridctl.rules.rulings import clean, limits, diagnosis_for_rule, rules
 
 RECORDS = [{"t": 1, "a": 5}, {"t": 2, "a": 6}]
 LINES = "\n".join(json.dumps(record) for record in RECORDS)
@@ -39,7 +39,7 @@ LINES = "\n".join(json.dumps(record) for record in RECORDS)
 )
 def test_records_of_any_shape(text: str) -> None:
     found = [
-        (row.number("t"), row.number("a")) for row in rows_of(Material("m", text)) if row.get("a") is not None
+        (row.number("t"), row.number("a")) for row in rows_of(InputText("m", text)) if row.get("a") is not None
     ]
     assert found == [(1.0, 5.0), (2.0, 6.0)]
 
@@ -55,9 +55,9 @@ def test_what_is_no_json_gives_no_documents() -> None:
         '{"a": 1',
         "[1, 2",
     ):
-        assert list(documents(Material("m", text))) == []
-    assert not looks_like_json(Material("m", "[rank3]:[E714 x"))
-    assert list(documents(Material("m", '{"a": NaN}'))) != []
+        assert list(documents(InputText("m", text))) == []
+    assert not looks_like_json(InputText("m", "[rank3]:[E714 x"))
+    assert list(documents(InputText("m", '{"a": NaN}'))) != []
 
 
 def test_fields_by_meaning() -> None:
@@ -101,7 +101,7 @@ def test_wrappers_come_off_and_only_from_the_front() -> None:
 def test_lines_are_cut_and_none_is_lost() -> None:
     assert list(lines_of("\ufeffa\r\n\nb")) == ["a", "", "b"]
     assert [len(line) for line in lines_of("x" * 50_000 + "\ny")] == [8192, 1]
-    mixed = Material("m", '{"line": "one NCCL x"}\ntwo NCCL\nthree\n')
+    mixed = InputText("m", '{"line": "one NCCL x"}\ntwo NCCL\nthree\n')
     assert list(log_lines(mixed, "NCCL ", "NCCL")) == ["one NCCL x", "two NCCL"]
     assert mentions("The Step counter", "step iter")
     assert mentions('{"STEP": 1}', "step")
@@ -121,7 +121,7 @@ def test_lists_of_ranks_and_hosts_stay_small() -> None:
 def test_evidence_is_one_clean_short_line() -> None:
     assert clean("a\x1b[31mb\nc\u202ed") == "a [31mb c d"
     assert len(clean("x" * 9999)) == 240
-    said = rule_says("nic.flap", [f"{n}" for n in range(99)], events=({"n": n} for n in range(9999)))
+    said = diagnosis_for_rule("nic.flap", [f"{n}" for n in range(99)], events=({"n": n} for n in range(9999)))
     assert len(said.why.evidence) == 7
     assert len(said.events) == 4096
 
@@ -141,7 +141,7 @@ def test_every_rule_is_used_and_has_a_source_and_moves_a_job_only_now() -> None:
 
 
 def test_what_no_layer_understands_is_said() -> None:
-    found = diagnose([Material("a.txt", "hello"), Material("b.txt", "")])
+    found = diagnose([InputText("a.txt", "hello"), InputText("b.txt", "")])
     assert [(one.kind, one.action) for one in found] == [("missing_data", "manual_review")]
 
 
@@ -149,13 +149,13 @@ def test_findings_of_all_layers_stand_in_the_order_of_severity() -> None:
     nccl = "h1:1:2 [0] x.cc:1 NCCL WARN NET/IB : mlx5_0:1 Got async event : port error"
     slurm = "n1|idle\nn2|drain\n"
     ports = '{"t": 1, "hca": "x", "link_downed": 1}\n{"t": 2, "hca": "x", "link_downed": 2}'
-    found = diagnose([Material(str(n), text) for n, text in enumerate((slurm, ports, nccl))])
+    found = diagnose([InputText(str(n), text) for n, text in enumerate((slurm, ports, nccl))])
     assert [one.severity for one in found] == ["critical", "warning", "info"]
 
 
 @given(st.text(max_size=300))
 def test_reading_never_raises(text: str) -> None:
-    material = Material("m", text)
+    material = InputText("m", text)
     for row in rows_of(material):
         row.time_s()
     list(documents(material))

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gridctl.diagnose.slurm.events import slurm_events
 from gridctl.diagnose.slurm.states import slurm
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 from gridctl.model.slurm_states import BASES, FLAGS, SUFFIXES, parse_state
 from support.samples.slurm_documents import COUNT, JSON, KEYS
 
@@ -23,7 +23,7 @@ def brief(found: list[Diagnosis]) -> list[tuple[str, str]]:
 
 
 def of(*texts: str) -> list[Diagnosis]:
-    return list(slurm([Material(f"m{n}", text) for n, text in enumerate(texts)]))
+    return list(slurm([InputText(f"m{n}", text) for n, text in enumerate(texts)]))
 
 
 def table(found: list[Diagnosis]) -> dict[str, dict[str, Any]]:
@@ -301,7 +301,7 @@ def test_reasons_without_states_are_understood_though_no_rule_knows_them() -> No
 
 
 def events(*rows: dict[str, Any]) -> list[Diagnosis]:
-    return list(slurm_events([Material("m", "\n".join(json.dumps(row) for row in rows))]))
+    return list(slurm_events([InputText("m", "\n".join(json.dumps(row) for row in rows))]))
 
 
 def told(node: str, *verbs: str, **more: Any) -> list[dict[str, Any]]:
@@ -370,7 +370,7 @@ def test_who_may_release_what() -> None:
 def test_no_json_makes_these_layers_raise(rows: list[dict[str, Any]]) -> None:
     for text in ("\n".join(json.dumps(row) for row in rows), json.dumps(rows, indent=1)):
         for layer in (slurm, slurm_events):
-            list(layer([Material("m", text)]))
+            list(layer([InputText("m", text)]))
 
 
 PIECES = st.sampled_from(
@@ -385,4 +385,4 @@ PIECES = st.sampled_from(
 @given(st.lists(st.one_of(PIECES, st.text(max_size=12)), max_size=40).map("".join))
 def test_no_text_makes_these_layers_raise(text: str) -> None:
     for layer in (slurm, slurm_events):
-        list(layer([Material("m", text)]))
+        list(layer([InputText("m", text)]))

@@ -6,13 +6,13 @@ import pytest
 
 from gridctl.diagnose import diagnose
 from gridctl.diagnose.hardware import devices
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.model.diagnosis import Diagnosis, InputText
 
 RESET, REBOOT = "evacuate_and_reset_gpu", "evacuate_and_reboot"
 
 
 def diagnosed(*texts: str) -> list[Diagnosis]:
-    return list(devices([Material(f"input.{index}", text) for index, text in enumerate(texts)]))
+    return list(devices([InputText(f"input.{index}", text) for index, text in enumerate(texts)]))
 
 
 def brief(found: list[Diagnosis]) -> list[tuple[object, ...]]:
@@ -382,7 +382,7 @@ def test_errors_of_memory_as_amd_smi_counts_them() -> None:
     gpus = [
         {"gpu": 0, "bdf": "0000:c3:00.0", "ecc": {"total_uncorrectable_count": count}} for count in (0, 3)
     ]
-    found = [diagnose([Material("amd.json", json.dumps([gpu]))])[0].kind for gpu in gpus]
+    found = [diagnose([InputText("amd.json", json.dumps([gpu]))])[0].kind for gpu in gpus]
     assert found[1] == "ecc_uncorrectable_dram" != found[0]
 
 
@@ -390,17 +390,17 @@ def test_a_link_s_lanes_as_the_bus_tells_them() -> None:
     """The speed falls when idle; another device's link is no GPU's."""
     gpu = "3b:00.0 3D controller: NVIDIA Corporation GH100 [H100] (rev a1)"
     slow, narrow = "Speed 2.5GT/s (downgraded), Width x16", "Speed 32GT/s, Width x8 (downgraded)"
-    (found,) = diagnose([Material("lspci.txt", f"{gpu}\n\tLnkSta:\t{narrow}\n")])
+    (found,) = diagnose([InputText("lspci.txt", f"{gpu}\n\tLnkSta:\t{narrow}\n")])
     assert (found.kind, found.pci, found.preempt_job) == ("pcie_downgrade", "0000:3b:00.0", False)
     other = f"{gpu}\n\tLnkSta:\t{slow}\n3c:00.0 Bridge: x\n\tLnkSta:\t{narrow}\n"
-    assert not [one for one in diagnose([Material("lspci.txt", other)]) if one.kind == "pcie_downgrade"]
+    assert not [one for one in diagnose([InputText("lspci.txt", other)]) if one.kind == "pcie_downgrade"]
 
 
 def test_links_that_are_brought_back_again_and_again() -> None:
     text = "GPU 0: H (UUID: GPU-1)\n\t Link 0: Recovery Errors: {}\n\t Link 1: Recovery Errors: 0\n"
-    (found,) = diagnose([Material("nvlink.txt", text.format(12))])
+    (found,) = diagnose([InputText("nvlink.txt", text.format(12))])
     assert (found.kind, found.event_count) == ("nvlink_degraded", 1)
-    assert diagnose([Material("nvlink.txt", text.format(1))])[0].kind != "nvlink_degraded"
+    assert diagnose([InputText("nvlink.txt", text.format(1))])[0].kind != "nvlink_degraded"
 
 
 def test_a_gpu_that_the_bus_has_and_the_driver_does_not() -> None:

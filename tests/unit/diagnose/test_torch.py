@@ -5,16 +5,16 @@ import json
 import pytest
 
 from gridctl.diagnose.job.flight_recorder import flight_recorder
-from gridctl.diagnose.job.torch_log import behind_of, missing_of, torch_log
-from gridctl.model.diagnosis import Diagnosis, Material
+from gridctl.diagnose.job.torch_log import lagging_ranks, missing_ranks, torch_log
+from gridctl.model.diagnosis import Diagnosis, InputText
 
 SUSPECT = ("collective_timeout", "isolate_suspect_rank", False)
 STACKS = ("collective_timeout", "collect_stacks", False)
 MISMATCH = ("collective_mismatch", "fix_app", False)
 
 
-def materials(*texts: str) -> list[Material]:
-    return [Material(f"input{number}", text) for number, text in enumerate(texts)]
+def materials(*texts: str) -> list[InputText]:
+    return [InputText(f"input{number}", text) for number, text in enumerate(texts)]
 
 
 def brief(found: list[Diagnosis]) -> list[tuple[str, str, bool]]:
@@ -209,7 +209,7 @@ def test_a_listing_of_dumps_shows_the_hole() -> None:
     assert list(flight_recorder(materials("100 model_rank_0.pt\n100 model_rank_1.pt"))) == []
 
 
-def dump(rank: int, sizes: list[list[int]], enqueued: int = 40) -> Material:
+def dump(rank: int, sizes: list[list[int]], enqueued: int = 40) -> InputText:
     entry = {
         "collective_seq_id": 39,
         "profiling_name": "nccl:all_reduce",
@@ -222,7 +222,7 @@ def dump(rank: int, sizes: list[list[int]], enqueued: int = 40) -> Material:
         "pg_status": {"0": {"last_enqueued_collective": enqueued, "last_completed_collective": 38}},
         "entries": [{**entry, "pg_name": ["0", "default_pg"]}],
     }
-    return Material(f"/x/nccl_trace_rank_{rank}.json", json.dumps(document))
+    return InputText(f"/x/nccl_trace_rank_{rank}.json", json.dumps(document))
 
 
 def test_dumps_are_compared_with_each_other() -> None:
@@ -240,8 +240,8 @@ def test_dumps_are_compared_with_each_other() -> None:
 
 
 def test_helpers_know_the_minority() -> None:
-    assert behind_of({0: (5,), 1: (5,), 2: (4,)}) == [2]
-    assert behind_of({0: (5,), 1: (-1,)}) == []
-    assert behind_of({}) == []
-    assert missing_of({0, 1, 2, 3, 5}) == [4]
-    assert missing_of({0, 9_999_999}) == []
+    assert lagging_ranks({0: (5,), 1: (5,), 2: (4,)}) == [2]
+    assert lagging_ranks({0: (5,), 1: (-1,)}) == []
+    assert lagging_ranks({}) == []
+    assert missing_ranks({0, 1, 2, 3, 5}) == [4]
+    assert missing_ranks({0, 9_999_999}) == []

@@ -9,8 +9,8 @@ import pytest
 
 from gridctl.errors import ConfigError, UsageError
 from gridctl.history import VIEWS, History
-from gridctl.history.audit.actions import Wish, acts
-from gridctl.history.query.ask import BY, Asked, compose, moment, parse, questions
+from gridctl.history.audit.actions import ActionFilter, list_actions
+from gridctl.history.query.ask import BY, QueryOptions, compose, parse_time, parse, questions
 from gridctl.history.query.schema import schema
 from gridctl.history.storage.tables import needed
 from gridctl.model.policy import Policy, Slo
@@ -157,7 +157,7 @@ def test_swaps(history: History) -> None:
 
 
 def test_a_hand_over_is_one_act_with_keys_and_attestation(history: History) -> None:
-    told = acts(history, Wish(what="handover", node="n3"))
+    told = list_actions(history, ActionFilter(what="handover", node="n3"))
     assert [act["run"] for act in told][:2] == ["r1", "r2"]
     first = told[0]
     assert first["text"].endswith(" to n3"), "nothing follows where the plan has no notes"
@@ -321,12 +321,12 @@ def test_by_and_times_are_no_way_in(history: History) -> None:
     with pytest.raises(UsageError, match="--by"):
         answer(history, "mtbf", by="node) FROM nodes --")
     now = T0 + 100 * HOUR
-    assert moment("7d", now) == now - 7 * 86400
-    assert moment("2023-11-14", now) == T0
-    assert moment("2023-11-14T01:00+01:00", now) == T0
+    assert parse_time("7d", now) == now - 7 * 86400
+    assert parse_time("2023-11-14", now) == T0
+    assert parse_time("2023-11-14T01:00+01:00", now) == T0
     for text in ("", "7 days", "0); DROP", "2023-13-01", "-1d", "yesterday", "1e3d"):
         with pytest.raises(UsageError, match="is no time"):
-            moment(text, now)
+            parse_time(text, now)
 
 
 HEADER = """\
@@ -348,7 +348,7 @@ def test_a_site_adds_questions_of_its_own(tmp_path: Path, history: History) -> N
     (tmp_path / "notes.txt").write_text("no question")
     found = questions(tmp_path)["ours"]
     assert (found.title, found.columns, found.source) == ("T", {"n": "how many"}, str(tmp_path / "ours.sql"))
-    asked = Asked(until_unix_s=T0 + 100 * HOUR, where="node = 'n2'")
+    asked = QueryOptions(until_unix_s=T0 + 100 * HOUR, where="node = 'n2'")
     assert history.query(compose(history, found, asked, Policy())) == (["n"], [(4,)])
 
 
@@ -371,7 +371,7 @@ def test_what_a_node_was_is_looked_for_where_a_question_may_ask_for_it(
     history: History, select: str, looks: bool
 ) -> None:
     header = HEADER.replace("nodes_subject", "incidents at opened_unix_s")
-    asked = Asked(until_unix_s=T0 + 100 * HOUR)
+    asked = QueryOptions(until_unix_s=T0 + 100 * HOUR)
     assert ("ASOF" in compose(history, parse("q", header + select), asked, Policy())) is looks
     assert "ASOF" in compose(
         history, parse("q", header + select), msgspec.structs.replace(asked, by="rack"), Policy()
@@ -394,7 +394,7 @@ def test_only_what_a_question_names_is_made() -> None:
 def test_the_document_s_example_is_a_question(history: History) -> None:
     text = (Path(__file__).parents[3] / "docs/history.md").read_text(encoding="utf-8")
     question = parse("example", text.partition("```sql\n")[2].partition("```")[0])
-    names, rows = history.query(compose(history, question, Asked(until_unix_s=T0 + 100 * HOUR), Policy()))
+    names, rows = history.query(compose(history, question, QueryOptions(until_unix_s=T0 + 100 * HOUR), Policy()))
     assert names == list(question.columns)
     assert rows[0] == ("fleet", "k", 4)
 

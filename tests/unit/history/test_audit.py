@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from gridagent.journal import GENESIS, Journal, read, verify
 from gridctl.history.audit.siem import Export, ecs
 from gridctl.history.audit.verify import audit
-from gridctl.history.storage.compact import Place, compact
+from gridctl.history.storage.compact import HistoryPaths, compact
 from gridctl.home import Home
-from gridctl.model.policy import Kept
+from gridctl.model.policy import Retention
 from gridctl.trust import checkpoints
-from gridctl.trust.checkpoints import AuditKey, append, sound
+from gridctl.trust.checkpoints import AuditKey, append, is_valid
 
 RECORDS = 24
 SEGMENT_BYTES = 1500
@@ -116,7 +116,7 @@ def test_a_loss_at_the_end_shows_only_against_a_checkpoint(journal: Path) -> Non
 
 @pytest.mark.parametrize("gone", [3, RECORDS])
 def test_what_was_sealed_is_known_to_be_missing_without_any_key(journal: Path, gone: int) -> None:
-    compact(Place.of(Home.at(journal.parent), Kept()), Kept())
+    compact(HistoryPaths.for_home(Home.at(journal.parent), Retention()), Retention())
     assert audit(journal, []).ok
     lines = Lines(journal)
     lines.put(lines.lines[:-gone])
@@ -155,10 +155,10 @@ def test_a_chain_that_was_forged_anew_is_not_the_one_that_was_signed(journal: Pa
 def test_only_the_key_that_is_asked_for_counts(journal: Path) -> None:
     file = journal.parent / "checkpoints.jsonl"
     forged = OTHER.sign(3, "0" * 64, 7.0)
-    assert sound(forged)
-    assert not sound(forged, KEY.public)
-    assert not sound(msgspec.structs.replace(forged, seq=4)), "another number"
-    assert not sound(msgspec.structs.replace(forged, public=KEY.public)), "in another name"
+    assert is_valid(forged)
+    assert not is_valid(forged, KEY.public)
+    assert not is_valid(msgspec.structs.replace(forged, seq=4)), "another number"
+    assert not is_valid(msgspec.structs.replace(forged, public=KEY.public)), "in another name"
     append(file, forged)
     assert audit(journal, [file]).first_bad == 3
     found = audit(journal, [file], KEY.public)

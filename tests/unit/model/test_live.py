@@ -8,7 +8,7 @@ from gridagent.wire import NodeStatus, RankStatus
 from gridctl.model.findings import Finding
 from gridctl.model.fleet import Node, Sample, jobs
 from gridctl.model.live import Health, JobRow, Live, NodeRow
-from gridctl.model.live_state import Picture, line_between
+from gridctl.model.live_state import Picture, update_between
 from gridctl.model.rows import STALE_S, incident_row, job_row, node_row
 from gridctl.model.runs import Incident
 
@@ -133,15 +133,15 @@ def test_lines_lead_from_picture_to_picture(worlds: list[Picture]) -> None:
     for world in worlds:
         if known is not None and known.health and world.health is None:
             world = msgspec.structs.replace(world, health=known.health)  # a controller always has one
-        line = msgspec.json.decode(msgspec.json.encode(line_between(known, world)), type=Live)
-        seen = seen.told(line)
+        line = msgspec.json.decode(msgspec.json.encode(update_between(known, world)), type=Live)
+        seen = seen.updated(line)
         assert seen == world
-        assert line_between(world, world) == Live(t_unix_s=world.t_unix_s)
+        assert update_between(world, world) == Live(t_unix_s=world.t_unix_s)
         known = world
 
 
 def test_of_a_node_at_work_only_its_figures_are_told() -> None:
     was = NodeRow(name="n1", ranks=["j/0"], temp_c=[60], power_w=[600], util_pct=[97])
     now = msgspec.structs.replace(was, power_w=[610])
-    line = line_between(Picture(nodes={"n1": was}), Picture(nodes={"n1": now}))
+    line = update_between(Picture(nodes={"n1": was}), Picture(nodes={"n1": now}))
     assert msgspec.json.encode(line) == b'{"t_unix_s":0.0,"figures":[["n1",[60],[610],[97],0.0]]}'

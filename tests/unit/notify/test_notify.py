@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gridctl.errors import ConfigError
 from gridctl.notify import messages
 from gridctl.notify.config import Config, load
-from gridctl.notify.schedule import Notice, Past, Subject, due
+from gridctl.notify.schedule import Notice, NoticeHistory, Subject, due
 
 CONFIG = msgspec.convert(
     {
@@ -50,7 +50,7 @@ class World:
     def __init__(self) -> None:
         self.now_s = 1000.0
         self.subjects: dict[str, Subject] = {}
-        self.past = Past()
+        self.past = NoticeHistory()
         self.sent: list[str] = []
         self.down: set[str] = set()
 
@@ -65,7 +65,7 @@ class World:
 
     def silence(self, until_s: float, **match: str) -> None:
         about = {"what": "silence", "id": "s1", "match": match, "until_unix_s": until_s}
-        self.past.take("audit", {**about, "who": "ann", "reason": "work"}, self.now_s)
+        self.past.apply("audit", {**about, "who": "ann", "reason": "work"}, self.now_s)
 
     def run(self, seconds: float = 1.0) -> list[str]:
         """Lets time pass; what was told meanwhile."""
@@ -74,11 +74,11 @@ class World:
             self.now_s += 1.0
             for notice in due(self.now_s, self.subjects, CONFIG, self.past):
                 if notice.receiver in self.down:
-                    self.past.take("notice", {**msgspec.to_builtins(notice), "state": "failed"}, self.now_s)
+                    self.past.apply("notice", {**msgspec.to_builtins(notice), "state": "failed"}, self.now_s)
                     continue
                 level = f"+{notice.escalation}" if notice.escalation else ""
                 self.sent.append(f"{notice.receiver}: {notice.event}{level} {' '.join(notice.incidents)}")
-                self.past.take("notice", {**msgspec.to_builtins(notice), "state": "sent"}, self.now_s)
+                self.past.apply("notice", {**msgspec.to_builtins(notice), "state": "sent"}, self.now_s)
         return self.sent[before:]
 
 
@@ -135,8 +135,8 @@ def test_where_nobody_takes_the_first_word_the_next_level_is_told_all_the_same()
     world.opens("i2")
     world.run(100)
     world.change("i2", closed=True)
-    world.past.take("incident", {"incident": "i2", "state": "closed"}, world.now_s)
-    assert world.past.untold == {}
+    world.past.apply("incident", {"incident": "i2", "state": "closed"}, world.now_s)
+    assert world.past.undelivered == {}
 
 
 def test_a_word_that_a_silence_held_back_is_not_late() -> None:
@@ -262,7 +262,7 @@ def message(event: str = "opened") -> messages.Message:
         labels={**labels, "job": "llm", "owner": ""}, title=HOSTILE, why=[HOSTILE * 50], opened_unix_s=0.0
     )
     notice = Notice(thread="i1", route="grave", receiver="page", event=event, incidents=["i1"])
-    return messages.write(notice, [subject])
+    return messages.render(notice, [subject])
 
 
 def test_text_from_outside_is_one_line_and_no_markup() -> None:
@@ -281,7 +281,7 @@ def test_what_has_no_node_and_no_job_leaves_no_gap() -> None:
     labels = {"incident": "i1", "kind": "test", "severity": "info", "node": "", "rack": "", "job": ""}
     subject = Subject(labels={**labels, "owner": ""}, title="a test", opened_unix_s=0.0)
     notice = Notice(thread="i1", route="all", receiver="page", event="closed", incidents=["i1"])
-    assert messages.write(notice, [subject]).lines == ["i1 a test [info], since 1970-01-01T00:00:00Z"]
+    assert messages.render(notice, [subject]).lines == ["i1 a test [info], since 1970-01-01T00:00:00Z"]
 
 
 def test_each_kind_has_its_form() -> None:
@@ -344,5 +344,5 @@ def test_what_joins_an_acknowledged_group_has_its_own_time_until_it_is_escalated
     world.opens("i-2", node="n2")
     notices = due(world.now_s + 899, world.subjects, config, world.past)
     assert {notice.receiver for notice in notices} == {"page", "chat"}
-    assert messages.write(notices[0], list(world.subjects.values())).text.endswith("incident ack i-2")
+    assert messages.render(notices[0], list(world.subjects.values())).text.endswith("incident ack i-2")
     assert "lead" in {n.receiver for n in due(world.now_s + 900, world.subjects, config, world.past)}

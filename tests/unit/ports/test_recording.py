@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from gridctl.errors import ConfigError
 from gridctl.model.findings import WatchedNode
-from gridctl.ports.recording.reader import Job, Recording, job_members, packing, truth_of
+from gridctl.ports.recording.reader import Job, Recording, job_members, compressing_writer, truth_of
 from gridctl.replay.playback import FleetClock, Playback
 from gridctl.rules.tables import builtin
 
@@ -56,7 +56,7 @@ def test_a_packed_file_that_ends_early_is_read_up_to_there(tmp_path: Path) -> No
 @pytest.mark.parametrize("name", ["r.jsonl.gz", "r.jsonl.zst"])
 def test_what_is_packed_is_read_and_damage_is_told(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
-    with path.open("wb") as raw, packing(path, raw) as out:
+    with path.open("wb") as raw, compressing_writer(path, raw) as out:
         out.write(write(tmp_path / "plain", HEADER, BEAT, BEAT | {"t": 10**400}).read_bytes())
     whole = path.read_bytes()
     assert not whole.startswith(b"{")
@@ -65,7 +65,7 @@ def test_what_is_packed_is_read_and_damage_is_told(tmp_path: Path, name: str) ->
     recording = Recording(path)
     assert len(list(recording.records())) == 1
     recording.close()
-    assert "breaks off" in recording.flaws[-1]
+    assert "breaks off" in recording.warnings[-1]
 
 
 def test_null_in_a_truth_is_as_good_as_left_out(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from gridctl.model.hostlist import compress, expand
 from gridctl.model.slurm import SlurmNode
 from gridctl.model.slurm_states import State
 from gridctl.ports.slurm import shapes
-from gridctl.runbook.slurm.allocations import fears_down
+from gridctl.runbook.slurm.allocations import why_down_kills
 from gridctl.runbook.slurm.drains import objection, reason_of
 
 
@@ -47,8 +47,8 @@ def test_old_and_new_releases_say_the_same() -> None:
     "told", [{"errors": [{"error": "x"}], "nodes": []}, {"sinfo": []}, {"nodes": [{}]}, 3]
 )
 def test_an_answer_that_is_none_is_no_empty_cluster(told: object) -> None:
-    with pytest.raises(shapes.SlurmAway):
-        shapes.parsed(json.dumps(told).encode(), "nodes", shapes.node)
+    with pytest.raises(shapes.SlurmUnreachable):
+        shapes.parse_list(json.dumps(told).encode(), "nodes", shapes.node)
 
 
 @given(st.text(), st.text())
@@ -76,4 +76,4 @@ def test_only_a_reason_that_is_all_ours_is_lifted(who: str, why: str) -> None:
     ],
 )
 def test_which_jobs_are_seen_to_outlive_a_node_that_is_down(script: str, outlives: bool) -> None:
-    assert (not fears_down(script)) == outlives
+    assert (not why_down_kills(script)) == outlives

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from gridctl.model.truth import Fault, Noise, Truth
-from gridctl.replay.score import Judge, Score, quantile, total, upper_bound
+from gridctl.replay.score import Scorer, Score, quantile, total, upper_bound
 
 
 def fault(**members: Any) -> Fault:
@@ -19,7 +19,7 @@ def line(**members: Any) -> dict[str, Any]:
 
 
 def judged(lines: list[dict[str, Any]], *faults: Fault) -> Score:
-    judge = Judge(
+    judge = Scorer(
         Truth(faults=list(faults), must_not_preempt=["b"], noise=[Noise(t=5.0, node="b", cause="x")])
     )
     for one in lines:

@@ -16,7 +16,7 @@ from gridctl.detect.watchdog import Watch
 from gridctl.diagnose import diagnose
 from gridctl.errors import ConfigError
 from gridctl.home import Home
-from gridctl.model.diagnosis import Material
+from gridctl.model.diagnosis import InputText
 from gridctl.model.findings import SEVERITIES, Decision, Finding, Output, WatchedNode
 from gridctl.model.policy import Policy, XidOverride
 from gridctl.rules.classify import EVENT_NUMBERS
@@ -68,7 +68,7 @@ def test_an_override_is_in_force_in_the_watchdog_and_in_diagnose(tmp_path: Path)
     )
     assert found.rule == "xid.79+site"
     assert decided(outputs) == []
-    (diagnosis,) = diagnose([Material("dmesg", LOST)], policy)
+    (diagnosis,) = diagnose([InputText("dmesg", LOST)], policy)
     assert (diagnosis.kind, diagnosis.preempt_job, diagnosis.why.rule) == ("gpu_lost", False, "xid.79+site")
     assert diagnosis.why.source == "policy.toml: ticket 12"
     assert decided(watched(Watch(builtin(), [WatchedNode(name="n1")]), LOST)) == ["gpu_lost"]
@@ -76,17 +76,17 @@ def test_an_override_is_in_force_in_the_watchdog_and_in_diagnose(tmp_path: Path)
 
 def test_an_override_holds_for_a_line_whose_text_was_decoded() -> None:
     policy = with_overrides(builtin(), {149: XidOverride(reason="r", preempt=False, severity="warning")})
-    assert diagnose([Material("dmesg", LINK)])[0].preempt_job
-    (diagnosis,) = diagnose([Material("dmesg", LINK)], policy)
+    assert diagnose([InputText("dmesg", LINK)])[0].preempt_job
+    (diagnosis,) = diagnose([InputText("dmesg", LINK)], policy)
     assert (diagnosis.preempt_job, diagnosis.severity) == (False, "warning")
 
 
 def test_another_policy_is_followed_by_a_watch_that_runs() -> None:
     watch = Watch(builtin(), [WatchedNode(name="n1")])
     watched(watch, "nothing of interest")
-    watch.follow(with_overrides(builtin(), {79: XidOverride(reason="r", preempt=False)}))
+    watch.set_policy(with_overrides(builtin(), {79: XidOverride(reason="r", preempt=False)}))
     assert decided(watched(watch, LOST)) == []
-    watch.follow(builtin())
+    watch.set_policy(builtin())
     assert decided(watched(watch, LOST.replace(":2a:", ":3a:"))) == ["gpu_lost"]
 
 

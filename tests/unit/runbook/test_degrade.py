@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from gridagent.ops import burn_in
 from gridagent.wire import Portions
-from gridctl.runbook.degrade import dealt, lost_share
+from gridctl.runbook.degrade import rebalanced, lost_share
 
 
 @given(st.integers(2, 4), st.integers(0, 8), st.floats(0.05, 1.0), st.data())
@@ -17,16 +17,16 @@ def test_no_other_shares_make_a_shorter_step(
     ranks: int, more: int, speed: float, data: st.DataObject
 ) -> None:
     total, slow = ranks + more, data.draw(st.integers(0, ranks - 1))
-    counts = dealt(Portions.even(total, ranks).counts, slow, speed)
+    counts = rebalanced(Portions.even(total, ranks).counts, slow, speed)
     every = (its for its in itertools.product(range(1, more + 2), repeat=ranks) if sum(its) == total)
     assert (sum(counts), min(counts) >= 1) == (total, True)
     assert lost_share(counts, slow, speed) == pytest.approx(min(lost_share(c, slow, speed) for c in every))
 
 
 def test_by_hand_and_a_second_slow_rank() -> None:
-    assert dealt([8, 8, 8, 8], 1, 0.5) == [9, 5, 9, 9]
+    assert rebalanced([8, 8, 8, 8], 1, 0.5) == [9, 5, 9, 9]
     assert lost_share([8, 8, 8, 8], 1, 0.5) == 0.5
-    assert dealt([10, 4, 9, 9], 2, 0.5)[1] == 4
+    assert rebalanced([10, 4, 9, 9], 2, 0.5)[1] == 4
 
 
 def test_the_load_finds_one_wrong_number() -> None:

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from gridagent.wire import Blocker
 from gridctl.model.runs import ENDS
 from gridctl.runbook.engine import progress
-from gridctl.runbook.engine.events import BackAsked, Halted, OpEnded, Started
+from gridctl.runbook.engine.events import RollbackRequested, Halted, OpEnded, Started
 from gridctl.runbook.engine.machine import RunState, advance
 from gridctl.runbook.registry import CHECKS
 from support.samples.runbook_world import World, fleet, plan_for, rank, spare
@@ -193,7 +193,7 @@ def test_what_cannot_be_undone_is_held_then_failed_with_what_is_left() -> None:
     world.drive(START)
     assert world.progress().state == "held"
     assert "Could not be undone: cordon: silent" in world.progress().text
-    world.drive(BackAsked("ann", "try again", "rolled-back"))
+    world.drive(RollbackRequested("ann", "try again", "rolled-back"))
     assert world.progress().state == "failed"
     assert world.effects.count("r1.specialise.undo1.0") == 1
     assert "r1.specialise.undo2.0" not in world.effects
@@ -210,7 +210,7 @@ def test_what_could_be_undone_at_the_second_try_ends_aborted() -> None:
 @pytest.mark.parametrize("at", range(1, 40))
 def test_an_abort_at_any_moment_undoes_all_or_comes_too_late(at: int) -> None:
     world = World(PLAN)
-    world.drive(START, late=BackAsked("bob", "wrong node", "aborted"), late_at=at)
+    world.drive(START, late=RollbackRequested("bob", "wrong node", "aborted"), late_at=at)
     found = world.progress()
     assert found.state in ("aborted", "done")
     assert (found.state == "done") == world.committed
@@ -226,7 +226,7 @@ def test_a_step_that_fails_after_a_person_has_aborted_is_not_why_the_run_ends(en
     """The step in hand is waited for; it may fail because of the very abort."""
     state, _ = advance(RunState(checks=CHECKS, run="r1", plan=PLAN), START)
     assert (state.step, state.stage) == ("preflight", "calls")
-    state, _ = advance(state, BackAsked("bob", "x", end))
+    state, _ = advance(state, RollbackRequested("bob", "x", end))
     state, _ = advance(state, OpEnded("r1.preflight.0", False, code="op-failed", text="no boundary came"))
     found = state.progress
     assert (found.state, found.code, found.text) == (end, "aborted", says)
@@ -238,7 +238,7 @@ def test_after_the_commit_going_back_is_ignored() -> None:
     world.drive(START)
     before = len(world.journal)
     assert world.progress().state == "held"
-    state = world.drive(BackAsked("ann", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
+    state = world.drive(RollbackRequested("ann", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
     assert state is not None
     assert len(world.journal) == before
 

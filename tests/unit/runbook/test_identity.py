@@ -63,7 +63,7 @@ def test_a_difference_that_nobody_confirmed_turns_the_run_back(reported: dict[st
     assert (run.state, run.identity, world.committed, world.cordoned) == ("aborted", "", False, False)
     assert run.text.count("the next batch of loader") == 1
     assert "A new plan (`gridctl swap plan n2`) lists this as not bit-identical" in run.text
-    assert "joined" in checks.OF_ANSWERS
+    assert "joined" in checks.RESULT_ONLY
 
 
 @pytest.mark.parametrize(

@@ -12,18 +12,18 @@ from msgspec.structs import replace
 
 from gridagent.wire import LoadReport
 from gridctl.assess import acceptance
-from gridctl.assess.timetable import Stop, order, rounds
+from gridctl.assess.timetable import DueNode, order, rounds
 from gridctl.errors import Refused
 from gridctl.model.live import Saved
-from gridctl.model.maintenance import Case, Maintenance, Terms, Visit
+from gridctl.model.maintenance import QuarantineCase, Maintenance, Terms, MaintenanceEntry
 from gridctl.model.policy import Policy
 from gridctl.model.runs import Incident
 from gridctl.model.slurm import Reservation, SlurmJob, SlurmNode
 from gridctl.model.slurm_states import State
-from gridctl.runbook.maintenance import Scene, holds_again, plan
+from gridctl.runbook.maintenance import FleetView, rejoins_pool, plan
 from gridctl.runbook.maintenance_window import window
 from gridctl.runbook.quarantine import not_replaced, renamed
-from gridctl.runbook.slurm.drains import Seen, reason_of
+from gridctl.runbook.slurm.drains import SlurmView, reason_of
 from support.samples.runbook_world import NOW, fleet
 
 NAMES = ("n1", "n2", "n3", "n4")
@@ -69,7 +69,7 @@ def test_what_is_no_window(text: str) -> None:
 
 STOPS = st.lists(
     st.builds(
-        Stop,
+        DueNode,
         node=st.integers(0, 99).map(str),
         rack=st.sampled_from("abc"),
         kind=st.sampled_from("xy"),
@@ -83,14 +83,14 @@ STOPS = st.lists(
 
 @given(STOPS, st.integers(0, 5), st.integers(1, 4), st.integers(1, 3), st.randoms(use_true_random=False))
 def test_rounds_against_a_slow_twin(
-    stops: list[Stop], spares: int, parallel: int, per_rack: int, chance: random.Random
+    stops: list[DueNode], spares: int, parallel: int, per_rack: int, chance: random.Random
 ) -> None:
-    def fits(together: list[Stop]) -> bool:
+    def fits(together: list[DueNode]) -> bool:
         taken = [sum(its.ranks + its.spares for its in together if its.kind == kind) for kind in "xy"]
         racks = Counter(its.rack for its in together)
         return len(together) <= parallel and max(racks.values()) <= per_rack and max(taken) <= spares
 
-    slowly: dict[Stop, int | None] = {}
+    slowly: dict[DueNode, int | None] = {}
     for stop in sorted(stops, key=order):
         rooms = (at for at in range(len(stops)) if fits([stop, *(s for s in slowly if slowly[s] == at)]))
         slowly[stop] = next(rooms, None)
@@ -98,12 +98,12 @@ def test_rounds_against_a_slow_twin(
     assert dict(rounds(shuffled, {"x": spares, "y": spares}, parallel, per_rack)) == slowly
 
 
-def scene(changes: dict[str, dict[str, Any]] | None = None, **more: Any) -> Scene:
+def scene(changes: dict[str, dict[str, Any]] | None = None, **more: Any) -> FleetView:
     told = {name: {"resets": ["renew", "reboot"], **(changes or {}).get(name, {})} for name in NAMES}
-    return Scene(NOW, fleet(**told), **{"policy": Policy(), **more})
+    return FleetView(NOW, fleet(**told), **{"policy": Policy(), **more})
 
 
-def planned(there: Scene, *others: Maintenance, **terms: Any) -> Maintenance:
+def planned(there: FleetView, *others: Maintenance, **terms: Any) -> Maintenance:
     wanted = {"nodes": "n[1-4]", "window": "now+4h", "checkpoint_age_s": 0, **terms}
     return plan("m-1", Terms(**wanted), there, list(others))
 
@@ -149,7 +149,7 @@ def test_what_people_have_and_what_cannot_be_moved_is_left_alone() -> None:
     drained = SlurmNode(name="n1", state=State("IDLE", ("DRAIN",)), reason="bad cable", reason_by="bo")
     job = SlurmJob(id=7, name="x", user="bo", state="RUNNING", nodes=["n4"], priority=1, end_unix_s=None)
     cordon = {"cordoned": True, "cordon_owner": "nhc", "cordon_reason": "fan"}
-    said = whys(planned(scene({"n2": cordon}, slurm=Seen([drained], [theirs]), slurm_jobs=[job])))
+    said = whys(planned(scene({"n2": cordon}, slurm=SlurmView([drained], [theirs]), slurm_jobs=[job])))
     for name, part in zip(NAMES, ("bad cable", "nhc has", "reservation bo", "job 7"), strict=True):
         assert part in said[name]
 
@@ -158,16 +158,16 @@ def test_a_drain_by_our_own_command_is_somebodys_too() -> None:
     def drained(name: str, why: str) -> SlurmNode:
         return SlurmNode(name=name, state=State("IDLE", ("DRAIN",)), reason=reason_of("bo", why, ""))
 
-    there = scene(slurm=Seen([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
+    there = scene(slurm=SlurmView([drained("n1", "do not touch"), drained("n2", "cordoned: a swap")]))
     assert list(whys(planned(there))) == ["n1"]
 
 
 def test_no_node_joins_the_pool_for_a_job_that_has_ended() -> None:
-    visit = Visit(node="n2", jobs=["lm"], allocations=["7"])
+    visit = MaintenanceEntry(node="n2", jobs=["lm"], allocations=["7"])
     over = scene({name: {"ranks": []} for name in NAMES}, holds=True)
-    assert holds_again(scene(holds=True), visit)
-    assert not holds_again(over, visit)
-    assert holds_again(over, replace(visit, pooled=True))
+    assert rejoins_pool(scene(holds=True), visit)
+    assert not rejoins_pool(over, visit)
+    assert rejoins_pool(over, replace(visit, pooled=True))
 
 
 def put_off(node: str, saved_gpu_h: float, asked: str) -> Incident:
@@ -238,7 +238,7 @@ def test_blind_has_not_passed() -> None:
 def test_a_replacement_is_known_by_its_serials() -> None:
     before = {"chassis": "SN1", "gpu:0": "A", "gpu:1": "B"}
     hardware = {"chassis": "SN4", "gpu:0": "Z"}
-    case = Case(node="n9", reason="", since_unix_s=0, due_unix_s=0, hardware=hardware, incidents=[])
+    case = QuarantineCase(node="n9", reason="", since_unix_s=0, due_unix_s=0, hardware=hardware, incidents=[])
     assert not not_replaced("n1", before, {**before, "gpu:1": "C"}, [case])
     assert "same machine" in not_replaced("n1", before, {**before, "gpu:0": "B", "gpu:1": "A"}, [case])
     assert "comes from n9" in not_replaced("n1", before, {**before, "gpu:1": "Z"}, [case])

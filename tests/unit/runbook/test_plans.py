@@ -11,7 +11,7 @@ from gridagent.wire import HandoverJoin, HandoverOpen, OpRequest, Specialise, St
 from gridctl.journal.incidents import Incidents
 from gridctl.model.fleet import jobs
 from gridctl.model.plans import Plan
-from gridctl.runbook.engine.dry_run import HIDDEN, dry_rest, dry_run, redacted
+from gridctl.runbook.engine.dry_run import HIDDEN, dry_run_remaining, dry_run, redacted
 from gridctl.runbook.engine.gates import digest
 from gridctl.runbook.engine.progress import Progress
 from gridctl.runbook.engine.references import launches_in, resolve
@@ -56,16 +56,16 @@ def test_every_call_carries_what_its_agent_expects() -> None:
 
 def test_a_dry_run_of_the_rest_has_what_is_left_in_that_direction() -> None:
     begun = Progress(started=("preflight", "engage", "cordon"), done={"preflight": [], "engage": []})
-    on = [call for call in dry_rest(PLAN, begun, URLS, back=False) if call.kind]
+    on = [call for call in dry_run_remaining(PLAN, begun, URLS, back=False) if call.kind]
     assert on[0].step == "cordon"
     assert {call.when for call in on} == {"do"}
     assert [call.step for call in on] == [c.step for c in dry_run(PLAN, URLS) if c.kind and c.when == "do"][
         1:
     ]
-    back = dry_rest(PLAN, begun, URLS, back=True)
+    back = dry_run_remaining(PLAN, begun, URLS, back=True)
     assert [call.step for call in back] == ["cordon", "engage", "engage", "engage", "engage"]
     turned = msgspec.structs.replace(begun, undoing=True, undone=frozenset({"cordon"}))
-    assert {call.step for call in dry_rest(PLAN, turned, URLS, back=False)} == {"engage"}
+    assert {call.step for call in dry_run_remaining(PLAN, turned, URLS, back=False)} == {"engage"}
 
 
 def test_a_command_line_stands_neither_in_the_plan_nor_in_a_dry_run() -> None:

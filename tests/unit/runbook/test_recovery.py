@@ -263,10 +263,10 @@ def test_nothing_is_taken_for_dead_that_speaks_or_may_train(
 
 def test_a_node_that_answers_again_makes_such_a_plan_stale() -> None:
     plan = plan_for(silent(), assume_dead=True)
-    gates.check_silent(plan, silent())
-    gates.check_silent(plan_for(nodes()), nodes())
+    gates.check_still_unreachable(plan, silent())
+    gates.check_still_unreachable(plan_for(nodes()), nodes())
     with pytest.raises(Refused, match="answers again") as refused:
-        gates.check_silent(plan, nodes())
+        gates.check_still_unreachable(plan, nodes())
     assert refused.value.code == "stale-plan"
 
 

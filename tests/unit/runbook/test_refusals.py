@@ -312,8 +312,8 @@ def code(call: Any) -> str:
 
 
 def test_the_gate_wants_this_plan_a_name_and_a_reason() -> None:
-    gates.check_gate(PLAN, GATE)
-    gates.check_gate(PLAN, Gate(digest=PLAN.digest, who="ann", reason="r", yes=True))
+    gates.check_confirmation(PLAN, GATE)
+    gates.check_confirmation(PLAN, Gate(digest=PLAN.digest, who="ann", reason="r", yes=True))
     for wrong, expected in (
         ({"digest": "0" * 64}, "wrong-digest"),
         ({"reason": " "}, "not-confirmed"),
@@ -321,11 +321,11 @@ def test_the_gate_wants_this_plan_a_name_and_a_reason() -> None:
         ({"typed": "", "yes": True, "reason": ""}, "not-confirmed"),
     ):
         assert (
-            code(lambda wrong=wrong: gates.check_gate(PLAN, msgspec.structs.replace(GATE, **wrong)))
+            code(lambda wrong=wrong: gates.check_confirmation(PLAN, msgspec.structs.replace(GATE, **wrong)))
             == expected
         )
     changed = msgspec.structs.replace(PLAN, node="n3")
-    assert code(lambda: gates.check_gate(changed, GATE)) == "wrong-digest"
+    assert code(lambda: gates.check_confirmation(changed, GATE)) == "wrong-digest"
 
 
 def test_an_old_plan_and_one_whose_ground_has_shifted_are_refused() -> None:
@@ -353,8 +353,8 @@ def test_an_old_plan_and_one_whose_ground_has_shifted_are_refused() -> None:
 
 def test_a_second_run_on_the_same_node_or_job_is_refused() -> None:
     run = Run(id="r0", plan="p0", incident="i0", node="n2", job="other", who="bob", state="held")
-    assert code(lambda: gates.check_alone("n2", "lm", [run])) == "busy"
+    assert code(lambda: gates.check_no_other_run("n2", "lm", [run])) == "busy"
     job = msgspec.structs.replace(run, node="n9", job="lm", state="interrupted")
-    assert code(lambda: gates.check_alone("n2", "lm", [job])) == "busy"
+    assert code(lambda: gates.check_no_other_run("n2", "lm", [job])) == "busy"
     over = msgspec.structs.replace(run, state="aborted")
-    gates.check_alone("n2", "lm", [over, msgspec.structs.replace(run, node="n9")])
+    gates.check_no_other_run("n2", "lm", [over, msgspec.structs.replace(run, node="n9")])

@@ -20,7 +20,7 @@ from gridctl.runbook.engine import gates
 from gridctl.runbook.engine.claims import Claims
 from gridctl.runbook.engine.dry_run import dry_run
 from gridctl.runbook.engine.events import (
-    BackAsked,
+    RollbackRequested,
     Effect,
     Event,
     Halted,
@@ -29,7 +29,7 @@ from gridctl.runbook.engine.events import (
     OpEnded,
     Started,
 )
-from gridctl.runbook.engine.evidence import LOST_BY
+from gridctl.runbook.engine.evidence import DESTROYED_BY
 from support.samples.reset_plans import WHICH, idle, incident, plan, samples
 from support.samples.runbook_world import NOW, World, fleet, node, plan_for, rank, spare, status
 
@@ -109,14 +109,14 @@ def test_who_computes_on_a_gpu_unknown_to_us_is_in_the_way_of_its_reset_and_link
 def test_a_plan_is_gated_as_others_are_and_says_what_it_takes_away() -> None:
     made = plan("gpu:1")
     nodes = {"n5": idle()}
-    gates.check_gate(made, Gate(who="ann", digest=made.digest, typed="n5", reason="r"))
+    gates.check_confirmation(made, Gate(who="ann", digest=made.digest, typed="n5", reason="r"))
     gates.check_fresh(made, NOW + 299, nodes)
     with pytest.raises(Refused, match="`gridctl reset plan n5 --gpu 1`"):
         gates.check_fresh(made, NOW + 300, nodes)
     with pytest.raises(Refused, match="boot boot5"):
         gates.check_fresh(made, NOW, {"n5": idle(boot_id="b9")})
-    assert any("no way back" in note and LOST_BY[made.action] in note for note in made.notes)
-    assert {made.action, plan().action} <= LOST_BY.keys() & {*ACTIONS}
+    assert any("no way back" in note and DESTROYED_BY[made.action] in note for note in made.notes)
+    assert {made.action, plan().action} <= DESTROYED_BY.keys() & {*ACTIONS}
     calls = dry_run(made, {"n5": "https://n5", "n1": "https://n1"})
     assert [call.kind for call in calls if call.when == "do" and call.kind] == [
         "evidence.collect",
@@ -127,9 +127,9 @@ def test_a_plan_is_gated_as_others_are_and_says_what_it_takes_away() -> None:
 
 def test_two_resets_of_two_nodes_have_nothing_in_common_but_one_node_has_one_run() -> None:
     run = Run(id="r1", plan="p1", incident="i1", node="n5", job="", who="ann", state="held")
-    gates.check_alone("n1", "", [run])
+    gates.check_no_other_run("n1", "", [run])
     with pytest.raises(Refused, match="run r1 on node n5 is held"):
-        gates.check_alone("n5", "lm", [run])
+        gates.check_no_other_run("n5", "lm", [run])
     swap = plan_for({**fleet(n4={"spares": []}), "n5": node(status("n5", spares=[spare()]))})
     with pytest.raises(Refused, match=r"run r1 \(gpu:1 of n5 is reset\) has n5"):
         gates.check_nodes(swap, Claims({"r1": plan("gpu:1")}))
@@ -264,7 +264,7 @@ def test_a_gpu_whose_agent_died_in_it_waits_for_a_person_and_is_not_reset_again(
     bench = Bench(plan("gpu:1", waiver="w"), {"r1.reset.0": "interrupted"})
     assert ends(bench) == ("held", "outcome-unknown")
     before = len(bench.journal)
-    bench.drive(BackAsked("bob", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
+    bench.drive(RollbackRequested("bob", "", "rolled-back"), late=Halted("x", "y"), late_at=1)
     assert len(bench.journal) == before, "there is no way back from what may have been destroyed"
     assert ends(bench) == ("done", "")
     assert bench.effects.count("r1.reset.0") == 1
@@ -348,7 +348,7 @@ def test_no_path_resets_without_evidence_or_a_waiver_and_none_resets_twice(
     bench = Bench(made, script, comes=comes)
     for crash in sorted(crashes):
         bench.crash_after = crash
-        bench.drive(START, late=BackAsked("bob", "", "aborted"), late_at=back_at)
+        bench.drive(START, late=RollbackRequested("bob", "", "aborted"), late_at=back_at)
     bench.crash_after = 10**9
     if bench.to_the_end() == "held":
         assert bench.progress().code == "node-unreachable", "only the agent itself can say how it ended"

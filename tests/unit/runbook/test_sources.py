@@ -15,9 +15,9 @@ from gridctl.model.plans import Request
 from gridctl.model.policy import Policy
 from gridctl.runbook import fence
 from gridctl.runbook.replication import buddies
-from gridctl.runbook.standby import to_ask
+from gridctl.runbook.standby import nodes_to_poll
 from gridctl.runbook.swap.selection import Selection, select
-from gridctl.runbook.swap.sources import Copy, Shelves
+from gridctl.runbook.swap.sources import Copy, StoredSnapshots
 from support.samples.runbook_world import JOB, NOW, fleet, node, rank, spare, status
 
 
@@ -35,8 +35,8 @@ def stands(*, sharded: bool, **standby: Any) -> dict[str, Node]:
     )
 
 
-def recovery(nodes: dict[str, Node], shelves: Shelves | None = None, **wish: Any) -> Selection:
-    return select(Request(runbook="recover-rank", job=JOB, **wish), nodes, Policy(), shelves=shelves)
+def recovery(nodes: dict[str, Node], shelves: StoredSnapshots | None = None, **wish: Any) -> Selection:
+    return select(Request(runbook="recover-rank", job=JOB, **wish), nodes, Policy(), snapshots=shelves)
 
 
 @pytest.mark.parametrize(
@@ -58,10 +58,10 @@ def test_a_standby_serves_as_far_as_it_has_come(
 def test_before_a_take_over_only_those_are_spared_a_question_who_have_just_told_that_the_job_stands() -> None:
     nodes = stands(sharded=False, step=50)
     (job,) = jobs(nodes.values())
-    assert to_ask(job, nodes, NOW + 0.1) == {"n4"}
-    assert to_ask(job, nodes, NOW + 1) == to_ask(job, nodes, NOW - 1) == nodes.keys()
-    assert to_ask(replace(job, state="incomplete"), nodes, NOW) == nodes.keys()
-    assert to_ask(job, {**nodes, "n2": replace(nodes["n2"], reachable=False)}, NOW) == {"n2", "n4"}
+    assert nodes_to_poll(job, nodes, NOW + 0.1) == {"n4"}
+    assert nodes_to_poll(job, nodes, NOW + 1) == nodes_to_poll(job, nodes, NOW - 1) == nodes.keys()
+    assert nodes_to_poll(replace(job, state="incomplete"), nodes, NOW) == nodes.keys()
+    assert nodes_to_poll(job, {**nodes, "n2": replace(nodes["n2"], reachable=False)}, NOW) == {"n2", "n4"}
 
 
 @pytest.mark.parametrize("standby", [{}, {"step": 49}, {"step": 48, "tail": True}])
@@ -77,7 +77,7 @@ TIER = st.sampled_from(["memory", "disk", "remote"])
 @given(st.sets(st.tuples(st.integers(0, 2), st.sampled_from([20, 30, 40, 45]), TIER), min_size=5))
 def test_all_go_back_to_the_newest_step_that_all_have(there: set[tuple[int, int, str]]) -> None:
     """Step 45 was rolled back once."""
-    shelves = Shelves(
+    shelves = StoredSnapshots(
         [Copy("n1", Snapshot("0123abcd", number, 0, step, tier)) for number, step, tier in there], ""
     )
     whole = [step for step in (20, 30, 40) if len({number for number, its, _ in there if its == step}) == 3]

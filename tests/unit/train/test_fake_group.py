@@ -43,7 +43,7 @@ dist.group.WORLD.all_reduce_sparse()
 def one_rank(name: str, standin: FakeGroup | None) -> ForwardingGroup:
     """A group of one rank over gloo, or over a stand-in: both must answer alike."""
     registry = GroupRegistry()
-    registry.standin = (lambda _rank, _size: standin) if standin else None
+    registry.fake_group_factory = (lambda _rank, _size: standin) if standin else None
 
     class Options:
         global_ranks_in_group = [0]
@@ -105,7 +105,7 @@ def test_ddp_takes_the_replayed_buckets_over() -> None:
     """The layout of a job whose rank 0 saw its gradients in another order."""
     layout = [[0, 1, 5], [4, 3, 2]]
     registry = GroupRegistry()
-    registry.standin = lambda rank, size: FakeGroup(rank, size, layout)
+    registry.fake_group_factory = lambda rank, size: FakeGroup(rank, size, layout)
     dist.Backend.register_backend("grid-test", registry.create, extended_api=True, devices=["cpu"])
     dist.init_process_group("grid-test", store=FakeStore(3), rank=1, world_size=3)
     try:

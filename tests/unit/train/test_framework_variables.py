@@ -77,7 +77,7 @@ def process(monkeypatch):
         callback = module.Callback()
         states = [ObjectState({"callback": callback}), Variables([callback])]
         unmoved = Unmoved(states, ())
-        unmoved.note()
+        unmoved.record_baseline()
         return callback, states, unmoved
 
     return run
@@ -123,7 +123,7 @@ class Counting:
 def test_a_collator_that_counts_is_reported():
     loader = DataLoader(range(4), collate_fn=Counting())
     unmoved = Unmoved([], (), [loader])
-    unmoved.note()
+    unmoved.record_baseline()
     assert unmoved.changed() == []
     next(iter(loader))
     assert [text.split("`")[1] for text in unmoved.changed()] == ["Counting.calls"]

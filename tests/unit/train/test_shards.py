@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import TAG_BYTES, EncryptedSocket, SealedError
+from gridagent.train.transport.encrypted import TAG_BYTES, EncryptedSocket, ChannelError
 from gridagent.train.transport.transfer import Piece, _Hashes, chunks
 
 HANDOVER = "ho-test"
@@ -71,7 +71,7 @@ def test_a_changed_bit_is_refused(where: int) -> None:
         frame = bytearray(far.recv(sealed, socket.MSG_WAITALL))
         frame[where] ^= 1
         spoiled.sendall(frame)
-        with pytest.raises(SealedError):
+        with pytest.raises(ChannelError):
             EncryptedSocket(end, BACK, TO, HANDOVER).receive_pieces([memoryview(bytearray(100))])
 
 

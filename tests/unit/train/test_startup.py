@@ -26,7 +26,7 @@ def group_of(recorded: bytes | None, rank: int = 1) -> ForwardingGroup:
     registry.recording.enabled = True
     group.inner = Peers(rank, 3) if recorded is None else FakeGroup(rank, 3)
     if recorded is not None:
-        registry.standin = FakeGroup
+        registry.fake_group_factory = FakeGroup
         registry.recording.load(recorded)
     return group
 

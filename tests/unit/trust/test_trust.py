@@ -21,7 +21,7 @@ from gridagent.enrolment import JoinToken
 from gridagent.identity import IdentityError
 from gridctl import trust
 from gridctl.trust import Authority, TokenRefused, TrustError, certificates, tokens
-from gridctl.trust.acts import FILE, Act, note, read_acts
+from gridctl.trust.acts import FILE, TrustAction, note, read_acts
 from gridctl.trust.authority import _split
 
 DAY_S = 86400.0
@@ -284,8 +284,8 @@ def test_no_addresses(address: str) -> None:
 # Acts
 
 
-def act_on(target: str) -> Act:
-    return Act(what="grant", target=target, who="ann@here", t_unix_s=NOW, reason="x", serials=["1f"])
+def act_on(target: str) -> TrustAction:
+    return TrustAction(what="grant", target=target, who="ann@here", t_unix_s=NOW, reason="x", serials=["1f"])
 
 
 def test_acts_are_told_in_their_order_and_torn_ones_left_out(tmp_path: Path) -> None:

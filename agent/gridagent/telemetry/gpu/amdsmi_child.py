@@ -4,10 +4,10 @@ import sys
 from pathlib import Path
 
 from gridagent.telemetry.gpu.amdsmi_gpu import GpuReader
-from gridagent.telemetry.gpu.worker import Out, Unusable, serve
+from gridagent.telemetry.gpu.worker import ParentSocket, Unusable, serve
 
 
-def _start(out: Out) -> tuple[str, list[GpuReader]]:
+def _start(out: ParentSocket) -> tuple[str, list[GpuReader]]:
     try:
         import amdsmi
     except ImportError:

@@ -78,7 +78,7 @@ def _link(gpu: "GpuReader") -> tuple[object, ...]:
     generations = (_MTPS.index(speed) + 1 if speed in _MTPS else None for speed in speeds)
     replays = current["pcie_replay_count"]
     if _number(replays, *_NONE) is None:
-        (replays,) = gpu.ask(("pcie_replay_total",), _driver_replays)
+        (replays,) = gpu.query(("pcie_replay_total",), _driver_replays)
     return *generations, current["pcie_width"] or None, maximum["max_pcie_width"] or None, replays
 
 
@@ -100,7 +100,7 @@ FAST: dict[tuple[str, ...], _Call] = {
 }
 #: Read less often: counted by firmware, or found by scanning every process of the node.
 SLOW: dict[tuple[str, ...], _Call] = {
-    ("ecc_sbe_total", "ecc_dbe_total"): lambda gpu: gpu.counted_errors(),
+    ("ecc_sbe_total", "ecc_dbe_total"): lambda gpu: gpu.ecc_error_counts(),
     ("retired_pages",): lambda gpu: (len(gpu.smi.amdsmi_get_gpu_bad_page_info(gpu.handle)),),
     ("pcie_gen", "pcie_gen_max", "pcie_width", "pcie_width_max", "pcie_replay_total"): _link,
     ("processes",): lambda gpu: (len(gpu.smi.amdsmi_get_gpu_process_list(gpu.handle)),),
@@ -123,7 +123,7 @@ class GpuReader:
         self._identity = Identity()
         self._errors: dict[str, str] = {}
         self._counting: set[int] = set()  #: the GPU blocks that have reported error counts before
-        self._mute_since_s: float | None = None
+        self._silent_since_s: float | None = None
 
     def read(self, *, slow: bool) -> Answer:
         """Read the `FAST` metrics and, with `slow`, the `SLOW` ones too."""
@@ -131,15 +131,15 @@ class GpuReader:
         values: dict[str, Value] = {name: None for group in calls for name in group}
         self._errors = {}
         self._identify("pci", lambda: self.smi.amdsmi_get_gpu_device_bdf(self.handle).lower())
-        if self._sleeps():
+        if self._is_suspended():
             return Answer(self._index, self._identity, values)
-        responds = self._answers()
+        responds = self._responds_on_bus()
         if responds is False:  # the library's values would be wrong, and its calls may be slow
             now_s = time.monotonic()
-            self._mute_since_s = now_s if self._mute_since_s is None else self._mute_since_s
-            lost = True if now_s - self._mute_since_s >= self._lost_s else None
+            self._silent_since_s = now_s if self._silent_since_s is None else self._silent_since_s
+            lost = True if now_s - self._silent_since_s >= self._lost_s else None
             return Answer(self._index, self._identity, values, lost=lost)
-        self._mute_since_s = None
+        self._silent_since_s = None
         if slow:
             self._identify("uuid", lambda: self.smi.amdsmi_get_gpu_device_uuid(self.handle))
             self._identify(
@@ -148,7 +148,7 @@ class GpuReader:
             self._identify("model", lambda: self.smi.amdsmi_get_gpu_asic_info(self.handle)["market_name"])
         for group, call in calls.items():
             none = (*_NONE, _NONE_16) if group in FAST else _NONE
-            values.update(zip(group, (_number(value, *none) for value in self.ask(group, call)), strict=True))
+            values.update(zip(group, (_number(value, *none) for value in self.query(group, call)), strict=True))
         return Answer(
             self._index, self._identity, values, self._errors, lost=None if responds is None else False
         )
@@ -159,7 +159,7 @@ class GpuReader:
         value = self.smi.amdsmi_get_temp_metric(self.handle, kind, which)
         return None if value in (*_NONE, _NONE_16) else value
 
-    def counted_errors(self) -> tuple[object, ...]:
+    def ecc_error_counts(self) -> tuple[object, ...]:
         """Return corrected and uncorrectable errors over all blocks; None while a known block is silent.
 
         The library's own sum is 0 if nothing counts, and dips while a block is silent.
@@ -181,7 +181,7 @@ class GpuReader:
         kinds = ("correctable_count", "uncorrectable_count")
         return tuple(sum(count[kind] for count in counts.values()) for kind in kinds)
 
-    def _sleeps(self) -> bool:
+    def _is_suspended(self) -> bool:
         """Return whether the kernel has suspended it (Documentation/ABI/testing/sysfs-devices-power)."""
         try:
             status = (self._devices / self._identity.pci / "power/runtime_status").read_bytes()
@@ -189,7 +189,7 @@ class GpuReader:
             return False
         return status.strip() == b"suspended"
 
-    def _answers(self) -> bool | None:
+    def _responds_on_bus(self) -> bool | None:
         """Return whether the GPU responds on the bus, by reading its vendor ID; None if unknown."""
         pci = self._identity.pci
         if not pci or not self._devices.is_dir():
@@ -202,7 +202,7 @@ class GpuReader:
         except OSError:
             return None
 
-    def ask(self, group: tuple[str, ...], call: _Call) -> tuple[object, ...]:
+    def query(self, group: tuple[str, ...], call: _Call) -> tuple[object, ...]:
         """Return the values of one call, or a None for each if it fails."""
         try:
             return call(self)
@@ -213,11 +213,11 @@ class GpuReader:
             pass  # this release of amdsmi lacks the call or has another signature
         return (None,) * len(group)
 
-    def _identify(self, name: str, ask: Callable[[], str]) -> None:
+    def _identify(self, name: str, fetch: Callable[[], str]) -> None:
         if getattr(self._identity, name):
             return
         try:
-            text = ask()
+            text = fetch()
         except (self.smi.AmdSmiLibraryException, KeyError, ValueError):  # ValueError: undecodable value
             return
         if text != "N/A":

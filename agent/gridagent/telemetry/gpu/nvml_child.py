@@ -8,7 +8,7 @@ import threading
 from typing import Any
 
 from gridagent.telemetry.gpu.nvml_gpu import GpuReader
-from gridagent.telemetry.gpu.worker import Answer, Out, Said, Unusable, XidEvent, serve
+from gridagent.telemetry.gpu.worker import Answer, ParentSocket, Notice, Unusable, XidEvent, serve
 
 EVENT_WAIT_MS = 1000
 #: While a GPU is lost, every wait for events fails immediately.
@@ -20,7 +20,7 @@ _NO_INSTANCE = 0xFFFFFFFF
 class _Events(threading.Thread):
     """Waits for Xids of the added GPUs. Starts at the first `add`; later GPUs join between two waits."""
 
-    def __init__(self, nvml: Any, out: Out) -> None:
+    def __init__(self, nvml: Any, out: ParentSocket) -> None:
         super().__init__(daemon=True)
         self._nvml, self._out = nvml, out
         self._new: queue.SimpleQueue[GpuReader] = queue.SimpleQueue()
@@ -40,7 +40,7 @@ class _Events(threading.Thread):
                     self._register(events)
                     self._wait(events)
             except nvml.NVMLError as error:
-                self._out.send(Said(f"cannot get Xid events from NVML: {error}"))
+                self._out.send(Notice(f"cannot get Xid events from NVML: {error}"))
 
     def _register(self, events: Any) -> None:
         while not self._new.empty() or not self._pci:
@@ -52,7 +52,7 @@ class _Events(threading.Thread):
                     gpu.handle, self._nvml.nvmlEventTypeXidCriticalError, events
                 )
             except self._nvml.NVMLError as error:
-                self._out.send(Said(f"cannot get Xid events for {gpu.identity.pci}: {error}"))
+                self._out.send(Notice(f"cannot get Xid events for {gpu.identity.pci}: {error}"))
 
     def _wait(self, events: Any) -> None:
         nvml = self._nvml
@@ -95,7 +95,7 @@ def _driver(nvml: Any) -> str:
         return ""
 
 
-def _start(out: Out) -> tuple[str, list[GpuReader]]:
+def _start(out: ParentSocket) -> tuple[str, list[GpuReader]]:
     try:
         import pynvml as nvml
     except ImportError:

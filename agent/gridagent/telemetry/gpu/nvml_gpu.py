@@ -90,7 +90,7 @@ def _dram(nvml: Any, handle: Any) -> tuple[Value, ...]:
     return tuple(nvml.nvmlDeviceGetMemoryErrorCounter(handle, kind, volatile, location) for kind in kinds)
 
 
-def _held(field: int) -> _Call:
+def _throttle_seconds(field: int) -> _Call:
     """Return a reader of the total seconds for which clocks were throttled for one reason."""
 
     def read(nvml: Any, handle: Any) -> tuple[Value, ...]:
@@ -142,9 +142,9 @@ SLOW: dict[tuple[str, ...], _Call] = {
     ),
     ("retired_pages",): _retired,
     ("ecc_dram_ce_total", "ecc_dram_ue_total"): _dram,
-    ("throttle_power_s_total",): _held(74),
-    ("throttle_thermal_s_total",): _held(75),
-    ("throttle_brake_s_total",): _held(271),
+    ("throttle_power_s_total",): _throttle_seconds(74),
+    ("throttle_thermal_s_total",): _throttle_seconds(75),
+    ("throttle_brake_s_total",): _throttle_seconds(271),
 }
 LINKS = ("nvlink_down", "nvlink_crc_total", "nvlink_replay_total", "nvlink_recovery_total")
 #: The fields of the counters above, over all links of a GPU (NVLink 1 to 4).
@@ -180,7 +180,7 @@ class GpuReader:
             if slow or not self.identity.pci:
                 self._identify()
             for group, call in calls.items():
-                values.update(zip(group, self._ask(group, call), strict=True))
+                values.update(zip(group, self._query(group, call), strict=True))
             if slow:
                 values.update(self._links())
         except self._nvml.NVMLError as error:
@@ -190,7 +190,7 @@ class GpuReader:
         unresponsive = self._errors and all(value is None for value in values.values())
         return Answer(self._index, self.identity, values, self._errors, lost=None if unresponsive else False)
 
-    def _ask(self, group: tuple[str, ...], call: _Call) -> tuple[Value, ...]:
+    def _query(self, group: tuple[str, ...], call: _Call) -> tuple[Value, ...]:
         """Return the values of one call. Raises NVML's error only if the GPU is lost."""
         try:
             return tuple(None if value in _ALL_ONES else value for value in call(self._nvml, self.handle))
@@ -230,7 +230,7 @@ class GpuReader:
         """
         up: dict[int, bool] = {}
         for link in range(_LINKS_MAX):
-            (state,) = self._ask(("nvlink_down",), _plain("nvmlDeviceGetNvLinkState", link))
+            (state,) = self._query(("nvlink_down",), _plain("nvmlDeviceGetNvLinkState", link))
             if state is None:
                 break
             up[link] = bool(state)
@@ -239,15 +239,15 @@ class GpuReader:
         self._was_up.update(up if switched else active)
         yield "nvlink_down", len(self._was_up - set(active)) if up and self._was_up else None
         for metric, fields in _LINK_FIELDS.items():
-            parts = [self._ask((metric,), _field_call(field))[0] for field in fields]
+            parts = [self._query((metric,), _field_call(field))[0] for field in fields]
             known = [part for part in parts if part is not None]
             if metric == "nvlink_recovery_total" and not known:
-                each = [self._ask((metric,), _field_call((_RECOVERY_EVENTS, link)))[0] for link in active]
+                each = [self._query((metric,), _field_call((_RECOVERY_EVENTS, link)))[0] for link in active]
                 known = [part for part in each if part is not None]
             yield metric, sum(known) if known else None
 
     def _leads_to_switch(self, link: int) -> bool:
-        (kind,) = self._ask(("nvlink_down",), _plain("nvmlDeviceGetNvLinkRemoteDeviceType", link))
+        (kind,) = self._query(("nvlink_down",), _plain("nvmlDeviceGetNvLinkRemoteDeviceType", link))
         return kind == _SWITCH
 
 

@@ -26,7 +26,7 @@ class Child:
         self.process = process
         self._reader, self._writer = reader, writer
 
-    def ask(self, request: str) -> None:
+    def send(self, request: str) -> None:
         """Send one request. It fits in the socket buffer even if the child does not read."""
         self._writer.write(request.encode() + b"\n")
 
@@ -43,7 +43,7 @@ class Child:
         except (OSError, ValueError) as error:  # ValueError: an oversized line or an invalid message
             raise ChildGone(repr(error)) from None
 
-    def leave(self) -> None:
+    def kill(self) -> None:
         """Kill the process and close the socket, without waiting for either."""
         self.process.kill()
         self._writer.close()
@@ -57,7 +57,7 @@ class Children:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = (sys.executable, "-m", *command)
-        self._left: list[Child] = []
+        self._abandoned: list[Child] = []
 
     async def start(self) -> Child:
         """Start a child. Raises `OSError` on failure."""
@@ -76,10 +76,10 @@ class Children:
 
     def abandon(self, child: Child) -> None:
         """Kill a child without waiting for it."""
-        child.leave()
-        self._left.append(child)
+        child.kill()
+        self._abandoned.append(child)
 
     def reap(self) -> int:
         """Reap the abandoned children that have exited and return how many remain."""
-        self._left = [child for child in self._left if child.process.poll() is None]
-        return len(self._left)
+        self._abandoned = [child for child in self._abandoned if child.process.poll() is None]
+        return len(self._abandoned)

@@ -21,15 +21,15 @@ import msgspec
 from gridagent.plural import plural
 from gridagent.telemetry import Reading
 from gridagent.telemetry.gpu.process import Child, ChildGone, Children
-from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Ready, Said, XidEvent
+from gridagent.telemetry.gpu.worker import Answer, Failed, Identity, Message, Ready, Notice, XidEvent
 
 #: With this many hung children, a silent GPU is not retried.
 HUNG_MAX = 3
 #: With this many, no child is started at all.
 CHILDREN_MAX = 8
 _ERRORS_CHARS_MAX = 400
-_SAID_MAX = 64
-_AWAY_POLL_S = 0.1
+_NOTICES_MAX = 64
+_RELEASE_POLL_S = 0.1
 
 
 class Timing(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class Timing(msgspec.Struct, frozen=True, kw_only=True):
     relist_s: float = 600.0  #: while a GPU is missing; rare because the library's start touches all GPUs
 
 
-class _Pause:
+class _Backoff:
     """An exponential backoff: doubles with each consecutive failure."""
 
     def __init__(self, timing: Timing) -> None:
@@ -70,7 +70,7 @@ class _Gpu:
         self.identity = Identity()
         self.slow_at_s = slow_at_s
         self.metrics: dict[str, None] = {}  #: the metrics queried so far
-        self.pause = _Pause(timing)
+        self.backoff = _Backoff(timing)
         self.silent = False
         self.lost = False
         self.listed = True
@@ -103,80 +103,80 @@ class Gpus:
         self._timing = timing or Timing()
         self._children = Children(command)
         self._child: Child | None = None
-        self._pause = _Pause(self._timing)
-        self._told = ""  #: the source's last reported state
-        self._said: set[str] = set()  #: the children's notices that were already reported
+        self._backoff = _Backoff(self._timing)
+        self._reported_state = ""  #: the source's last reported state
+        self._reported_notices: set[str] = set()  #: the children's notices that were already reported
         self._known: dict[str, _Gpu] = {}  #: by PCI address
-        self._at: list[_Gpu | None] = []  #: by the library's index in the current child
-        self._unasked: list[int] = []  #: indices still to be polled in this interval
+        self._by_index: list[_Gpu | None] = []  #: by the library's index in the current child
+        self._to_poll: list[int] = []  #: indices still to be polled in this interval
         self._tick_s = 0.0
         self._identified = False  #: whether the current child has identified every GPU
         self._relist_s = 0.0
         self._slow_floor_s = 0.0  #: earliest slow read of an unidentified GPU, which may have just had one
-        self._wanted_away = 0  #: number of callers inside `let_go`
-        self._away = asyncio.Event()  #: set while no process of this source has a GPU open
+        self._release_requests = 0  #: number of callers inside `release_gpus`
+        self._released = asyncio.Event()  #: set while no process of this source has a GPU open
 
     async def __aiter__(self) -> AsyncIterator[Reading]:
         try:
             while True:
-                for reading in await self._turn():
+                for reading in await self._tick():
                     yield reading
         finally:
             self._drop_child()
 
     @contextlib.asynccontextmanager
-    async def let_go(self, limit_s: float) -> AsyncIterator[None]:
+    async def release_gpus(self, limit_s: float) -> AsyncIterator[None]:
         """Keep all GPUs closed within the block, as a GPU reset requires.
 
         Raises `TimeoutError`, e.g. if a hung driver keeps a process from exiting.
         """
-        self._wanted_away += 1
+        self._release_requests += 1
         try:
             try:
-                await asyncio.wait_for(self._away.wait(), limit_s)
+                await asyncio.wait_for(self._released.wait(), limit_s)
             except TimeoutError:
                 raise TimeoutError(f"{self.NAME} still has a GPU open after {limit_s:g} s") from None
             yield
         finally:
-            self._wanted_away -= 1
+            self._release_requests -= 1
 
-    async def _stay_away(self) -> list[Reading]:
+    async def _stay_released(self) -> list[Reading]:
         self._drop_child()
         if self._children.reap() == 0:
-            self._away.set()
-        await asyncio.sleep(_AWAY_POLL_S)
+            self._released.set()
+        await asyncio.sleep(_RELEASE_POLL_S)
         return []
 
-    def hanging(self) -> int:
+    def hung_children(self) -> int:
         """Return how many abandoned children still exist."""
         return self._children.reap()
 
-    async def _turn(self) -> list[Reading]:
+    async def _tick(self) -> list[Reading]:
         """Run one tick: start a child, read one GPU, or wait for an event until the next interval."""
-        if self._wanted_away:
-            return await self._stay_away()
-        self._away.clear()
+        if self._release_requests:
+            return await self._stay_released()
+        self._released.clear()
         child, now_s = self._child, _now_s()
         if child is None:
             return await self._start(now_s)
         try:
-            if self._unasked:
-                return await self._read(child, self._unasked.pop(0), now_s)
+            if self._to_poll:
+                return await self._read(child, self._to_poll.pop(0), now_s)
             if now_s < self._tick_s:
                 message = await child.receive(self._tick_s)
-                return [] if message is None else list(self._unasked_for(message))
+                return [] if message is None else list(self._handle_unsolicited(message))
         except ChildGone as gone:
             return list(self._failed(f"the {self.LIBRARY} reader process has ended: {gone}", _now_s()))
         if now_s >= self._relist_s and self._is_incomplete():
             self._drop_child()  # only a new child can see a GPU that comes back
             return []
         self._tick_s = max(self._tick_s + self._timing.interval_s, now_s)
-        self._unasked = self._due(now_s)
-        polled = [self._at[index] for index in self._unasked]
+        self._to_poll = self._due(now_s)
+        polled = [self._by_index[index] for index in self._to_poll]
         return [gpu.blank() for gpu in self._known.values() if gpu not in polled]
 
     async def _start(self, now_s: float) -> list[Reading]:
-        if now_s < self._pause.until_s or self._children.reap() >= CHILDREN_MAX:
+        if now_s < self._backoff.until_s or self._children.reap() >= CHILDREN_MAX:
             await asyncio.sleep(self._timing.interval_s)
             return [gpu.blank() for gpu in self._known.values()]
         limit_s = self._timing.start_s
@@ -197,56 +197,56 @@ class Gpus:
         self._identified = False
         self._tick_s = _now_s()
         self._relist_s = self._tick_s + self._timing.relist_s
-        if len(self._at) != message.gpus:  # the indices have shifted: identify the GPUs again
-            self._at = [None] * message.gpus
+        if len(self._by_index) != message.gpus:  # the indices have shifted: identify the GPUs again
+            self._by_index = [None] * message.gpus
             self._slow_floor_s = max((gpu.slow_at_s for gpu in self._known.values()), default=now_s)
         driver = f", driver {message.driver}" if message.driver else ""
-        readings = list(self._tell(f"reading {plural(message.gpus, 'GPU')}{driver}"))
+        readings = list(self._report_state(f"reading {plural(message.gpus, 'GPU')}{driver}"))
         if readings and message.gpus < self._expected:
             readings.append(
                 self._log(f"the driver lists {plural(message.gpus, 'GPU')}, {self._expected} expected")
             )
         return readings
 
-    def _tell(self, text: str) -> Iterator[Reading]:
+    def _report_state(self, text: str) -> Iterator[Reading]:
         """Report the source's state if it has changed."""
-        if text != self._told:
-            self._told = text
+        if text != self._reported_state:
+            self._reported_state = text
             yield self._note(text)
 
     def _is_incomplete(self) -> bool:
-        return len(self._at) < max(self._expected, 1) or any(
+        return len(self._by_index) < max(self._expected, 1) or any(
             gpu.lost or not gpu.listed for gpu in self._known.values()
         )
 
     def _failed(self, text: str, now_s: float) -> Iterator[Reading]:
         """Abandon the child, back off, and report why."""
         self._drop_child()
-        self._pause.fail(now_s)
-        yield from self._tell(text)
+        self._backoff.fail(now_s)
+        yield from self._report_state(text)
 
     def _drop_child(self) -> None:
         if self._child is not None:
             self._children.abandon(self._child)
-        self._child, self._unasked = None, []
+        self._child, self._to_poll = None, []
 
     def _due(self, now_s: float) -> list[int]:
         """Return the indices to poll now. Silent GPUs come last, and not at all while too many hang."""
         may_hang = self._children.reap() < HUNG_MAX
-        silent = [i for i, gpu in enumerate(self._at) if gpu is not None and gpu.silent]
+        silent = [i for i, gpu in enumerate(self._by_index) if gpu is not None and gpu.silent]
         retries = [i for i in silent if may_hang and now_s >= self._silent_until_s(i)]
-        return [i for i in range(len(self._at)) if i not in silent] + retries
+        return [i for i in range(len(self._by_index)) if i not in silent] + retries
 
     def _silent_until_s(self, index: int) -> float:
-        gpu = self._at[index]
-        return gpu.pause.until_s if gpu is not None else float("-inf")
+        gpu = self._by_index[index]
+        return gpu.backoff.until_s if gpu is not None else float("-inf")
 
     async def _read(self, child: Child, index: int, now_s: float) -> list[Reading]:
-        gpu = self._at[index] = self._at[index] or self._new(index)
+        gpu = self._by_index[index] = self._by_index[index] or self._new(index)
         slow = now_s >= gpu.slow_at_s
         if slow:
             gpu.slow_at_s = now_s + self._timing.slow_s
-        child.ask(f"{index} {'slow' if slow else 'fast'}")
+        child.send(f"{index} {'slow' if slow else 'fast'}")
         readings: list[Reading] = []
         until_s = now_s + self._timing.read_s
         try:
@@ -254,25 +254,25 @@ class Gpus:
                 if message is None:
                     text = f"{gpu} did not answer within {self._timing.read_s:g} s"
                     return [*readings, *self._no_answer(gpu, text, _now_s())]
-                readings += self._unasked_for(message)
+                readings += self._handle_unsolicited(message)
         except ChildGone as gone:  # blame this GPU, not the source: the others can still be read
             text = f"the process reading {gpu} has ended: {gone}"
             return [*readings, *self._no_answer(gpu, text, _now_s())]
-        self._pause.succeed()
-        gpu = self._at[index] = self._recognised(gpu, message.identity)
-        readings += self._taken(gpu, message, slow)
-        if not self._identified and None not in self._at:
+        self._backoff.succeed()
+        gpu = self._by_index[index] = self._match_identity(gpu, message.identity)
+        readings += self._handle_answer(gpu, message, slow)
+        if not self._identified and None not in self._by_index:
             self._identified = True
             readings += self._compare_lists()
         return readings
 
     def _new(self, index: int) -> _Gpu:
         """Create the record of a GPU known only by the library's index."""
-        taken = {gpu.number for gpu in [*self._known.values(), *self._at] if gpu is not None}
+        taken = {gpu.number for gpu in [*self._known.values(), *self._by_index] if gpu is not None}
         number = next(n for n in [index, *range(len(taken) + 1)] if n not in taken)
         return _Gpu(number, self._timing, self._slow_floor_s)
 
-    def _recognised(self, gpu: _Gpu, identity: Identity) -> _Gpu:
+    def _match_identity(self, gpu: _Gpu, identity: Identity) -> _Gpu:
         """Return the GPU at this PCI address: the library's indices shift when a GPU is lost."""
         pci = identity.pci
         if not pci:
@@ -285,16 +285,16 @@ class Gpus:
         self._known[pci] = found
         return found
 
-    def _no_answer(self, gpu: _Gpu, said: str, now_s: float) -> Iterator[Reading]:
+    def _no_answer(self, gpu: _Gpu, reason: str, now_s: float) -> Iterator[Reading]:
         gpu.silent = True
-        gpu.pause.fail(now_s)
+        gpu.backoff.fail(now_s)
         self._drop_child()
-        yield self._log(f"driver unresponsive: {said}")
+        yield self._log(f"driver unresponsive: {reason}")
         yield gpu.blank()
 
-    def _taken(self, gpu: _Gpu, answer: Answer, slow: bool) -> Iterator[Reading]:
+    def _handle_answer(self, gpu: _Gpu, answer: Answer, slow: bool) -> Iterator[Reading]:
         gpu.metrics.update(dict.fromkeys(answer.v))
-        gpu.pause.succeed()
+        gpu.backoff.succeed()
         if answer.lost is not None or any(value is not None for value in answer.v.values()):
             lost = bool(answer.lost)
             if gpu.silent or gpu.lost != lost:
@@ -315,17 +315,17 @@ class Gpus:
 
     def _compare_lists(self) -> Iterator[Reading]:
         for gpu in self._known.values():
-            listed = gpu in self._at
+            listed = gpu in self._by_index
             if gpu.listed and not listed:
                 yield self._log(f"{gpu} is no longer listed by the driver")
             gpu.listed = listed
 
-    def _unasked_for(self, message: Message) -> Iterator[Reading]:
+    def _handle_unsolicited(self, message: Message) -> Iterator[Reading]:
         if isinstance(message, XidEvent):
             where = f"PCI:{message.pci.rpartition('.')[0]}{' ' if message.mig else ''}{message.mig}"
             yield self._log(f"NVRM: Xid ({where}): {message.xid}, reported by NVML without the kernel's text")
-        elif isinstance(message, Said) and message.text not in self._said and len(self._said) < _SAID_MAX:
-            self._said.add(message.text)
+        elif isinstance(message, Notice) and message.text not in self._reported_notices and len(self._reported_notices) < _NOTICES_MAX:
+            self._reported_notices.add(message.text)
             yield self._note(message.text)
 
     def _log(self, line: str) -> Reading:

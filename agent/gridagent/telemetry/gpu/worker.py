@@ -1,7 +1,7 @@
 """The vendor-independent main loop of a GPU reader process, and its messages to the parent.
 
 The process may hang, even in the kernel; its parent then abandons it. Its stdin is a connected socket. The
-parent writes "INDEX fast" or "INDEX slow" and gets an `Answer`; `XidEvent` and `Said` are unsolicited. The
+parent writes "INDEX fast" or "INDEX slow" and gets an `Answer`; `XidEvent` and `Notice` are unsolicited. The
 process ends when the parent does.
 """
 
@@ -51,7 +51,7 @@ class Failed(msgspec.Struct, tag="failed"):
     text: str
 
 
-class Said(msgspec.Struct, tag="said"):
+class Notice(msgspec.Struct, tag="said"):
     """A notice about this source for the operator."""
 
     text: str
@@ -65,7 +65,7 @@ class XidEvent(msgspec.Struct, tag="xid"):
     mig: str = ""
 
 
-Message = Ready | Failed | Said | XidEvent | Answer
+Message = Ready | Failed | Notice | XidEvent | Answer
 
 
 class Reader(Protocol):
@@ -80,7 +80,7 @@ class Unusable(Exception):
     """The vendor's library cannot be used; the text says why."""
 
 
-class Out:
+class ParentSocket:
     """The socket to the parent, shared by threads; each write is a whole line."""
 
     def __init__(self, link: socket.socket) -> None:
@@ -92,14 +92,14 @@ class Out:
             self._link.sendall(msgspec.json.encode(message) + b"\n")
 
 
-def serve(start: Callable[[Out], tuple[str, Sequence[Reader]]]) -> None:
+def serve(start: Callable[[ParentSocket], tuple[str, Sequence[Reader]]]) -> None:
     """Serve the parent until it closes the socket.
 
     `start` initializes the library and returns the driver's version and all GPUs; it may raise `Unusable`.
     """
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     with socket.socket(fileno=0) as link, contextlib.suppress(OSError):
-        out = Out(link)
+        out = ParentSocket(link)
         try:
             driver, readers = start(out)
         except Unusable as error:

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from gridagent.telemetry import Reading
-from gridagent.telemetry.host.ethtool import Ask, ask_kernel, pauses, statistics
+from gridagent.telemetry.host.ethtool import Ioctl, kernel_ioctl, pauses, statistics
 from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import Tree, sample
 
@@ -38,11 +38,11 @@ class Ethernet(Probe):
     INTERVAL_S = 1.0
 
     def __init__(
-        self, tree: Tree, clock: Callable[[], float] = time.monotonic, ask: Ask = ask_kernel
+        self, tree: Tree, clock: Callable[[], float] = time.monotonic, ioctl: Ioctl = kernel_ioctl
     ) -> None:
         super().__init__(tree, clock)
         self._own = Tree("/", tree.source)
-        self._ask = ask
+        self._ioctl = ioctl
         self._next_s: dict[str, float] = {}  #: interface -> time of its next slow read
 
     def read(self) -> list[Reading]:
@@ -65,7 +65,7 @@ class Ethernet(Probe):
             values["rate_gbps"] = speed / 1000 if speed is not None and speed > 0 else None
             values.update({metric: self.tree.count(f"{folder}/{file}") for metric, file in COUNTERS.items()})
             if self._is_own(folder):
-                values.update(pauses(statistics(name, self._ask)))
+                values.update(pauses(statistics(name, self._ioctl)))
             self._next_s[folder] = self.clock() + SLOW_S
         return values
 

@@ -21,21 +21,21 @@ _COUNT_MAX = 1 << 15
 #: same frames under several names, so each name is summed over its priorities and the largest sum is used.
 #: Sources: the kernel's documentation of mlx5 (device_drivers, ethernet, mellanox, counters); bnxt_ethtool.c.
 PAUSES: dict[str, tuple[str, ...]] = {
-    f"{way}_pause_total": (
-        f"{way}_prio[0-7]_pause",
-        f"{way}_global_pause",
-        f"{way}_pause_ctrl_phy",
-        f"{way}_pfc_ena_frames_pri[0-7]",
-        f"{way}_pause_frames",
+    f"{direction}_pause_total": (
+        f"{direction}_prio[0-7]_pause",
+        f"{direction}_global_pause",
+        f"{direction}_pause_ctrl_phy",
+        f"{direction}_pfc_ena_frames_pri[0-7]",
+        f"{direction}_pause_frames",
     )
-    for way in ("rx", "tx")
+    for direction in ("rx", "tx")
 }
 
 #: Called with (interface, request); writes the answer into the request. Raises `OSError`.
-Ask = Callable[[str, "array.array[int]"], None]
+Ioctl = Callable[[str, "array.array[int]"], None]
 
 
-def ask_kernel(interface: str, request: "array.array[int]") -> None:
+def kernel_ioctl(interface: str, request: "array.array[int]") -> None:
     """Send one ethtool command to an interface's driver. Raises `OSError` on failure."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as channel:
         address, _ = request.buffer_info()
@@ -43,16 +43,16 @@ def ask_kernel(interface: str, request: "array.array[int]") -> None:
         fcntl.ioctl(channel, _SIOCETHTOOL, struct.pack("16sP", name, address))
 
 
-def statistics(interface: str, ask: Ask = ask_kernel) -> dict[str, int]:
+def statistics(interface: str, ioctl: Ioctl = kernel_ioctl) -> dict[str, int]:
     """Return the driver's statistics by name; {} if it has none or the interface does not exist."""
     try:
-        count = min(_size(interface, ask), _COUNT_MAX)
+        count = min(_size(interface, ioctl), _COUNT_MAX)
         names = array.array(
             "B", struct.pack("=III", _GSTRINGS, _SS_STATS, count) + bytes(count * _NAME_BYTES)
         )
-        ask(interface, names)
+        ioctl(interface, names)
         values = array.array("B", struct.pack("=II", _GSTATS, count) + bytes(count * 8))
-        ask(interface, values)
+        ioctl(interface, values)
     except OSError:
         return {}
     texts = names.tobytes()[12:]
@@ -64,9 +64,9 @@ def statistics(interface: str, ask: Ask = ask_kernel) -> dict[str, int]:
     }
 
 
-def _size(interface: str, ask: Ask) -> int:
+def _size(interface: str, ioctl: Ioctl) -> int:
     request = array.array("B", struct.pack("=IIQI", _GSSET_INFO, 0, 1 << _SS_STATS, 0))
-    ask(interface, request)
+    ioctl(interface, request)
     _, _, mask, count = struct.unpack("=IIQI", request.tobytes())
     return int(count) if mask else 0
 

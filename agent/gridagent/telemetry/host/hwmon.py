@@ -12,7 +12,7 @@ from gridagent.telemetry.host.polled import Probe
 from gridagent.telemetry.host.sysfs import Tree, sample
 
 _CLASS = "sys/class/hwmon"
-_ELSEWHERE = {"nvme"}
+_SKIPPED_CHIPS = {"nvme"}
 _INLET = re.compile(r"\b(inlet|ambient)\b", re.IGNORECASE)
 _TEMPERATURE = re.compile(r"temp[0-9]+_input")
 _FAN = re.compile(r"fan[0-9]+_input")
@@ -43,11 +43,11 @@ class Hwmon(Probe):
             chip = self.tree.text(f"{folder}/name")
             if chip is None and self.tree.has(f"{folder}/device/name"):  # older drivers' layout
                 folder, chip = f"{folder}/device", self.tree.text(f"{folder}/device/name")
-            if not chip or chip in _ELSEWHERE:
+            if not chip or chip in _SKIPPED_CHIPS:
                 continue
             files = self.tree.names(folder)
             parent = self.tree.target(f"{_CLASS}/{number}/device") or number
-            found += self._heat(f"hwmon:{chip[:40]}@{parent}", folder, files, node)
+            found += self._read_sensors(f"hwmon:{chip[:40]}@{parent}", folder, files, node)
             if (supply := self._supply(parent, chip, folder, files)) is not None:
                 supplies[parent] = supply
             if chip == "power_meter":  # ACPI's meter for the whole machine
@@ -59,7 +59,7 @@ class Hwmon(Probe):
             found.append(sample("node", node))
         return found
 
-    def _heat(
+    def _read_sensors(
         self, device: str, folder: str, files: list[str], node: dict[str, float | None]
     ) -> list[Reading]:
         hottest: tuple[float, str] | None = None

@@ -24,7 +24,7 @@ class Probe:
 
     INTERVAL_S = 5.0  #: between two reads, unless agent.toml overrides it
     INTERVAL_MIN_S = 0.1  #: the lower bound for that override
-    KEEPS_PLACE = False  #: whether `taken` must be called
+    HAS_CURSOR = False  #: whether `acknowledge` must be called
     more = False  #: set by a read if more data is available at once
 
     def __init__(self, tree: Tree, clock: Callable[[], float] = time.monotonic) -> None:
@@ -34,7 +34,7 @@ class Probe:
         """Return the current readings; [] if the node has no such hardware. May raise `OSError`."""
         raise NotImplementedError
 
-    def taken(self) -> list[Reading]:
+    def acknowledge(self) -> list[Reading]:
         """Acknowledge that the last read's results are in the spool. Runs in the thread, like `read`."""
         return []
 
@@ -50,8 +50,8 @@ class Polled:
         self.interval_s = max(interval_s or probe.INTERVAL_S, probe.INTERVAL_MIN_S)
         self.deadline_s = deadline_s
         #: Waits until the yielded readings can no longer be lost.
-        self.stored: Callable[[], Awaitable[None]] = _at_once
-        self._told = False  #: the last read was yielded, but `taken` has not been called yet
+        self.stored: Callable[[], Awaitable[None]] = _no_wait
+        self._unacknowledged = False  #: the last read was yielded, but `acknowledge` has not been called yet
         self._metrics: dict[str, dict[str, None]] = {}  #: device -> its metrics reported so far
         self._errors: set[str] = set()
 
@@ -66,43 +66,43 @@ class Polled:
                 await asyncio.wait([call], timeout=self.deadline_s)
                 late = not call.done()
                 if late:
-                    for reading in self._hang():
+                    for reading in self._report_hang():
                         yield reading
                     await asyncio.wait([call])  # no new poll until it returns
                     yield note(self._source, "answers", f"responds again after {clock() - start_s:.0f} s")
                 for reading in self._result(call, late):
                     yield reading
-                self._told = self.probe.KEEPS_PLACE
-                if self._told:
+                self._unacknowledged = self.probe.HAS_CURSOR
+                if self._unacknowledged:
                     await self.stored()
-                    call = thread.call(self.probe.taken)
+                    call = thread.call(self.probe.acknowledge)
                     await asyncio.wait([call])
-                    self._told = False
+                    self._unacknowledged = False
                     for reading in call.result():
                         yield reading
                 await asyncio.sleep(0 if self.probe.more else max(start_s + self.interval_s - clock(), 0.0))
         finally:
-            if call is not None and (call.done() or self._told):
+            if call is not None and (call.done() or self._unacknowledged):
                 await self._end(thread)
             thread.stop()
 
     async def _end(self, thread: "_Thread") -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
-                if self._told:
+                if self._unacknowledged:
                     await self.stored()
-                    await asyncio.wait([thread.call(self.probe.taken)])
+                    await asyncio.wait([thread.call(self.probe.acknowledge)])
         await asyncio.wait([thread.call(self._close)], timeout=CLOSE_S)
 
     def _close(self) -> list[Reading]:
         self.probe.close()
         return []
 
-    def _hang(self) -> Iterator[Reading]:
+    def _report_hang(self) -> Iterator[Reading]:
         path = f"/{self.probe.tree.reading}"
         text = f"reading {path} has not returned after {self.deadline_s:g} s; all its values are unknown"
         yield note(self._source, "hang", text, path=path, deadline_s=self.deadline_s)
-        yield from self._gone(set(self._metrics))
+        yield from self._null_samples(set(self._metrics))
 
     def _result(self, call: asyncio.Future[list[Reading]], late: bool) -> Iterator[Reading]:
         """Yield a read's results. After a hang its samples are dropped, because their age is unknown."""
@@ -113,7 +113,7 @@ class Polled:
             if (text := repr(error)) not in self._errors and len(self._errors) < _ERRORS_MAX:
                 self._errors.add(text)
                 yield note(self._source, "failed", f"a read failed, its values are unknown: {text}")
-            yield from self._gone(set(self._metrics))
+            yield from self._null_samples(set(self._metrics))
             return
         seen = set()
         for reading in call.result():
@@ -124,16 +124,16 @@ class Polled:
                 seen.add(device)
                 self._metrics.setdefault(device, {}).update(dict.fromkeys(reading.v["v"]))
             yield reading
-        yield from self._gone(self._metrics.keys() - seen)
-        yield from self.probe.tree.troubles()
+        yield from self._null_samples(self._metrics.keys() - seen)
+        yield from self.probe.tree.pop_notes()
 
-    def _gone(self, devices: set[str]) -> Iterator[Reading]:
+    def _null_samples(self, devices: set[str]) -> Iterator[Reading]:
         """Yield one all-null sample per device, so that stale values do not linger."""
         for device in sorted(devices):
             yield Reading("sample", {"device": device, "v": dict(self._metrics.pop(device))})
 
 
-async def _at_once() -> None:
+async def _no_wait() -> None:
     """Return at once: without a spool there is nothing to wait for."""
 
 

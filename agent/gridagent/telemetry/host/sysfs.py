@@ -10,7 +10,7 @@ from gridagent.telemetry import Reading
 #: A file of /sys has at most a page; those of /proc that are read here are small too.
 BYTES_MAX = 64 << 10
 #: The most unreadable files that are reported individually.
-TROUBLES_MAX = 20
+UNREADABLE_MAX = 20
 _ABSENT = {errno.ENOENT, errno.ENOTDIR, errno.ENODEV, errno.ENXIO, errno.ELOOP}
 #: Errors by which drivers mean "no value now", e.g. the speed of a down interface, an absent sensor.
 _NO_VALUE = {errno.EINVAL, errno.EOPNOTSUPP, errno.ENODATA, errno.EAGAIN, errno.EBUSY, errno.EISDIR}
@@ -42,8 +42,8 @@ class Tree:
     def __init__(self, root: Path | str, source: str) -> None:
         self.root, self.source = Path(root), source
         self.reading = ""  #: the file that is being read now
-        self._told: set[str] = set()
-        self._new: list[Reading] = []
+        self._reported: set[str] = set()
+        self._notes: list[Reading] = []
 
     def text(self, name: str) -> str | None:
         """Return the file's stripped text, or None if there is no such file or no value."""
@@ -55,7 +55,7 @@ class Tree:
             finally:
                 os.close(descriptor)
         except OSError as error:
-            self.trouble(name, error)
+            self.report_unreadable(name, error)
             return None
 
     def number(self, name: str, scale: float = 1) -> float | None:
@@ -74,7 +74,7 @@ class Tree:
         try:
             return sorted(name for name in os.listdir(self.root / folder) if name.startswith(prefix))
         except OSError as error:
-            self.trouble(folder, error)
+            self.report_unreadable(folder, error)
             return []
 
     def has(self, name: str) -> bool:
@@ -90,19 +90,19 @@ class Tree:
         except OSError:
             return ""
 
-    def trouble(self, name: str, error: OSError) -> None:
+    def report_unreadable(self, name: str, error: OSError) -> None:
         """Queue a note that an existing file cannot be read, once per file."""
         if error.errno in _ABSENT or error.errno in _NO_VALUE:
             return
-        if name in self._told or len(self._told) > TROUBLES_MAX:
+        if name in self._reported or len(self._reported) > UNREADABLE_MAX:
             return
-        self._told.add(name)
+        self._reported.add(name)
         text = f"/{name} cannot be read: {error.strerror}; its values are unknown"
-        if len(self._told) > TROUBLES_MAX:
-            text = f"more than {TROUBLES_MAX} files cannot be read; further ones are not reported"
-        self._new.append(note(self.source, "unreadable", text, path=f"/{name}", errno=error.errno))
+        if len(self._reported) > UNREADABLE_MAX:
+            text = f"more than {UNREADABLE_MAX} files cannot be read; further ones are not reported"
+        self._notes.append(note(self.source, "unreadable", text, path=f"/{name}", errno=error.errno))
 
-    def troubles(self) -> list[Reading]:
+    def pop_notes(self) -> list[Reading]:
         """Return and clear the queued notes about unreadable files."""
-        new, self._new = self._new, []
+        new, self._notes = self._notes, []
         return new

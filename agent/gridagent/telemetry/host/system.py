@@ -55,7 +55,7 @@ class System(Probe):
         try:
             space = os.statvfs(self.tree.root / mount)
         except OSError as error:
-            self.tree.trouble(mount, error)
+            self.tree.report_unreadable(mount, error)
             return dict.fromkeys(("free_mib", "total_mib", "inodes_free"))
         return {
             "free_mib": space.f_bavail * space.f_frsize / _MIB,

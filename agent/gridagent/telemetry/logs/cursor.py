@@ -21,46 +21,46 @@ P = TypeVar("P", bound=msgspec.Struct)
 class LogProbe(Probe):
     """Reads a log from where the previous agent stopped. `cursor` is the file that stores that position."""
 
-    KEEPS_PLACE = True
+    HAS_CURSOR = True
     INTERVAL_S = 0.2
     INTERVAL_MIN_S = 0.05
 
     def __init__(self, tree: Tree, cursor: Path, clock: Callable[[], float] = time.monotonic) -> None:
         super().__init__(tree, clock)
         self._cursor = cursor
-        self._taken: msgspec.Struct | None = None
-        self._kept: msgspec.Struct | None = None
-        self._refused = ""
+        self._acknowledged: msgspec.Struct | None = None
+        self._saved: msgspec.Struct | None = None
+        self._write_error = ""
 
     def position(self) -> msgspec.Struct | None:
         """Return the position after the last read."""
         raise NotImplementedError
 
-    def taken(self) -> list[Reading]:
-        self._taken = self.position()
-        return self.keep()
+    def acknowledge(self) -> list[Reading]:
+        self._acknowledged = self.position()
+        return self.save_position()
 
     def close(self) -> None:
-        self.keep()
+        self.save_position()
 
-    def keep(self) -> list[Reading]:
+    def save_position(self) -> list[Reading]:
         """Save the position that the spool has reached. A write error is reported once and loses no line."""
-        if self._taken is None or self._taken == self._kept:
+        if self._acknowledged is None or self._acknowledged == self._saved:
             return []
         part = self._cursor.with_suffix(".part")
         try:
             self._cursor.parent.mkdir(mode=0o700, exist_ok=True)
-            part.write_bytes(msgspec.json.encode(self._taken))
+            part.write_bytes(msgspec.json.encode(self._acknowledged))
             os.replace(part, self._cursor)  # not fsynced: lines may repeat after a machine crash
-            self._kept = self._taken
+            self._saved = self._acknowledged
         except OSError as error:
-            if str(error) != self._refused:
-                self._refused = str(error)
+            if str(error) != self._write_error:
+                self._write_error = str(error)
                 what = f"{self._cursor} cannot be written: {error.strerror}"
                 return [note(self.tree.source, "no-cursor", f"{what}; lines may repeat after a restart")]
         return []
 
-    def kept(self, kind: type[P]) -> P | None:
+    def load_position(self, kind: type[P]) -> P | None:
         """Return the position that an earlier agent saved, or None if there is no readable one."""
         try:
             return msgspec.json.decode(self._cursor.read_bytes(), type=kind)

@@ -48,10 +48,10 @@ class Kmsg(LogProbe):
         self._boot = boot_id(str(tree.root))
         self._fd = -1
         self._retry_s = float("-inf")
-        self._said: set[int] = set()  #: the device's errnos that were already reported
+        self._reported_errnos: set[int] = set()  #: the device's errnos that were already reported
         self._rest = b""
         self._drained_s: float | None = None  #: when a read last found nothing
-        before = self.kept(Position)
+        before = self.load_position(Position)
         #: The last reported record. None: unknown; -1: none in this boot.
         self._seq: int | None = None
         if before is not None and before.boot and self._boot:
@@ -80,13 +80,13 @@ class Kmsg(LogProbe):
         try:
             self._fd = os.open(self.tree.root / DEVICE, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
-            if errno.ENOENT not in self._said:
-                self._said.add(errno.ENOENT)
+            if errno.ENOENT not in self._reported_errnos:
+                self._reported_errnos.add(errno.ENOENT)
                 found.append(
                     note(self.tree.source, "absent", f"/{DEVICE} does not exist: cannot read kernel messages")
                 )
         except OSError as error:
-            self.tree.trouble(DEVICE, error)
+            self.tree.report_unreadable(DEVICE, error)
         self._retry_s = now_s + RETRY_S
         return self._fd >= 0
 
@@ -102,8 +102,8 @@ class Kmsg(LogProbe):
             except BrokenPipeError:
                 continue  # the next record's number shows how many were lost
             except OSError as error:
-                if error.errno not in self._said:
-                    self._said.add(error.errno or 0)
+                if error.errno not in self._reported_errnos:
+                    self._reported_errnos.add(error.errno or 0)
                     text = f"/{DEVICE} failed ({error.strerror}) and will be reopened"
                     found.append(note(self.tree.source, "failed", text))
                 self._close()

@@ -44,7 +44,7 @@ class Position(msgspec.Struct, frozen=True):
     old: "Position | None" = None  #: the rotated file, which may still receive lines
 
 
-class _Open:
+class _OpenFile:
     """An open file and its read position."""
 
     def __init__(self, descriptor: int, offset: int) -> None:
@@ -52,16 +52,16 @@ class _Open:
         self.drained = self.torn = False
         info = os.fstat(descriptor)
         self.key = (info.st_dev, info.st_ino)
-        self.mark = self.ending()
+        self.mark = self.tail_bytes()
 
-    def ending(self) -> bytes:
+    def tail_bytes(self) -> bytes:
         """Return the last bytes before the offset."""
         length = min(self.offset, _MARK_BYTES)
         return os.pread(self.descriptor, length, self.offset - length)
 
-    def cut_off(self) -> bool:
+    def is_truncated(self) -> bool:
         """Return whether the file was truncated since the last read."""
-        return os.fstat(self.descriptor).st_size < self.offset or self.ending() != self.mark
+        return os.fstat(self.descriptor).st_size < self.offset or self.tail_bytes() != self.mark
 
     def rewind(self) -> None:
         """Start over at the beginning, because the content was replaced."""
@@ -70,7 +70,7 @@ class _Open:
     def skip(self) -> None:
         """Skip to the end, and also skip the rest of an unfinished last line."""
         self.offset = os.fstat(self.descriptor).st_size
-        self.mark = self.ending()
+        self.mark = self.tail_bytes()
         self.torn = self.mark[-1:] not in (b"", b"\n")
 
     def lines(self, *, last: bool = False) -> list[bytes]:
@@ -109,14 +109,14 @@ class LogFile(LogProbe):
     ) -> None:
         super().__init__(tree, cursor, clock)
         self._path, self._name = path, name
-        self._file: _Open | None = None
-        self._olds: list[_Open] = []  #: rotated files, oldest first
+        self._file: _OpenFile | None = None
+        self._rotated: list[_OpenFile] = []  #: rotated files, oldest first
         self._old_until_s = 0.0
         self._absent = False
-        self._before = self.kept(Position)
+        self._before = self.load_position(Position)
 
     def position(self) -> Position | None:
-        old = self._olds[0] if self._olds else None
+        old = self._rotated[0] if self._rotated else None
         if old is not None and not old.drained:
             return old.position()
         if self._file is None:
@@ -128,19 +128,19 @@ class LogFile(LogProbe):
         if self._file is None:
             self._begin(found)
         else:
-            self._look(found)
-        self.more = not self._tell_old(found)  # keep the order: rotated files first
+            self._check_rotation(found)
+        self.more = not self._report_rotated(found)  # keep the order: rotated files first
         if self._file is not None and not self.more:
-            self._tell(self._file, found)
+            self._report_lines(self._file, found)
             self.more = not self._file.drained
         return found
 
     def close(self) -> None:
         super().close()
-        for file in (*self._olds, self._file):
+        for file in (*self._rotated, self._file):
             if file is not None:
                 file.close()
-        self._olds, self._file = [], None
+        self._rotated, self._file = [], None
 
     def _begin(self, found: list[Reading]) -> None:
         """Open the file and resume at the cursor. Called on each poll until the file exists."""
@@ -156,18 +156,18 @@ class LogFile(LogProbe):
                 file.skip()
         elif file.key == (before.device, before.inode):
             if not self._resume(file, before):
-                self._told_cut_off(found)
-        elif (old := self._neighbour(before)) is not None:
+                self._report_truncation(found)
+        elif (old := self._find_renamed(before)) is not None:
             self._rotate(old, found)
         else:
             text = f"/{self._path} was replaced while the agent was down; the old file's last lines are lost"
             found.append(note(self.tree.source, "lost", text))
-            self._olds = self._between(_changed_ns(self._cursor), found)
-        if before is not None and before.old is not None and (old := self._neighbour(before.old)) is not None:
-            self._olds.insert(0, old)
+            self._rotated = self._open_missed(_mtime_ns(self._cursor), found)
+        if before is not None and before.old is not None and (old := self._find_renamed(before.old)) is not None:
+            self._rotated.insert(0, old)
             self._old_until_s = self.clock() + GRACE_S
 
-    def _look(self, found: list[Reading]) -> None:
+    def _check_rotation(self, found: list[Reading]) -> None:
         """Check whether the file was rotated or truncated."""
         assert self._file is not None
         self.tree.reading = self._path
@@ -180,14 +180,14 @@ class LogFile(LogProbe):
             if fresh is not None:
                 old, self._file = self._file, fresh
                 self._rotate(old, found)
-        elif self._file.cut_off():
+        elif self._file.is_truncated():
             self._file.rewind()
-            self._told_cut_off(found)
+            self._report_truncation(found)
 
-    def _rotate(self, old: _Open, found: list[Reading]) -> None:
-        while len(self._olds) >= OLD_MAX:
-            first = self._olds.pop(0)
-            self._tell(first, found, last=True)
+    def _rotate(self, old: _OpenFile, found: list[Reading]) -> None:
+        while len(self._rotated) >= OLD_MAX:
+            first = self._rotated.pop(0)
+            self._report_lines(first, found, last=True)
             first.close()
             if not first.drained:
                 text = f"/{self._path} is rotated faster than it can be read; lines are lost"
@@ -197,17 +197,17 @@ class LogFile(LogProbe):
         found.append(
             note(self.tree.source, "rotated", f"/{self._path} was rotated; reading the rest of the old file")
         )
-        self._olds.append(old)
-        self._olds += self._between(os.fstat(old.descriptor).st_mtime_ns, found)
+        self._rotated.append(old)
+        self._rotated += self._open_missed(os.fstat(old.descriptor).st_mtime_ns, found)
 
-    def _between(self, since_ns: int, found: list[Reading]) -> list[_Open]:
+    def _open_missed(self, since_ns: int, found: list[Reading]) -> list[_OpenFile]:
         """Open the files that were created and rotated unseen: same folder and name, modified since then."""
         folder, name = os.path.split(self._path)
-        known = {file.key for file in (*self._olds, self._file) if file is not None}
+        known = {file.key for file in (*self._rotated, self._file) if file is not None}
         missed: list[tuple[int, str]] = []
         for other in self.tree.names(folder, name)[:_NEIGHBOURS_MAX]:
             path = os.path.join(folder, other)
-            changed_ns, rotated = _changed_ns(self.tree.root / path), _ROTATED.fullmatch(other, len(name))
+            changed_ns, rotated = _mtime_ns(self.tree.root / path), _ROTATED.fullmatch(other, len(name))
             if rotated is None or changed_ns <= since_ns:
                 continue
             if rotated["packed"]:
@@ -227,39 +227,39 @@ class LogFile(LogProbe):
                 file.close()
         return [file for file in opened if file.key not in known]
 
-    def _tell_old(self, found: list[Reading]) -> bool:
+    def _report_rotated(self, found: list[Reading]) -> bool:
         """Report the lines of the rotated files. Return False if they have more."""
-        while self._olds:
-            old = self._olds[0]
-            finished = old.drained and (len(self._olds) > 1 or self.clock() >= self._old_until_s)
-            self._tell(old, found, last=finished)
+        while self._rotated:
+            old = self._rotated[0]
+            finished = old.drained and (len(self._rotated) > 1 or self.clock() >= self._old_until_s)
+            self._report_lines(old, found, last=finished)
             if not old.drained:
                 return False
             if finished:
-                self._olds.pop(0).close()
-            elif len(self._olds) == 1:
+                self._rotated.pop(0).close()
+            elif len(self._rotated) == 1:
                 return True  # its writer may not have switched yet
         return True
 
-    def _told_cut_off(self, found: list[Reading]) -> None:
+    def _report_truncation(self, found: list[Reading]) -> None:
         text = f"/{self._path} was truncated; reading from the start, earlier lines may be lost"
         found.append(note(self.tree.source, "truncated", text))
 
-    def _tell(self, file: _Open, found: list[Reading], *, last: bool = False) -> None:
+    def _report_lines(self, file: _OpenFile, found: list[Reading], *, last: bool = False) -> None:
         for line in file.lines(last=last):
             # A writer that keeps its old offset in a truncated file leaves NUL bytes before its line.
             if line := line.strip(b"\0\r")[:LINE_BYTES_MAX]:
                 found.append(Reading("log", {"source": self._name, "line": line.decode(errors="replace")}))
 
-    def _resume(self, file: _Open, before: Position) -> bool:
+    def _resume(self, file: _OpenFile, before: Position) -> bool:
         file.offset = before.offset
         file.mark, file.torn = bytes.fromhex(before.mark), before.torn
-        if file.cut_off():
+        if file.is_truncated():
             file.rewind()
             return False
         return True
 
-    def _neighbour(self, before: Position) -> _Open | None:
+    def _find_renamed(self, before: Position) -> _OpenFile | None:
         """Find the previous file under a new name in the same folder, unless compressed or deleted."""
         folder = os.path.dirname(self._path)
         for name in self.tree.names(folder)[:_NEIGHBOURS_MAX]:
@@ -274,20 +274,20 @@ class LogFile(LogProbe):
                     return file
         return None
 
-    def _open(self, path: str) -> _Open | None:
+    def _open(self, path: str) -> _OpenFile | None:
         self.tree.reading = path
         try:
             descriptor = os.open(self.tree.root / path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
             if stat.S_ISREG(os.fstat(descriptor).st_mode):
-                return _Open(descriptor, 0)
+                return _OpenFile(descriptor, 0)
             os.close(descriptor)
             raise OSError(errno.ESPIPE, "not a regular file")
         except OSError as error:
-            self.tree.trouble(path, error)
+            self.tree.report_unreadable(path, error)
             return None
 
 
-def _changed_ns(path: Path) -> int:
+def _mtime_ns(path: Path) -> int:
     """Return a regular file's mtime, or 0 for anything else."""
     try:
         info = os.stat(path)

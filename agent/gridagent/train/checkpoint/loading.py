@@ -8,7 +8,7 @@ from torch import Tensor
 
 from gridagent.checkpoint.rpc import CheckpointError
 from gridagent.plural import plural
-from gridagent.train.checkpoint.reader import VaultReader, key_of
+from gridagent.train.checkpoint.reader import CheckpointReader, key_of
 from gridagent.train.checkpoint.shards import Piece, Placement, box_of, digest_of, dtype_of, hashes_of
 from gridagent.train.state.fingerprint import checksum
 from gridagent.train.state.inventory import Entry, RankState, entry_bytes
@@ -16,13 +16,13 @@ from gridagent.train.state.packing import memory_of
 from gridagent.train.transport import partial
 from gridagent.wire import Item, Vitals
 
-_AT_ONCE = 1 << 20
+_BLOCK_ELEMENTS = 1 << 20
 
 
-class Loaded:
+class LoadedState:
     """A rank's state in host memory. Raises `CheckpointError`, and `TransferError` for another model's."""
 
-    def __init__(self, reader: VaultReader, state: RankState, rank: int, world_size: int) -> None:
+    def __init__(self, reader: CheckpointReader, state: RankState, rank: int, world_size: int) -> None:
         source = rank % len(reader.manifests)
         self.shard, self._state = reader.manifests[source].shard, state
         placement, saved = Placement(state, rank, world_size), reader.manifests[source].items
@@ -36,18 +36,18 @@ class Loaded:
         self.entries = {piece.item.name: entry_of(piece.item, piece.tensor) for piece in pieces.values()}
         self._digests = {name: self._digest(entry) for name, entry in self.entries.items()}
         for item, piece in zip(saved, pieces.values(), strict=True):
-            if box_of(item) == box_of(piece.item) and not self._is_what_it_was(item, piece.tensor):
+            if box_of(item) == box_of(piece.item) and not self._matches_saved(item, piece.tensor):
                 raise CheckpointError(f"{item.name} differs from what rank {source} saved")
         self._check_model()
         if world_size != len(reader.manifests):
             self._check_world(reader, saved)
         if rank != source:  # with another rank's loader and RNG it would train on the same batches
-            own = {e.name: _copy(e) for e in partial.undisturbed(state) if self._is_a_stream(e)}
-            self.entries = {n: e for n, e in self.entries.items() if not self._is_a_stream(e)} | own
+            own = {e.name: _copy(e) for e in partial.live_inventory(state) if self._is_rng_or_loader(e)}
+            self.entries = {n: e for n, e in self.entries.items() if not self._is_rng_or_loader(e)} | own
 
     def install(self, before_rng: Callable[[], None]) -> None:
         """Set the state, then verify the live tensors by hash. May be called repeatedly."""
-        settled = partial.settle(self.entries, partial.residents(self._state))
+        settled = partial.copy_into_live(self.entries, partial.residents(self._state))
         adopted = {name: _copy(entry) for name, entry in settled.items() if entry is self.entries[name]}
         partial.install(self._state, settled | adopted, before_rng)
         for name, entry in partial.residents(self._state).items():
@@ -57,10 +57,10 @@ class Loaded:
     def _digest(self, entry: Entry) -> str:
         return digest_of(hashes_of(entry_bytes(entry), self.shard.order.hash))
 
-    def _is_what_it_was(self, item: Item, tensor: Tensor) -> bool:
+    def _matches_saved(self, item: Item, tensor: Tensor) -> bool:
         return item.digest == self._digests[item.name] if item.at >= 0 else item.checksum == checksum(tensor)
 
-    def _is_a_stream(self, entry: Entry) -> bool:
+    def _is_rng_or_loader(self, entry: Entry) -> bool:
         return entry.category == "rng" or entry.name.partition("#")[0] in self._state.loaders
 
     def _check_model(self) -> None:
@@ -72,7 +72,7 @@ class Loaded:
                     f"the checkpoint contains {name}, but this script has no such parameter"
                 )
 
-    def _check_world(self, reader: VaultReader, saved: list[Item]) -> None:
+    def _check_world(self, reader: CheckpointReader, saved: list[Item]) -> None:
         """Refuse a new world size unless the unsharded tensors were the same on all ranks."""
         shapes = {entry.name: entry.shape for entry in self._state.inventory(loaders=False)}
         own = {i.name: i for i in saved if i.whole is None and partial.is_trained(self.entries[i.name])}
@@ -103,7 +103,7 @@ def vitals(entries: Iterable[Entry]) -> Vitals:
         if not isinstance(entry.data, Tensor) or not entry.data.is_floating_point() or not entry.nbytes:
             continue
         abs_sum, infinity = 0.0, 0.0 if entry.category == "buffers" else torch.inf
-        for block in entry.data.reshape(-1).split(_AT_ONCE):
+        for block in entry.data.reshape(-1).split(_BLOCK_ELEMENTS):
             abs_sum += float(block.double().abs().nan_to_num_(torch.inf, infinity).sum())
         if abs_sum == torch.inf:
             diverged = diverged or entry.name

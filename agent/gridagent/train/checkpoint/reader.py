@@ -10,8 +10,8 @@ import torch.distributed.checkpoint as dcp
 from torch import Tensor
 from torch.distributed.checkpoint.metadata import MetadataIndex, TensorProperties
 
-from gridagent.checkpoint.rpc import CheckpointError, Line
-from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, whole_of
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
+from gridagent.train.checkpoint.shards import Piece, box_of, dtype_of, global_shape
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.packing import memory_of
 from gridagent.wire import Item, Manifest
@@ -35,12 +35,12 @@ class _Planner(dcp.DefaultLoadPlanner):
         return piece.tensor
 
 
-class VaultReader(dcp.StorageReader):
+class CheckpointReader(dcp.StorageReader):
     """Reads the checkpoint whose keys the checkpoint server holds under `offer`. Raises `CheckpointError`."""
 
-    def __init__(self, line: Line, offer: str, tenant: str) -> None:
-        self._line, self._offer = line, offer
-        self.manifests = line.call("manifests", [offer, tenant], list[Manifest])
+    def __init__(self, connection: RpcConnection, offer: str, tenant: str) -> None:
+        self._connection, self._offer = connection, offer
+        self.manifests = connection.call("manifests", [offer, tenant], list[Manifest])
         self.stored: dict[str, list[tuple[int, Item]]] = defaultdict(list)  #: by `key_of`: rank and item
         for rank, manifest in enumerate(self.manifests):
             for item in manifest.items:
@@ -73,7 +73,7 @@ class VaultReader(dcp.StorageReader):
     def _chunk(self, rank: int, index: int) -> bytes:
         if self._last[0] != (rank, index):
             chunk = self.manifests[rank].chunks[index]
-            content = self._line.call("chunk", [self._offer, rank, index], bytes, _CHUNK_S)
+            content = self._connection.call("chunk", [self._offer, rank, index], bytes, _CHUNK_S)
             if hash_of(content, self.manifests[rank].shard.order.hash) != chunk.digest:
                 raise CheckpointError(
                     f"chunk {chunk.name[:16]} of rank {rank} does not match the hash that the rank recorded"
@@ -86,7 +86,7 @@ class VaultReader(dcp.StorageReader):
             {
                 key: dcp.TensorStorageMetadata(
                     TensorProperties(dtype=dtype_of(found[0][1])),
-                    whole_of(found[0][1]),
+                    global_shape(found[0][1]),
                     [box_of(item) for _, item in found],
                 )
                 for key, found in self.stored.items()

@@ -15,16 +15,16 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.train.checkpoint.saving import Saver, provenance
 from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feeds
 from gridagent.train.exit import hold_s, requeue
 from gridagent.train.runtime import Runtime
-from gridagent.train.step.ddp import show_buckets
+from gridagent.train.step.ddp import bind_bucket_views
 
 if TYPE_CHECKING:
-    from gridagent.train.checkpoint.loading import Loaded
+    from gridagent.train.checkpoint.loading import LoadedState
 
 #: A static graph is known after three steps.
 WARMUP_STEPS = 4
@@ -37,48 +37,48 @@ class Resuming:
 
     def __init__(self, runtime: Runtime, feeds: Feeds, saver: Saver) -> None:
         self._runtime, self._feeds, self._saver = runtime, feeds, saver
-        self._left = WARMUP_STEPS
-        self._loaded: Loaded | None = None
+        self._warmup_left = WARMUP_STEPS
+        self._loaded: LoadedState | None = None
         self._probed: queue.SimpleQueue[str] = queue.SimpleQueue()
-        self._one = threading.Lock()
-        self._over = False  #: the script has left its loop
+        self._command_lock = threading.Lock()
+        self._loop_finished = False  #: the script has left its loop
 
-    def ended(self, loss: float | None) -> None:
+    def step_ended(self, loss: float | None) -> None:
         """Count a finished step, and wait for commands after the warm-up. Runs in the training thread."""
-        self._left -= 1
-        if self._left == 0:
+        self._warmup_left -= 1
+        if self._warmup_left == 0:
             self._feeds.rehearse_now()
-            show_buckets(self._runtime.state)
+            bind_bucket_views(self._runtime.state)
             if self._runtime.rank == 0 and CONTEXT.link:
                 print(
                     f"gridagent: waiting for `gridctl checkpoint restore {self._runtime.job}`",
                     file=sys.stderr,
                 )
-        if self._left <= 0:
+        if self._warmup_left <= 0:
             self._wait("" if loss is None else repr(loss))
 
     def closing(self) -> None:
         """Wait for commands when the script has no step left to try: the checkpoint is of its last step."""
-        if self._left > 0:
+        if self._warmup_left > 0:
             requeue(
                 self._runtime, f"to resume, the script must first run {WARMUP_STEPS} steps from its own start"
             )
-        self._over = True
+        self._loop_finished = True
         self._wait("")
 
     def load(self, args: dict[str, Any]) -> Any:
         """Load a checkpoint and return its `Vitals`. Another one may be loaded afterwards."""
-        from gridagent.train.checkpoint.loading import Loaded, vitals
-        from gridagent.train.checkpoint.reader import VaultReader
+        from gridagent.train.checkpoint.loading import LoadedState, vitals
+        from gridagent.train.checkpoint.reader import CheckpointReader
 
         runtime = self._runtime
 
         def work() -> wire.Vitals:
             before, self._loaded = self._loaded and self._loaded.shard.step, None
-            with contextlib.closing(Line(args["vault"])) as line:
-                reader = VaultReader(line, args["offer"], runtime.tenant)
-                loaded = Loaded(reader, runtime.state, runtime.rank, runtime.world_size)
-            if self._over and loaded.shard.step != before:
+            with contextlib.closing(RpcConnection(args["vault"])) as connection:
+                reader = CheckpointReader(connection, args["offer"], runtime.tenant)
+                loaded = LoadedState(reader, runtime.state, runtime.rank, runtime.world_size)
+            if self._loop_finished and loaded.shard.step != before:
                 raise CheckpointError(
                     "the script left its training loop after loading a later checkpoint: restart the job"
                 )
@@ -86,14 +86,14 @@ class Resuming:
             self._loaded = loaded
             return replace(vitals(loaded.entries.values()), notes=self._notes(loaded.shard))
 
-        return wire.plain(self._do(work))
+        return wire.plain(self._run_at_boundary(work))
 
     def probe(self, _args: dict[str, Any]) -> Any:
         """Run one step on the next batch and return its loss. All ranks get this command together."""
-        with self._one:
+        with self._command_lock:
             if self._loaded is None:
                 raise CheckpointError("this process has not loaded a checkpoint")
-            if self._over:
+            if self._loop_finished:
                 return ""
             self._probed = queue.SimpleQueue()
             self._runtime.jobs.put(None)
@@ -111,19 +111,19 @@ class Resuming:
             runtime.resuming, runtime.first_epoch = False, request.epoch
             self._saver.taken = [(loaded.shard.step, request.checkpoint)]
             self._saver.status = wire.Saving(request.order)
-            runtime.own(request.epoch)
+            runtime.enter_generation(request.epoch)
             runtime.jobs.put(None)
 
-        self._do(work)
+        self._run_at_boundary(work)
         return {}
 
-    def _do(self, work: Any) -> Any:
-        with self._one:
+    def _run_at_boundary(self, work: Any) -> Any:
+        with self._command_lock:
             if not self._runtime.resuming:
                 raise CheckpointError("this process is already training")
             return self._runtime.at_boundary(work, _COMMAND_S)
 
-    def _install(self, loaded: "Loaded") -> None:
+    def _install(self, loaded: "LoadedState") -> None:
         self._runtime.state.poison()
         loaded.install(self._feeds.reopen)
         self._runtime.take_over(loaded.shard.step)

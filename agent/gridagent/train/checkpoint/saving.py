@@ -14,22 +14,22 @@ import msgspec
 from msgspec.structs import replace
 
 from gridagent import wire
-from gridagent.checkpoint.rpc import CheckpointError, Line
+from gridagent.checkpoint.rpc import CheckpointError, RpcConnection
 from gridagent.redact import redacted_argv
-from gridagent.train.checkpoint.schedule import Clock
-from gridagent.train.collectives.sockets import TELLTALES
+from gridagent.train.checkpoint.schedule import CheckpointTimer
+from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.transport import partial
 
 if TYPE_CHECKING:
-    from gridagent.train.checkpoint.staging import Room, Stager
-    from gridagent.train.checkpoint.writer import VaultWriter
+    from gridagent.train.checkpoint.staging import StagingBuffer, Stager
+    from gridagent.train.checkpoint.writer import CheckpointWriter
 
 _log = logging.getLogger("gridagent.train")
 #: Training waits this long for the previous checkpoint, once for each; peers wait in a collective meanwhile.
-PATIENCE_S = 20.0
-_LAST_S = 600.0
+WAIT_TIMEOUT_S = 20.0
+_LAST_CHECKPOINT_TIMEOUT_S = 600.0
 _PARENTS_MAX, _CAVEATS_MAX = 64, 8
 
 
@@ -45,9 +45,9 @@ class Saver:
     def __init__(self, runtime: Runtime) -> None:
         self.status: wire.Saving | None = None
         self.taken: list[tuple[int, str]] = []  #: step and name of the checkpoints in this state's history
-        self._runtime, self._clock, self._lock = runtime, Clock(runtime.rank), threading.Lock()
-        self._line: Line | None = None
-        self._room: Room | None = None
+        self._runtime, self._clock, self._lock = runtime, CheckpointTimer(runtime.rank), threading.Lock()
+        self._connection: RpcConnection | None = None
+        self._buffer: StagingBuffer | None = None
         self._staged, self._free = threading.Event(), threading.Event()
         self._staged.set()
         self._free.set()
@@ -55,18 +55,18 @@ class Saver:
         self._overlap = True
         self._stall_s = 0.0
 
-    def order(self, args: dict[str, Any]) -> Any:
+    def configure(self, args: dict[str, Any]) -> Any:
         """Handle the command `checkpoint`."""
         request = msgspec.convert(args, wire.Checkpointing)
         importlib.import_module("gridagent.train.checkpoint.writer")
         with self._lock:
             self.status = replace(self.status, order=request) if self.status else wire.Saving(request)
-        if not request.schedule.every_steps and self._free.wait(PATIENCE_S):
-            self._let_go()
-        self._runtime.greet()
+        if not request.schedule.every_steps and self._free.wait(WAIT_TIMEOUT_S):
+            self._release()
+        self._runtime.send_hello()
         return {}
 
-    def ended(self, loss: float | None, step_s: float) -> None:
+    def step_ended(self, loss: float | None, step_s: float) -> None:
         """Start a checkpoint if one is due after this step. Runs in the training thread."""
         status, runtime = self.status, self._runtime
         if status is None or not status.order.schedule.every_steps:
@@ -79,7 +79,7 @@ class Saver:
         except Exception as error:  # also from a registered object's own code
             self._missed(runtime.step, error)
 
-    def settle(self, *_: Any) -> None:
+    def wait_for_staging(self, *_: Any) -> None:
         """Wait until staging has finished, so that the optimizers' state may be written."""
         if not self._staged.is_set():
             began_s = time.perf_counter()
@@ -88,25 +88,25 @@ class Saver:
 
     def close(self) -> None:
         """Wait until the last checkpoint is on disk."""
-        if not self._free.wait(PATIENCE_S):
+        if not self._free.wait(WAIT_TIMEOUT_S):
             _log.warning("rank %d is waiting for its last checkpoint to be written", self._runtime.rank)
-            self._free.wait(_LAST_S)
-        self._let_go()
+            self._free.wait(_LAST_CHECKPOINT_TIMEOUT_S)
+        self._release()
 
-    def _let_go(self) -> None:
-        self._room = None
-        if self._line:
-            self._line.close()
+    def _release(self) -> None:
+        self._buffer = None
+        if self._connection:
+            self._connection.close()
 
     def _prepare(self) -> None:
         """Reserve staging memory before the first checkpoint: fresh memory is several times slower."""
         self._prepared = True
         for optimizer in self._runtime.state.optimizers.values():
-            optimizer.register_step_pre_hook(self.settle)
+            optimizer.register_step_pre_hook(self.wait_for_staging)
 
         def reserve(size_bytes: int) -> None:
             try:
-                self._room_for(size_bytes)
+                self._buffer_for(size_bytes)
             finally:
                 self._free.set()
 
@@ -120,14 +120,14 @@ class Saver:
 
         runtime = self._runtime
         placement = Placement(runtime.state, runtime.rank, runtime.world_size)
-        return Stager(partial.undisturbed(runtime.state), placement, overlap=self._overlap)
+        return Stager(partial.live_inventory(runtime.state), placement, overlap=self._overlap)
 
-    def _room_for(self, size_bytes: int) -> "Room":
-        from gridagent.train.checkpoint.staging import Room
+    def _buffer_for(self, size_bytes: int) -> "StagingBuffer":
+        from gridagent.train.checkpoint.staging import StagingBuffer
 
-        room, self._room = self._room, None
-        self._room = room = room if room and len(room.view) >= size_bytes else Room(size_bytes)
-        return room
+        buffer, self._buffer = self._buffer, None
+        self._buffer = buffer = buffer if buffer and len(buffer.view) >= size_bytes else StagingBuffer(size_bytes)
+        return buffer
 
     def _shard(self, order: wire.Checkpointing, loss: float | None, step_s: float) -> wire.Shard:
         runtime = self._runtime
@@ -148,19 +148,19 @@ class Saver:
         """Wait for the previous checkpoint (back-pressure). Raises `CheckpointError` if it takes too long."""
         if not (self._free.is_set() or self._waited):
             self._waited, began_s = True, time.monotonic()
-            self._free.wait(PATIENCE_S)
-            self._tell(waited_s=time.monotonic() - began_s)
+            self._free.wait(WAIT_TIMEOUT_S)
+            self._update_status(waited_s=time.monotonic() - began_s)
         if not self._free.is_set():
             raise CheckpointError("the previous checkpoint is still being written")
         self._waited = False
 
     def _take(self, shard: wire.Shard, number: int) -> None:
-        from gridagent.train.checkpoint.writer import VaultWriter
+        from gridagent.train.checkpoint.writer import CheckpointWriter
 
         began_s, stager = time.perf_counter(), self._stager()
-        stager.room = self._room_for(stager.size_bytes)
+        stager.buffer = self._buffer_for(stager.size_bytes)
         each = {tier: getattr(shard.order.schedule, f"{tier}_each") for tier in wire.CHECKPOINT_TIERS[1:]}
-        writer = VaultWriter(
+        writer = CheckpointWriter(
             self._connect, stager, shard, [t for t, n in each.items() if n and not number % n]
         )
         written = writer.start()
@@ -168,43 +168,43 @@ class Saver:
         self._free.clear()
         written.add_done_callback(lambda done: self._written(done, shard, writer, began_s))
 
-    def _written(self, done: Future[Any], shard: wire.Shard, writer: "VaultWriter", began_s: float) -> None:
-        from gridagent.train.checkpoint.staging import Torn
+    def _written(self, done: Future[Any], shard: wire.Shard, writer: "CheckpointWriter", began_s: float) -> None:
+        from gridagent.train.checkpoint.staging import TornCopyError
 
         if error := done.exception():
             cause = getattr(error, "failures", {0: [error]})[0][0]  # DCP wraps what a writer raises
-            self._overlap &= not isinstance(cause, Torn)
-            if self._line and self._line.broken:  # an abandoned server may still be reading that memory
-                self._room = None
+            self._overlap &= not isinstance(cause, TornCopyError)
+            if self._connection and self._connection.broken:  # an abandoned server may still be reading that memory
+                self._buffer = None
             self._missed(shard.step, cause)
         else:
             self.taken.append((shard.step, shard.checkpoint))
-            write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.troubles)
-            self._tell(step=shard.step, stall_s=self._stall_s, write_s=write_s, trouble=trouble)
+            write_s, trouble = time.perf_counter() - began_s, "; ".join(writer.tier_errors)
+            self._update_status(step=shard.step, stall_s=self._stall_s, write_s=write_s, last_error=trouble)
         self._free.set()
 
-    def _connect(self) -> Line:
-        if self._line and not self._line.broken:
+    def _connect(self) -> RpcConnection:
+        if self._connection and not self._connection.broken:
             ended = select.poll()
-            ended.register(self._line.socket, select.POLLIN)
+            ended.register(self._connection.socket, select.POLLIN)
             if not ended.poll(0):
-                return self._line
-            self._line.close()
+                return self._connection
+            self._connection.close()
         assert CONTEXT.link is not None
-        self._line = Line(CONTEXT.link.ask("vault", {}, PATIENCE_S))
-        TELLTALES.add(self._line.socket)
-        return self._line
+        self._connection = RpcConnection(CONTEXT.link.request("vault", {}, WAIT_TIMEOUT_S))
+        LIVENESS_SOCKETS.add(self._connection.socket)
+        return self._connection
 
     def _missed(self, step: int, error: BaseException) -> None:
-        self._tell(missed=1, trouble=f"step {step} has no checkpoint: {error}")
+        self._update_status(missed=1, last_error=f"step {step} has no checkpoint: {error}")
 
-    def _tell(self, missed: int = 0, waited_s: float = 0.0, **news: Any) -> None:
+    def _update_status(self, missed: int = 0, waited_s: float = 0.0, **changes: Any) -> None:
         with self._lock:
             if (old := self.status) is None:
                 return
             new = self.status = replace(
-                old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **news
+                old, missed=old.missed + missed, waited_s=old.waited_s + waited_s, **changes
             )
         if bool(new.trouble) != bool(old.trouble):
             _log.warning("checkpoints of rank %d: %s", self._runtime.rank, new.trouble or "working again")
-        self._runtime.greet()
+        self._runtime.send_hello()

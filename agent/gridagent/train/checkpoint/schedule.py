@@ -15,11 +15,11 @@ from gridagent.wire import Schedule
 _STORE_S = 5.0
 
 
-class Clock:
+class CheckpointTimer:
     """With a schedule in seconds, the first rank to write its decision to the job's store decides for all."""
 
     def __init__(self, rank: int) -> None:
-        self._tidies = rank == 0
+        self._deletes_keys = rank == 0
         self._number, self._last_s = -1, -math.inf
         self._keys: list[str] = []
 
@@ -47,7 +47,7 @@ class Clock:
             answer.put(int(store.compare_set(key, "", str(ours))))
         except RuntimeError:  # the store's host died or finished: if it took a checkpoint, so should we
             answer.put(ours)
-        if self._tidies:
+        if self._deletes_keys:
             self._keys.append(key)
             with contextlib.suppress(RuntimeError):
                 if len(self._keys) > 64:

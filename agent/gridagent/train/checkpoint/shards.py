@@ -35,7 +35,7 @@ class Piece:
     tensor: Tensor
 
     def size(self) -> Size:
-        return whole_of(self.item)
+        return global_shape(self.item)
 
     def __create_chunk_list__(self) -> list[ChunkStorageMetadata]:
         return [box_of(self.item)]
@@ -46,7 +46,7 @@ class Piece:
         return [WriteItem(MetadataIndex(name, box.offsets), WriteItemType.SHARD, tensor_data=data)]
 
 
-def whole_of(item: Item) -> Size:
+def global_shape(item: Item) -> Size:
     """Return the shape of the global tensor, of which the item is a part or all."""
     return Size(item.shape if item.whole is None else item.whole)
 
@@ -62,10 +62,10 @@ def dtype_of(item: Item) -> torch.dtype:
     return found
 
 
-def hashes_of(content: memoryview, by: Hash) -> Iterator[str]:
+def hashes_of(content: memoryview, algorithm: Hash) -> Iterator[str]:
     """Yield the hash of each chunk-sized slice of an item."""
     for at in range(0, len(content), CHUNK_BYTES):
-        yield hash_of(content[at : at + CHUNK_BYTES], by)
+        yield hash_of(content[at : at + CHUNK_BYTES], algorithm)
 
 
 def digest_of(hashes: Iterable[str]) -> str:
@@ -96,7 +96,7 @@ class Placement:
                 for key, value in optimizer.state.get(parameter, {}).items():
                     self._tensors[f"{name}/{index}/{key}"] = (value, None if own else parameter)
 
-    def of(self, entry: Entry) -> tuple[Item, bool, bool]:
+    def place(self, entry: Entry) -> tuple[Item, bool, bool]:
         """Return the entry's item, whether other ranks have the same, and whether this rank stores it."""
         item = Item(entry.name, entry.category, entry.dtype, list(entry.shape), entry.nbytes)
         tensor, parameter = self._tensors.get(entry.name, (None, None))
@@ -109,7 +109,7 @@ class Placement:
             return item, False, True
         return item, replicas > 1, zlib.crc32(entry.name.encode()) % replicas == replica
 
-    def here(self, saved: Item) -> Item:
+    def local_item(self, saved: Item) -> Item:
         """Return this rank's part of a shared tensor. Optimizer state not yet made follows its parameter."""
         assert saved.whole is not None
         tensor, _ = self._tensors.get(saved.name) or self._tensors.get(

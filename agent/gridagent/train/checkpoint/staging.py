@@ -30,11 +30,11 @@ _ALIGN_BYTES = 64
 SMALL_BYTES = 256 << 10
 
 
-class Torn(CheckpointError):
+class TornCopyError(CheckpointError):
     """A tensor was modified while it was being copied."""
 
 
-class Room:
+class StagingBuffer:
     """Shared memory, allocated in full up front, so that a missing page cannot raise a signal in a copy."""
 
     def __init__(self, size_bytes: int) -> None:
@@ -59,9 +59,9 @@ def part_of(item: Item) -> str:
 
 
 class Stager(AsyncStager):
-    """Stages one checkpoint. Create it at the boundary, and set `room` before calling `stage`."""
+    """Stages one checkpoint. Create it at the boundary, and set `buffer` before calling `stage`."""
 
-    room: Room
+    buffer: StagingBuffer
 
     def __init__(self, entries: list[Entry], placement: Placement, *, overlap: bool) -> None:
         self.items: dict[str, Item] = {}  #: all of the rank's items, whether this rank stores them or not
@@ -70,7 +70,7 @@ class Stager(AsyncStager):
         self._placement, self._entries, self._overlap = placement, entries, overlap
         self._replicated: set[str] = set()
         self._pieces: dict[str, Any] = {}
-        placed = [placement.of(entry) for entry in entries]
+        placed = [placement.place(entry) for entry in entries]
         placed.sort(key=lambda placing: (PARTS.index(part_of(placing[0])), placing[0].bytes < SMALL_BYTES))
         for item, replicated, stored in placed:
             self.items[item.name] = replace(item, at=self.size_bytes) if stored else item
@@ -79,15 +79,15 @@ class Stager(AsyncStager):
                 self._replicated.add(item.name)
 
     def stage(self, state_dict: dict[str, Any]) -> Future[dict[str, Any]]:
-        """Start the copy. Return a future of the pieces that this rank stores; it may fail with `Torn`."""
-        entries, self._entries, later = self._entries, [], []
+        """Start the copy. Return a future of the pieces that this rank stores; it may fail with `TornCopyError`."""
+        entries, self._entries, deferred = self._entries, [], []
         for entry in entries:
             if self._overlap and entry.category == "optimizer" and partial.is_trained(entry):
-                later.append((entry, self._placement.version(entry)))
+                deferred.append((entry, self._placement.version(entry)))
             else:
                 self._copy(entry)
         staged: Future[dict[str, Any]] = Future()
-        threading.Thread(target=self._rest, args=(later, staged), name="gridagent-staging").start()
+        threading.Thread(target=self._copy_deferred, args=(deferred, staged), name="gridagent-staging").start()
         return staged
 
     def synchronize_staging(self) -> None:
@@ -96,13 +96,13 @@ class Stager(AsyncStager):
     def close(self) -> None:
         """Do nothing: the shared memory outlives the stager."""
 
-    def _rest(self, later: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]) -> None:
+    def _copy_deferred(self, deferred: list[tuple[Entry, tuple[int, int]]], staged: Future[dict[str, Any]]) -> None:
         try:
-            for entry, _ in later:
+            for entry, _ in deferred:
                 self._copy(entry)
-            for entry, version in later:
+            for entry, version in deferred:
                 if self._placement.version(entry) != version:
-                    raise Torn(f"{entry.name} was written outside the optimizer's step while it was copied")
+                    raise TornCopyError(f"{entry.name} was written outside the optimizer's step while it was copied")
             staged.set_result(self._pieces)
         except Exception as error:
             staged.set_exception(error)
@@ -114,7 +114,7 @@ class Stager(AsyncStager):
         if entry.name in self._replicated and isinstance(entry.data, Tensor):
             item = self.items[entry.name] = replace(item, checksum=checksum(entry.data))
         if item.at >= 0:
-            piece = self._pieces[entry.name] = Piece(item, self.room.tensor(item))
+            piece = self._pieces[entry.name] = Piece(item, self.buffer.tensor(item))
             if isinstance(entry.data, bytes):
                 memory_of(piece.tensor)[:] = entry.data
             else:

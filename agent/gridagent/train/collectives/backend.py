@@ -16,7 +16,7 @@ from torch.distributed import distributed_c10d as c10d
 
 from gridagent.train.collectives.group import ForwardingGroup, GroupError, GroupRegistry, default_cuda_backend
 
-_OURS = "grid"
+_BACKEND_NAME = "grid"
 _taken_over = False
 
 
@@ -34,7 +34,7 @@ def register(registry: GroupRegistry) -> None:
     """
     if not dist.is_gloo_available():
         raise GroupError(f"torch {torch.__version__} was built without gloo, which gridagent needs")
-    dist.Backend.register_backend(_OURS, registry.create, extended_api=True, devices=["cpu", "cuda"])
+    dist.Backend.register_backend(_BACKEND_NAME, registry.create, extended_api=True, devices=["cpu", "cuda"])
     c10d._new_process_group_helper = _hooked(inspect.unwrap(c10d._new_process_group_helper))
 
 
@@ -49,10 +49,10 @@ def _hooked(make: Callable[..., Any]) -> Callable[..., Any]:
             return make(*args, **kwargs)
         config = c10d.BackendConfig(dist.Backend(named))
         cuda = "nccl" if "nccl" in config.get_device_backend_map().values() else "gloo"
-        call.arguments.update(backend=_OURS, backend_options=cuda)
+        call.arguments.update(backend=_BACKEND_NAME, backend_options=cuda)
         group, store = make(*call.args, **call.kwargs)
         # Otherwise this rank is not a member, or torch has found an older group by its tag.
-        if isinstance(group, ForwardingGroup) and c10d._world.pg_map[group][0] == _OURS:
+        if isinstance(group, ForwardingGroup) and c10d._world.pg_map[group][0] == _BACKEND_NAME:
             c10d._world.pg_map[group] = (named, store)
             c10d._world.pg_backend_config[group] = str(config)
         return group, store
@@ -63,7 +63,7 @@ def _hooked(make: Callable[..., Any]) -> Callable[..., Any]:
 def _served_as(backend: str) -> str:
     """Return the name that a forwarding group reports for this backend; "" if torch makes the group."""
     backends = set(c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map().values())
-    if backends == {_OURS}:
+    if backends == {_BACKEND_NAME}:
         return default_cuda_backend()
     # A subgroup inherits the reported name of the default group, which never is "grid".
     if not (_taken_over or isinstance(dist.group.WORLD, ForwardingGroup)):

@@ -31,14 +31,14 @@ from torch._C._distributed_c10d import _create_work_from_future  # type: ignore[
 
 from gridagent.train.collectives import sockets
 from gridagent.train.collectives.no_compile import untraced
-from gridagent.train.collectives.waits import Ended, Waits
+from gridagent.train.collectives.waits import EndCallback, Waits
 
 #: Polling interval for waits that have not ended.
-_LOOK_S = 0.05
+_POLL_S = 0.05
 #: gloo never reads a connection to its end if the next message is for a work that has failed.
 _UNREAD_S = 1.0
 #: Connections checked per poll. A rank that notices a death closes all of its own, so the news spreads.
-_PEERS_LOOKED_AT = 16
+_PEERS_PER_POLL = 16
 #: Collectives that fail in the call itself if a peer is gone; the others only enqueue there.
 _FAIL_IN_CALL = frozenset(("send", "recv", "recv_anysource", "monitored_barrier"))
 #: gloo finds these wrong arguments late, and raises the same type as for a dead peer.
@@ -49,13 +49,13 @@ _WRONG_ARGUMENTS = re.compile(
 OUTPUT_FIRST = ("allgather", "all_gather", "_allgather", "alltoall", "all_to_all", "gather", "recv",
                 "reduce_scatter", "_reduce_scatter", "scatter")  # fmt: skip
 #: A caller below one of these files is torch's own machinery, which no exception may reach.
-_INSIDE = (
+_TORCH_INTERNAL_PATHS = (
     "/torch/nn/parallel/",
     "/torch/distributed/fsdp/",
     "/torch/autograd/",
     "/torch/nn/modules/_functions.py",
 )
-_OURS = ("/gridagent/train/collectives/group.py", "/gridagent/train/collectives/failures.py")
+_OWN_FILES = ("/gridagent/train/collectives/group.py", "/gridagent/train/collectives/failures.py")
 DDP_FILE = "/torch/nn/parallel/distributed.py"
 
 
@@ -83,19 +83,19 @@ class FailureHandler:
         self.armed = False  #: an attempt is running
         self.failure = ""  #: the first failure since the last `reset`
         self.failed_s = 0.0  #: when, on the monotonic clock
-        self.spoilt = False  #: the training thread was given a placeholder result
-        self.buckets_spoilt = False  #: DDP's exchange of its bucket layout got one too
+        self.got_placeholder = False  #: the training thread was given a placeholder result
+        self.buckets_got_placeholder = False  #: DDP's exchange of its bucket layout got one too
         self.left_early = False  #: an aborted step was left early, so that DDP still waits for gradients
         #: Called with the frame about to get a placeholder result. May raise `StepAborted`: see step/ddp.py.
         self.exit: Callable[[FrameType], None] = lambda _caller: None
         #: A wait fails once it has lasted this long after a peer's connection ended.
-        self.patience_s = math.inf
+        self.grace_s = math.inf
         threading.Thread(target=self._watch, name="gridagent-peers", daemon=True).start()
 
     def wait(self, wait: Callable[[], object]) -> None:
         """Block until a work's `wait` returns. Raises `RuntimeError` if it, or anything else, has failed."""
         outcome: SimpleQueue[str] = SimpleQueue()
-        self._waits.aside(self._begin(outcome.put), wait)
+        self._waits.wait_in_thread(self._begin(outcome.put), wait)
         del wait
         if why := outcome.get():
             raise RuntimeError(why)
@@ -106,7 +106,7 @@ class FailureHandler:
         result: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
 
         def failed(_why: str) -> None:
-            self._spoil(thread)
+            self._mark_placeholder(thread)
             result.set_result(args[0] if args else [])
 
         def settle(done: Any) -> None:
@@ -127,7 +127,7 @@ class FailureHandler:
         inner.add_done_callback(settle)
         return result
 
-    def _begin(self, ended: Ended) -> object:
+    def _begin(self, ended: EndCallback) -> object:
         key = self._waits.begin(ended)
         if self.failure:
             self._waits.end(key, self.failure)
@@ -138,19 +138,19 @@ class FailureHandler:
         before: set[object] = set()
         since_s: dict[object, float] = {}
         while True:
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_S)
             now_s, pending = time.monotonic(), self._waits.pending()
             lasting, before = before & pending, pending
             disconnected = lasting and (peers := self._peers()) != sockets.still_open(peers)
             since_s = {key: since_s.get(key, now_s) for key in lasting if disconnected}
-            if any(now_s - since_s[key] > self.patience_s for key in since_s.keys() & self._waits.pending()):
+            if any(now_s - since_s[key] > self.grace_s for key in since_s.keys() & self._waits.pending()):
                 self.fail("the connection to a peer was lost during a collective")
 
-    def in_vain(self) -> bool:
+    def is_step_aborted(self) -> bool:
         """Return whether the step is aborted before its vote. Polls the peers' connections."""
-        if not self.armed or self.patience_s:
+        if not self.armed or self.grace_s:
             return False
-        peers = dict(islice(self._peers().items(), _PEERS_LOOKED_AT))
+        peers = dict(islice(self._peers().items(), _PEERS_PER_POLL))
         if peers != sockets.still_open(peers):
             self.fail("the connection to a peer was lost")
         return bool(self.failure)
@@ -178,12 +178,12 @@ class FailureHandler:
                 return
             self.failure, self.failed_s = why, time.monotonic()
             dropped = self._drop()
-            self._dropped, self._aborted = sockets.of(dropped), threading.Event()
+            self._dropped, self._aborted = sockets.for_groups(dropped), threading.Event()
             for work in list(self._works):
-                dropped.append(work.let_go())
+                dropped.append(work.detach())
             # Destroying a group waits for its works, and this may be running in a work's callback.
             self._dropping = threading.Thread(
-                target=_end, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
+                target=_destroy_groups, args=(dropped, self._aborted), name="gridagent-drop-groups", daemon=True
             )
             self._dropping.start()
         for key in self._waits.pending():
@@ -191,40 +191,40 @@ class FailureHandler:
 
     def finished(self, method: str, args: tuple[Any, ...]) -> Any:
         """Return finished work in place of a collective. Raises `StepAborted` if the script called it."""
-        self.took(method, args, threading.get_ident())
+        self.note_placeholder(method, args, threading.get_ident())
         fill(method, args)
         return None if method == "monitored_barrier" else finished_work(args)
 
-    def took(self, method: str, args: tuple[Any, ...], thread: int) -> None:
+    def note_placeholder(self, method: str, args: tuple[Any, ...], thread: int) -> None:
         """Record that a caller is about to get a placeholder. Raises `StepAborted` if it is the script."""
-        self._spoil(thread)
+        self._mark_placeholder(thread)
         frame = sys._getframe(1)
         if method == "broadcast" and is_bucket_layout(frame, args):
-            self.buckets_spoilt = True
+            self.buckets_got_placeholder = True
         if caller := _caller(frame):
             self.exit(caller)
         if called_by_script(frame):
             raise StepAborted(f"a collective failed: {self.failure}")
 
-    def _spoil(self, thread: int) -> None:
+    def _mark_placeholder(self, thread: int) -> None:
         others = {t.ident for t in threading.enumerate()} - {self.trainer}
         if thread not in others:  # the training thread, or autograd's own, which Python does not know
-            self.spoilt = True
+            self.got_placeholder = True
 
-    def terminal(self, timeout_s: float) -> bool:
+    def wait_until_dropped(self, timeout_s: float) -> bool:
         """Wait until no work of the dropped groups can write any more. Return False on timeout."""
         with self._lock:
             dropping = self._dropping
         began_s = busy_s = time.monotonic()
         while dropping is not None:
-            dropping.join(_LOOK_S)
+            dropping.join(_POLL_S)
             sockets.sever(self._dropped)
             now_s, unread = time.monotonic(), sockets.still_open(self._dropped)
             if not (dropping.is_alive() or unread):
                 break
-            if not (self._aborted.is_set() and sockets.workers_sleep()):
+            if not (self._aborted.is_set() and sockets.workers_idle()):
                 busy_s = now_s
-            if now_s - busy_s > (_UNREAD_S if unread else 2 * _LOOK_S):
+            if now_s - busy_s > (_UNREAD_S if unread else 2 * _POLL_S):
                 break
             if now_s - began_s > timeout_s:
                 return False
@@ -235,7 +235,7 @@ class FailureHandler:
         """Clear the failure once new inner groups are in place."""
         with self._lock:
             self.failure, self._dropping = "", None
-            self.spoilt = self.buckets_spoilt = self.left_early = False
+            self.got_placeholder = self.buckets_got_placeholder = self.left_early = False
 
 
 @untraced
@@ -250,7 +250,7 @@ class TolerantWork(dist.Work):
         self._args = args
         self._thread = threading.get_ident()
 
-    def let_go(self) -> Any:
+    def detach(self) -> Any:
         """Detach and return the inner work. From now on this one counts as finished and failed."""
         work, self._work = self._work, None
         return work
@@ -266,7 +266,7 @@ class TolerantWork(dist.Work):
             if self._failures.is_wrong_call(error):
                 raise
             self._failures.fail(f"{self._method}: {error}")
-        self._failures.took(self._method, self._args, self._thread)
+        self._failures.note_placeholder(self._method, self._args, self._thread)
         fill(self._method, self._args)  # else garbage might be read as the size of what comes next
         return True
 
@@ -293,7 +293,7 @@ class TolerantWork(dist.Work):
         return self._failures.future(work.get_future(), self._method, self._args, self._thread)
 
 
-def _end(dropped: list[Any], aborted: threading.Event) -> None:
+def _destroy_groups(dropped: list[Any], aborted: threading.Event) -> None:
     """Destroy dropped groups. nccl's kernels wait for a dead peer until their communicator is aborted."""
     if torch.cuda.is_available():
         _abort_nccl(dropped)
@@ -339,7 +339,7 @@ def tensors_in(value: Any) -> Iterator[Tensor]:
 
 def _caller(frame: FrameType | None) -> FrameType | None:
     """Return the frame that called the collective."""
-    while frame is not None and frame.f_code.co_filename.endswith(_OURS):
+    while frame is not None and frame.f_code.co_filename.endswith(_OWN_FILES):
         frame = frame.f_back
     return frame
 
@@ -362,8 +362,8 @@ def called_by_script(frame: FrameType | None) -> bool:
     script = False
     while frame is not None:
         path = frame.f_code.co_filename
-        if any(part in path for part in _INSIDE):
+        if any(part in path for part in _TORCH_INTERNAL_PATHS):
             return False
-        script = script or not path.endswith(_OURS)
+        script = script or not path.endswith(_OWN_FILES)
         frame = frame.f_back
     return script

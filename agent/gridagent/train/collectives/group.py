@@ -145,7 +145,7 @@ class ForwardingGroup(ProcessGroup):
         registry.methods.add(method)
         if registry.gate_closed:
             registry.wait_open()
-        if registry.standin is not None:
+        if registry.fake_group_factory is not None:
             answer = functools.partial(self._run, method, args, kwargs)
             return registry.recording.replay_tensors(self, method, args, answer)
         record = registry.recording.record_tensors(self, method, args)
@@ -256,7 +256,7 @@ class ForwardingGroup(ProcessGroup):
     get_backend = _get_backend
 
     def _add_ephemeral_timeout(self, timeout: timedelta) -> None:
-        if self.registry.standin is None:
+        if self.registry.fake_group_factory is None:
             self._live()._add_ephemeral_timeout(timeout)
 
     def _set_sequence_number_for_group(self) -> None:
@@ -323,11 +323,11 @@ class GroupRegistry:
         self.created = 0  #: rises with every group that is made or destroyed
         self.gate_closed = False
         self._gate = threading.Condition()
-        self.standin: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
+        self.fake_group_factory: Callable[[int, int], Any] | None = None  #: makes inner groups in a spare
         self.recording = Recording()
         self.failures: FailureHandler | None = None  #: set if steps are attempts
 
-    def tolerate(self) -> FailureHandler:
+    def tolerate_failures(self) -> FailureHandler:
         """Record failures within attempts from now on, and return the handler. For the training thread."""
         if self.failures is None:
             self.failures = FailureHandler(
@@ -339,7 +339,7 @@ class GroupRegistry:
     def _peers(self) -> sockets.Sockets:
         """Return the peers' sockets; empty if one might be the script's own, whose end would stop the job."""
         for world in self.groups()[:1]:
-            if len(found := sockets.of([world.inner])) == world.size() - 1:
+            if len(found := sockets.for_groups([world.inner])) == world.size() - 1:
                 return found
         return {}
 
@@ -351,8 +351,8 @@ class GroupRegistry:
         name = str(options.group_id)
         group = ForwardingGroup(self, name, ranks, options.group_rank, options.timeout)
         group.cuda_backend = cuda_backend
-        if self.standin is not None:
-            group.inner = self.standin(options.group_rank, options.group_size)
+        if self.fake_group_factory is not None:
+            group.inner = self.fake_group_factory(options.group_rank, options.group_size)
         else:
             group.inner = inner_group(options.store, group.rank(), group.size(), group.timeout, cuda_backend)
         self._groups[name] = weakref.ref(group)
@@ -371,7 +371,7 @@ class GroupRegistry:
         """Return one "name:rank,rank" for each group. Equal on a source and its target."""
         return [f"{group.group_name}:{','.join(map(str, group.ranks))}" for group in self.groups()]
 
-    def strangers(self) -> str:
+    def foreign_group(self) -> str:
         """Describe a group of this process that is not a forwarding group; "" if there is none."""
         groups = c10d._world.pg_map.items()
         # A "fake" group, such as an unused mesh axis, has no connections to replace.
@@ -404,7 +404,7 @@ class GroupRegistry:
         process that may have left. A spare becomes a member here: its later groups are real. Groups that
         were dropped because a peer is gone are not returned, since they cannot be restored.
         """
-        self.standin = None
+        self.fake_group_factory = None
         before = {group.key: group.inner for group in self.groups() if group.inner is not None}
         for group in self.groups():
             group.inner = inners[group.key]
@@ -449,7 +449,7 @@ def inner_group(
     options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
     options._timeout = timeout
     options._devices = [ProcessGroupGloo.create_device(hostname=node_address())]
-    with sockets.noting(group):
+    with sockets.tracking(group):
         gloo = ProcessGroupGloo(store, rank, size, options)  # torch's own keys: a peer may have no agent
     _start_sequence(gloo)
     group._register_backend(torch.device("cpu"), ProcessGroup.BackendType.GLOO, gloo)

@@ -46,21 +46,21 @@ def _hooked(function: Callable[..., Any], output: str) -> Callable[..., Any]:
 
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        given = signature.bind(*args, **kwargs).arguments
-        group, objects = given.get("group") or dist.group.WORLD, given.get(output)
+        arguments = signature.bind(*args, **kwargs).arguments
+        group, objects = arguments.get("group") or dist.group.WORLD, arguments.get(output)
         if not isinstance(group, ForwardingGroup) or not objects:
             return function(*args, **kwargs)
         # torch 2.14 can restrict what is unpickled; a replay must not be laxer than the call.
-        codec = {"group": group, **({"weights_only": True} if given.get("weights_only") else {})}
+        codec = {"group": group, **({"weights_only": True} if arguments.get("weights_only") else {})}
         recording, site = group.registry.recording, site_of(group, function.__name__)
-        if group.registry.standin is None:
+        if group.registry.fake_group_factory is None:
             value = function(*args, **kwargs)
             if site is not None and recording.enabled:
                 store = recording.reserve(site)
                 if store is None or not store(Result(_serialised(objects, codec))):
                     recording.miss(site, [])
             return value
-        value, answered = given.get("src"), False
+        value, answered = arguments.get("src"), False
         with contextlib.suppress(EOFError):  # the fake group has sent zero bytes: the list stays as it is
             value, answered = function(*args, **kwargs), True
         if site is not None:

@@ -15,25 +15,25 @@ from pathlib import Path
 #: Inode -> descriptor.
 Sockets = dict[int, int]
 
-_of: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
+_sockets_by_group: weakref.WeakKeyDictionary[object, Sockets] = weakref.WeakKeyDictionary()
 #: Our other connections, whose closing is how the other end detects this process's death.
-TELLTALES: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+LIVENESS_SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 @contextmanager
-def noting(group: object) -> Iterator[None]:
+def tracking(group: object) -> Iterator[None]:
     """Attribute sockets opened within to `group`: gloo connects all pairs up front, and exposes none."""
     before = _open()
     yield
-    _of[group] = {inode: descriptor for inode, descriptor in _open().items() if inode not in before}
-    for descriptor in still_open(_of[group]).values():
+    _sockets_by_group[group] = {inode: descriptor for inode, descriptor in _open().items() if inode not in before}
+    for descriptor in still_open(_sockets_by_group[group]).values():
         with suppress(OSError):
             os.set_inheritable(descriptor, False)
 
 
-def of(groups: Iterable[object]) -> Sockets:
-    """Return the groups' sockets. Anything not registered through `noting` has none."""
-    return {inode: descriptor for group in groups if group in _of for inode, descriptor in _of[group].items()}
+def for_groups(groups: Iterable[object]) -> Sockets:
+    """Return the groups' sockets. Anything not registered through `tracking` has none."""
+    return {inode: descriptor for group in groups if group in _sockets_by_group for inode, descriptor in _sockets_by_group[group].items()}
 
 
 def still_open(sockets: Sockets) -> Sockets:
@@ -54,7 +54,7 @@ def sever(sockets: Sockets) -> None:
                 duplicate.shutdown(socket.SHUT_RDWR)
 
 
-def workers_sleep() -> bool:
+def workers_idle() -> bool:
     """Return whether all threads that run gloo's collectives are asleep, and so process no received data."""
     for task in Path("/proc/self/task").glob("*/stat"):
         with suppress(OSError):
@@ -83,12 +83,12 @@ def _open() -> Sockets:
     return found
 
 
-def _let_go() -> None:
+def _drop_in_child() -> None:
     """Drop the sockets in a forked child, such as a loader's worker: it would keep a dead rank's open."""
     with open(os.devnull, "rb") as devnull:
-        for descriptor in (*still_open(of(list(_of))).values(), *(sock.fileno() for sock in TELLTALES)):
+        for descriptor in (*still_open(for_groups(list(_sockets_by_group))).values(), *(sock.fileno() for sock in LIVENESS_SOCKETS)):
             if descriptor >= 0:
                 os.dup2(devnull.fileno(), descriptor, inheritable=False)
 
 
-os.register_at_fork(after_in_child=_let_go)
+os.register_at_fork(after_in_child=_drop_in_child)

@@ -35,7 +35,7 @@ _FLOAT_BYTES_MAX = 64 << 10
 _CALLS_PER_SITE_MAX = 1024
 _OVERHEAD_BYTES = 64
 
-_OURS = os.path.dirname(gridagent.__file__) + os.sep
+_GRIDAGENT_DIR = os.path.dirname(gridagent.__file__) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
 _PLUMBING = ("distributed_c10d.py", "c10d_logger.py", "torch/distributed/utils.py")
 #: These callers exchange parameters, gradients and plans, for which the fake group's own answers serve.
@@ -214,7 +214,7 @@ def _callers() -> Iterator[FrameType]:
     for caller, _ in traceback.walk_stack(sys._getframe()):
         code = caller.f_code
         plumbing = code.co_filename.endswith(_PLUMBING) and "_object" not in code.co_name
-        if not plumbing and not code.co_filename.startswith(_OURS):
+        if not plumbing and not code.co_filename.startswith(_GRIDAGENT_DIR):
             yield caller
             if code.co_name == "<module>":
                 return

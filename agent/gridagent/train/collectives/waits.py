@@ -13,22 +13,22 @@ from queue import SimpleQueue
 import torch
 
 #: Called when a wait ends, with the reason for its failure or "".
-Ended = Callable[[str], None]
+EndCallback = Callable[[str], None]
 
 
 class Waits:
     """The open waits. Each ends once: through its work, or because all are abandoned."""
 
     def __init__(self) -> None:
-        self._open: dict[object, Ended] = {}
+        self._open: dict[object, EndCallback] = {}
         self._idle: list[SimpleQueue[Callable[[], None]]] = []
 
-    def begin(self, ended: Ended) -> object:
+    def begin(self, ended: EndCallback) -> object:
         """Register a wait and return its key."""
         self._open[key := object()] = ended
         return key
 
-    def take(self, key: object) -> Ended | None:
+    def take(self, key: object) -> EndCallback | None:
         """Claim a wait and return its callback; None if it was claimed already."""
         return self._open.pop(key, None)
 
@@ -39,7 +39,7 @@ class Waits:
     def pending(self) -> set[object]:
         return set(self._open)
 
-    def aside(self, key: object, wait: Callable[[], object]) -> None:
+    def wait_in_thread(self, key: object, wait: Callable[[], object]) -> None:
         """Run `wait` in another thread, and end `key` once it has returned or raised."""
         # Waiting makes the current stream wait, and some works copy their result only then.
         stream = torch.cuda.current_stream() if torch.cuda.is_initialized() else None

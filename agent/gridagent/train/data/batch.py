@@ -31,12 +31,12 @@ def marks(batch: Any) -> list[Mark]:
     Tensors are compared by identity and version (a write through `.data` is missed), numpy arrays by content,
     objects by their attributes. Raises `Opaque` if the batch holds anything else.
     """
-    return list(_marks(batch, 0, _where))
+    return list(_marks(batch, 0, _identity_mark))
 
 
 def contents(batch: Any) -> list[Mark]:
     """Return marks that are equal for batches with equal content. Raises `Opaque` as `marks` does."""
-    return list(_marks(batch, 0, _what))
+    return list(_marks(batch, 0, _content_mark))
 
 
 class Sample:
@@ -65,34 +65,34 @@ def _sampled(tensor: Tensor) -> Mark:
     return tensor.dtype, tuple(tensor.shape), tensor.detach().reshape(-1)[::stride].clone().contiguous()
 
 
-def places(found: list[Mark]) -> set[int]:
+def tensor_addresses(found: list[Mark]) -> set[int]:
     """Return the addresses of a batch's tensors, given its marks."""
     return {mark[1] for mark in found if len(mark) == 3 and mark[0] == "tensor" and mark[1]}
 
 
-def _where(tensor: Tensor) -> Mark:
+def _identity_mark(tensor: Tensor) -> Mark:
     return ("tensor", tensor.data_ptr(), tensor._version)
 
 
-def _what(tensor: Tensor) -> Mark:
+def _content_mark(tensor: Tensor) -> Mark:
     data = memory_of(tensor.detach().cpu().contiguous())
     return ("tensor", str(tensor.dtype), tuple(tensor.shape), hashlib.sha256(data).digest())
 
 
-def _marks(value: Any, depth: int, of_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
+def _marks(value: Any, depth: int, mark_tensor: Callable[[Tensor], Mark]) -> Iterator[Mark]:
     if depth > _DEPTH_MAX:
         raise Opaque("a structure that is nested too deeply or contains itself")
-    own = of_tensor(value) if isinstance(value, Tensor) else _own(value)
+    own = mark_tensor(value) if isinstance(value, Tensor) else _leaf_mark(value)
     if own is not None:
         yield own
         return
-    head, items = _inside(value)
+    head, items = _container_parts(value)
     yield head
     for item in items:
-        yield from _marks(item, depth + 1, of_tensor)
+        yield from _marks(item, depth + 1, mark_tensor)
 
 
-def _own(value: Any) -> Mark | None:
+def _leaf_mark(value: Any) -> Mark | None:
     """Return the mark of a leaf value; None for any other."""
     if isinstance(value, _PLAIN):
         return (value,)
@@ -103,7 +103,7 @@ def _own(value: Any) -> Mark | None:
     return _array(value)
 
 
-def _inside(value: Any) -> tuple[Mark, list[Any]]:
+def _container_parts(value: Any) -> tuple[Mark, list[Any]]:
     """Return a container's own mark and its items."""
     if isinstance(value, Mapping):
         return ("mapping", *map(repr, value)), list(value.values())
@@ -149,13 +149,13 @@ class Batch:
     rng: Rng | None  #: the random states when the script got it
 
     @classmethod
-    def of(cls, loader: int, value: Any, rng: Rng | None = None) -> "Batch":
+    def capture(cls, loader: int, value: Any, rng: Rng | None = None) -> "Batch":
         try:
             return cls(loader, value, marks(value), "", rng)
         except Opaque as error:
             return cls(loader, value, [], str(error), rng)
 
-    def trouble(self) -> str:
+    def reuse_problem(self) -> str:
         """Return why the batch cannot be used again; "" if it can."""
         if self.opaque:
             return f"cannot check whether the script changed the batch: it holds {self.opaque}"

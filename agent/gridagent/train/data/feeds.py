@@ -18,7 +18,7 @@ from gridagent.train.state.inventory import Entry, RankState, received_tree, tre
 from gridagent.train.state.packing import put_back
 from gridagent.train.state.rng import Rng, scramble
 from gridagent.train.step.buddy import Fetched, Packed, Probe, packed, read_loaders
-from gridagent.train.step.undo import Kept
+from gridagent.train.step.undo import SavedObject
 
 _END = object()
 
@@ -53,8 +53,8 @@ class Feeds:
         self._open: list[Feed] = []
         self._read: set[str] = set()  #: names of the registered loaders among them
         self.used = False
-        self.strange = ""  #: type name of an unregistered loader that was read
-        self.trouble: list[tuple[str, str, bool]] = []  #: (code, text, fatal): what a rehearsal has found
+        self.unregistered_type = ""  #: type name of an unregistered loader that was read
+        self.rehearsal_blockers: list[tuple[str, str, bool]] = []  #: (code, text, fatal): what a rehearsal has found
         self.known_to_differ: dict[str, None] = {}  #: differences that spares found in this rank's loaders
         self.sampling = False  #: record each step's first batches in `fetched`
         self.fetched: dict[str, Fetched] = {}
@@ -71,7 +71,7 @@ class Feeds:
             self._read.add(name)
             loader = self._state.loaders[name]
         else:
-            self.strange = type(loader).__name__
+            self.unregistered_type = type(loader).__name__
         feed = Feed(loader)
         self._open.append(feed)
         return feed
@@ -98,7 +98,7 @@ class Feeds:
             self.fetched[name] = fetched = Fetched(digest, before.pack() if drew else b"")
             if state := self._wanted.pop(name, None):
                 trees = {key: tree for key, tree in self._state.trees.items() if isinstance(tree, dict)}
-                small = {key: packed(Kept.of(key, tree)) for key, tree in trees.items()}
+                small = {key: packed(SavedObject.capture(key, tree)) for key, tree in trees.items()}
                 self.probes[name] = Probe(self._step, state, fetched, small)
         return batch
 
@@ -115,7 +115,7 @@ class Feeds:
                 self._wanted = {}
             rng.put_back()
 
-    def want_probes(self, step: int) -> None:
+    def request_probes(self, step: int) -> None:
         """Rebuild `probes` from the next batches. Call it at a boundary."""
         self._wanted = dict.fromkeys(self._name(feed.loader) for feed in self._open)
         self._wanted = {name: None for name in self._wanted if name in self._stateful()}
@@ -147,7 +147,7 @@ class Feeds:
                 continue
             if name not in probes:
                 found.unverified.append(f"the batches of {name}: no batch from the rank to compare with")
-            elif self._passes(feed, probes[name]):
+            elif self._passes_probe(feed, probes[name]):
                 found.verified.append(f"a batch of {name}")
             else:
                 found.differs.append(
@@ -170,7 +170,7 @@ class Feeds:
                 found.verified.append(f"a batch of {name}")
         return found
 
-    def _passes(self, feed: Feed, probe: Probe) -> bool:
+    def _passes_probe(self, feed: Feed, probe: Probe) -> bool:
         for name, tree in self._state.trees.items():
             if isinstance(tree, dict) and (sent := probe.trees.get(name)) and not sent.large:
                 put_back(sent.data, [part.tensor() for part in sent.tensors if part], tree, name, fill=True)
@@ -191,16 +191,16 @@ class Feeds:
     def blockers(self) -> list[tuple[str, str, bool]]:
         """Return (code, text, fatal) for what forbids a swap or breaks bit identity."""
         differing = [*self.known_to_differ, *self.findings().differs]
-        found = [*self.trouble, *(("next-batch", text, False) for text in dict.fromkeys(differing))]
+        found = [*self.rehearsal_blockers, *(("next-batch", text, False) for text in dict.fromkeys(differing))]
         if self._communicates:
             text = (
                 f"{self._communicates} gets its batches by collectives, which a spare cannot replay: let each"
                 " rank read its own (Accelerate and Trainer: dispatch_batches=False)"
             )
             found.append(("loader-communicates", text, True))
-        if self.strange:
+        if self.unregistered_type:
             text = (
-                f"session.batches() reads an unregistered {self.strange}, so a new process would read"
+                f"session.batches() reads an unregistered {self.unregistered_type}, so a new process would read"
                 " different data: pass the same loader to Session and batches(), and transform its batches"
                 " inside the loop or inside the loader"
             )
@@ -215,12 +215,12 @@ class Feeds:
         return found
 
     def rehearse(self) -> bool:
-        """Check that each open loader continues identically when reopened; record findings in `trouble`.
+        """Check that each open loader continues identically when reopened; record findings in `rehearsal_blockers`.
 
         For a warm spare only: it invalidates loader positions and random states. Returns False if a loader
         was exhausted instead, in which case a step later may show more.
         """
-        self.trouble = []
+        self.rehearsal_blockers = []
         conclusive = True
         for feed in list(self._open):
             if (name := self._name(feed.loader)) in self._stateful():
@@ -228,7 +228,7 @@ class Feeds:
                     conclusive &= self._rehearse(name, feed)
                 except Exception as error:  # from the loader's own code
                     text = f"{name} cannot be reopened: {type(error).__name__}: {error}"
-                    self.trouble.append(("loader-reopened", text, True))
+                    self.rehearsal_blockers.append(("loader-reopened", text, True))
         return conclusive
 
     def rehearse_now(self) -> None:
@@ -238,26 +238,26 @@ class Feeds:
             self.rehearse()
 
     def _rehearse(self, name: str, feed: Feed) -> bool:
-        begin = _Begin(name, feed.loader, self._state)
+        begin = _Rehearsal(name, feed.loader, self._state)
         try:
-            has_batch = begin.read_on(feed)
+            has_batch = begin.read_next(feed)
             feed.draws_late = False
-            if not begin.reads_alike(feed):
+            if not begin.matches_after_reopen(feed):
                 feed.draws_late = True
-                if not begin.reads_alike(feed):
+                if not begin.matches_after_reopen(feed):
                     self._note(name, "gives a different batch or draws different random numbers")
         except Opaque as error:
             self._note(name, f"gives batches that cannot be compared ({error})")
             return True
         return has_batch
 
-    def _note(self, name: str, does: str) -> None:
+    def _note(self, name: str, problem: str) -> None:
         text = (
-            f"{name} {does} when reopened from its own state_dict instead of read without interruption:"
+            f"{name} {problem} when reopened from its own state_dict instead of read without interruption:"
             " later losses would differ. Its state_dict must hold everything that determines its next batch,"
             " and the batch must not depend on random numbers drawn when the loader is opened"
         )
-        self.trouble.append(("loader-reopened", text, False))
+        self.rehearsal_blockers.append(("loader-reopened", text, False))
 
     def _name(self, loader: Any) -> str:
         named = self._state.loaders.items()
@@ -267,7 +267,7 @@ class Feeds:
         )
 
 
-class _Begin:
+class _Rehearsal:
     """The start of a rehearsal: the state of a loader and of all generators, and the batch that followed."""
 
     def __init__(self, name: str, loader: Any, state: RankState) -> None:
@@ -278,13 +278,13 @@ class _Begin:
         self._batch: list[Any] = []
         self._after = self._rng
 
-    def read_on(self, feed: Feed) -> bool:
+    def read_next(self, feed: Feed) -> bool:
         """Fetch the next batch; return False if the loader is exhausted. Raises `Opaque`."""
         self._batch, has_batch = self._fetch(feed)
         self._after = Rng.read(self._generators)
         return has_batch
 
-    def reads_alike(self, feed: Feed) -> bool:
+    def matches_after_reopen(self, feed: Feed) -> bool:
         """Return whether the reopened loader gives the same batch and leaves the same random states."""
         scramble(self._generators)
         parts = {name: _copy(entry) for name, entry in self._parts.items()}

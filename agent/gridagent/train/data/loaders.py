@@ -255,7 +255,7 @@ class ReplayedLoader:
             elif reused and part._iterator is None:
                 iter(part)
         self._apply(opened)
-        _put_back(opened["rng"])
+        _restore_rng(opened["rng"])
         with self._skipping(jump):
             self._iterator = self.open(jump)
             self._position = {"batches": 0, "opened": opened, "draws": {}}
@@ -277,7 +277,7 @@ class ReplayedLoader:
     def _advance(self, state: dict[str, Any], until_s: float) -> bool:
         while (count := self._position["batches"]) < state["batches"]:
             if count in state["draws"]:
-                _put_back(state["draws"][count])
+                _restore_rng(state["draws"][count])
             if time.monotonic() > until_s or self._fetch() is _END:
                 return False
         return True
@@ -368,5 +368,5 @@ class _Skipping:
         return getattr(self._sampler, name)
 
 
-def _put_back(packed: bytes) -> None:
+def _restore_rng(packed: bytes) -> None:
     Rng.unpack(packed).put_back()

@@ -34,7 +34,7 @@ class _Answer(msgspec.Struct, frozen=True):
     again: bool
 
 
-def of_rank(feeds: Feeds) -> Preview:
+def rank_preview(feeds: Feeds) -> Preview:
     """Return the preview of a running rank. Safe in any thread."""
     return Preview(read_loaders(dict(feeds.replayed())), dict(feeds.probes))
 

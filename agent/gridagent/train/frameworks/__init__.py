@@ -34,8 +34,8 @@ def enable() -> None:
     """
     if any(isinstance(finder, _AfterImport) for finder in sys.meta_path):
         return
-    if not (os.environ.get("GRIDAGENT_SOCKET") or CONTEXT.registry.standin):
-        NOTICES.not_served("there is no agent here (start the script with `gridagent exec`)")
+    if not (os.environ.get("GRIDAGENT_SOCKET") or CONTEXT.registry.fake_group_factory):
+        NOTICES.warn_no_handover("there is no agent here (start the script with `gridagent exec`)")
         return
     sys.meta_path.insert(0, _AfterImport())
     for name in _ADAPTERS.keys() & sys.modules.keys():
@@ -43,7 +43,7 @@ def enable() -> None:
 
     def stepped(*_: Any) -> None:
         if CONTEXT.session is None and not NOTICES.given:
-            NOTICES.not_served(
+            NOTICES.warn_no_handover(
                 "this script trains with neither transformers.Trainer nor Lightning (see docs/frameworks.md"
                 " for other loops)"
             )

@@ -46,12 +46,12 @@ class AccelerateSession(Session):
         if self._loader is not None:
             wrap(type(self._loader), "__iter__", self._iterate)
         if self.is_owner and self.runtime.link is not None:
-            NOTICES.say(
+            NOTICES.show(
                 f"handover enabled for accelerate {version_of('accelerate')}: rank {self.rank} of {self.job}"
                 " can move"
             )
 
-    def _unserved(self) -> str:
+    def _unsupported_reason(self) -> str:
         return self._why_not or ("" if dist.is_initialized() else "the training is not distributed")
 
     def attempt(self, *, end_step: bool = False) -> Attempts:
@@ -76,7 +76,7 @@ class AccelerateSession(Session):
             self._end_if_stepped()
 
     def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-        return self.batches(loader) if loader is self._loader and self._proof is None else iterate(loader)
+        return self.batches(loader) if loader is self._loader and self._final_digests is None else iterate(loader)
 
     def _step(self, accelerator: Any, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         result = step(*args, **kwargs)

@@ -20,7 +20,7 @@ from gridagent.train.data.feeds import Feed
 from gridagent.train.frameworks.lightning_state import Fetcher, Results
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
-from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
+from gridagent.train.frameworks.run import Restart, Run, is_warming, warn_on_train, session_blocker, wrap
 from gridagent.train.frameworks.start_hooks import observing
 
 #: What Lightning and torchmetrics keep on modules for their own use.
@@ -29,7 +29,7 @@ _MODULE_INTERNALS = (
     *("validation_step", "_param_requires_grad_state", "_defaults", "_cache", "_hparams_initial"),
 )
 #: A new process makes the loaders itself.
-_OF_THE_LOADERS = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
+_LOADER_ATTRIBUTES = ("_last_val_dl_reload_epoch", "_combined_loader", "_data_fetcher")
 _START_HOOKS = ("on_fit_start", "on_train_start", "on_train_epoch_start")
 
 
@@ -38,7 +38,7 @@ def install(package: ModuleType) -> None:
     hooks = importlib.import_module(f"{package.__name__}.trainer.call")
     needs = [(package.Trainer, "_run_stage"), (hooks, "_call_setup_hook _call_callback_hooks")]
     if why := untested(package.__name__.partition(".")[0], needs=needs):
-        keep_out(package.Trainer, "fit", why)
+        warn_on_train(package.Trainer, "fit", why)
         return
     adapter = _Adapter(package, hooks)
     wrap(hooks, "_call_setup_hook", adapter.setup)
@@ -80,8 +80,8 @@ class _Adapter:
     def run_stage(self, run_stage: Callable[[Any], Any], trainer: Any) -> Any:
         if not trainer.training:
             return run_stage(trainer)
-        if why := unservable() or self._unsupported(trainer):
-            NOTICES.not_served(why)
+        if why := session_blocker() or self._unsupported(trainer):
+            NOTICES.warn_no_handover(why)
             self.rank_zero_only.rank = trainer.global_rank
             return run_stage(trainer)
         assert self._callbacks is not None
@@ -143,7 +143,7 @@ class _FitRun(Run):
             **{f"{kind}{i or ''}": value for kind, values in kinds.items() for i, value in enumerate(values)},
             "scaler": getattr(trainer.precision_plugin, "scaler", None),
             "loader": self._loader,
-            "counters": PlainValues(self._counters(), skip=_OF_THE_LOADERS),
+            "counters": PlainValues(self._counters(), skip=_LOADER_ATTRIBUTES),
             "results": Results(adapter.package.__name__, trainer),
             "trainer": ObjectState(connector, known=[id(trainer)]),
             "validation": _Validation(self._loop.val_loop, trainer),

@@ -80,18 +80,18 @@ class Results:
         self._trainer, self._results = trainer, trainer.fit_loop.epoch_loop._results
 
     def state_dict(self) -> dict[str, Any]:
-        return {key: _described(result) for key, result in self._results.items()}
+        return {key: _describe(result) for key, result in self._results.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         before = dict(self._results)
         self._results.clear()  # their order is that of their collectives
         for key, (meta, values) in state.items():
-            result: Any = before[key] if key in before else self._made(meta, values)
+            result: Any = before[key] if key in before else self._build_result(meta, values)
             self._results[key] = result
             device = self._trainer.strategy.root_device
             result.__dict__.update({k: v.to(device) if torch.is_tensor(v) else v for k, v in values.items()})
 
-    def _made(self, described: tuple[Any, ...], values: dict[str, Any]) -> Any:
+    def _build_result(self, described: tuple[Any, ...], values: dict[str, Any]) -> Any:
         *fields, reduce_fx, syncs, rank_zero_only = described
         meta = self._kinds._Metadata(**dict(zip(_META, fields, strict=True)), reduce_fx=reduce_fx)
         reduce = self._trainer.strategy.reduce
@@ -102,7 +102,7 @@ class Results:
         return result
 
 
-def _described(result: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _describe(result: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     meta, attributes = result.meta, vars(result)
     fields = (*(getattr(meta, name) for name in _META), meta.reduce_fx.__name__)
     names = ("value", *_VALUES) if result.is_tensor else _VALUES  # else it is a metric of the module

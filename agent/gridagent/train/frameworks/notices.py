@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from importlib import metadata
 from typing import Any
 
-from gridagent.train.exit import say
+from gridagent.train.exit import print_notice
 
 #: The adapters use private parts of these, which change between minor releases.
 TESTED = {
@@ -23,14 +23,14 @@ class Notices:
     def __init__(self) -> None:
         self.given = False
 
-    def say(self, text: str) -> None:
+    def show(self, text: str) -> None:
         """Print the line."""
         self.given = True
-        say(text)
+        print_notice(text)
 
-    def not_served(self, why: str) -> None:
+    def warn_no_handover(self, why: str) -> None:
         """Warn that the script runs without handover."""
-        self.say(f"WARNING: training continues without handover: {why}")
+        self.show(f"WARNING: training continues without handover: {why}")
 
 
 def version_of(package: str) -> str:

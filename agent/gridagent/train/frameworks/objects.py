@@ -21,27 +21,27 @@ from torch import Tensor, nn
 
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.packing import PackError, pack, put_back, unpack
-from gridagent.train.step.undo import Kept
+from gridagent.train.step.undo import SavedObject
 
 PLAIN = frozenset((bool, int, float, str, bytes, type(None)))
 #: A container with more at start-up is data. It counts as unchanged while it keeps its length.
 _ITEMS_MAX = 64
-_TORCHS = frozenset(vars(nn.Module()))
+_TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 _ABSENT = object()
 
 
-def is_scripts(kind: type) -> bool:
+def is_user_defined(kind: type) -> bool:
     """Return whether the script, rather than an installed library, defines this class."""
-    return kind.__module__ in sys.modules and is_scripts_module(sys.modules[kind.__module__])
+    return kind.__module__ in sys.modules and is_user_module(sys.modules[kind.__module__])
 
 
-def is_scripts_module(module: ModuleType) -> bool:
+def is_user_module(module: ModuleType) -> bool:
     """Return whether this module is part of the script rather than of an installed library."""
-    return _is_scripts_file(module.__name__, vars(module).get("__file__"))
+    return _is_user_file(module.__name__, vars(module).get("__file__"))
 
 
 @cache
-def _is_scripts_file(name: str, file: str | None) -> bool:
+def _is_user_file(name: str, file: str | None) -> bool:
     if name == "__main__":
         return True
     if file is None or name.partition(".")[0] in (*sys.stdlib_module_names, "gridagent"):
@@ -64,7 +64,7 @@ def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] 
         return lambda: bits.state, lambda state: setattr(bits, "state", state)
     if hasattr(type(value), "state_dict") and hasattr(type(value), "load_state_dict"):
         return value.state_dict, value.load_state_dict
-    own = is_scripts(type(value)) or isinstance(value, SimpleNamespace | Namespace)
+    own = is_user_defined(type(value)) or isinstance(value, SimpleNamespace | Namespace)
     if own and hasattr(value, "__dict__") and not isinstance(value, type):
         return lambda: vars(value), lambda state: vars(value).update(state)
     return None
@@ -76,12 +76,12 @@ def _refill(container: Any, add: Callable[[Any], None], items: list[Any]) -> Non
 
 
 @dataclass(frozen=True, slots=True)
-class _First:
+class _Initial:
     """What an attribute was at start-up. `kept` is None where only its identity and length are watched."""
 
     value: Any
     length: int
-    kept: Kept | None
+    kept: SavedObject | None
 
 
 class ObjectState:
@@ -105,13 +105,13 @@ class ObjectState:
         deferred: bool = False,
     ) -> None:
         self.known, self.deferred = set(known) - {id(None)}, deferred
-        self._objects, self._skip = dict(objects), _TORCHS.union(skip)
+        self._objects, self._skip = dict(objects), _TORCH_ATTRIBUTES.union(skip)
         self._pending: dict[str, dict[str, Any]] | None = None
         self._immovable: dict[tuple[str, str], Any] = {}
-        self._first = {(name, key): self._note(value) for name, key, value in self._attributes()}
+        self._initial = {(name, key): self._record_initial(value) for name, key, value in self._attributes()}
         # A tensor may have come out of a collective or an unseeded generator.
-        self._moving = {place for place, first in self._first.items() if isinstance(first.value, Tensor)}
-        self._moving |= {place for place in self._first if place[1] in always}
+        self._moving = {place for place, first in self._initial.items() if isinstance(first.value, Tensor)}
+        self._moving |= {place for place in self._initial if place[1] in always}
 
     def state_dict(self) -> dict[str, dict[str, Any]]:
         if self._pending is not None:
@@ -145,9 +145,9 @@ class ObjectState:
     @contextlib.contextmanager
     def unchanged(self) -> Iterator[None]:
         """Undo what the block does to the attributes."""
-        kept = Kept.of("", self.state_dict())
+        kept = SavedObject.capture("", self.state_dict())
         yield
-        if not kept.same(Kept.of("", self.state_dict())):
+        if not kept.same(SavedObject.capture("", self.state_dict())):
             self.load_state_dict(unpack(kept.packed, kept.values()))
 
     def owners(self) -> list[Any]:
@@ -157,20 +157,20 @@ class ObjectState:
     def covered(self) -> Iterator[tuple[str, str]]:
         """Yield (object, attribute) for everything that moves if it changes."""
         for name, key, value in self._attributes():
-            if self._packs((name, key), value):
+            if self._is_packable((name, key), value):
                 yield name, key
 
     def followed(self) -> Iterator[tuple[str, str]]:
         """Yield those of `covered` whose change would be noticed: not large ones that keep their length."""
         for name, key, value in self._attributes():
-            first = self._first.get((name, key))
+            first = self._initial.get((name, key))
             compared = first is None or first.kept is not None or type(value) in PLAIN
-            if self._packs((name, key), value) and (compared or self._moves((name, key), value)):
+            if self._is_packable((name, key), value) and (compared or self._moves((name, key), value)):
                 yield name, key
 
-    def is_scripts(self, name: str) -> bool:
+    def is_user_defined(self, name: str) -> bool:
         """Return whether the named object is an instance of one of the script's classes."""
-        return any(map(is_scripts, type(self._objects[name]).__mro__))
+        return any(map(is_user_defined, type(self._objects[name]).__mro__))
 
     def everything(self) -> Iterator[tuple[str, str, Any]]:
         """Yield (object, attribute, value) for everything that is not transferred separately."""
@@ -186,26 +186,26 @@ class ObjectState:
     def _attributes(self) -> Iterator[tuple[str, str, Any]]:
         return self.everything()
 
-    def _note(self, value: Any) -> _First:
+    def _record_initial(self, value: Any) -> _Initial:
         length = len(value) if isinstance(value, list | tuple | dict | set) else -1
         if type(value) in PLAIN or length > _ITEMS_MAX:
-            return _First(value, length, None)
+            return _Initial(value, length, None)
         try:
-            return _First(value, length, Kept.of("", _read(value)))
+            return _Initial(value, length, SavedObject.capture("", _read(value)))
         except Exception:  # it cannot move, or its own state_dict raised
-            return _First(value, -1, None)
+            return _Initial(value, -1, None)
 
     def _moves(self, place: tuple[str, str], value: Any) -> bool:
         if place not in self._moving:
-            first = self._first.get(place)
+            first = self._initial.get(place)
             if first is not None and _unchanged(first, value):
                 return False
-        if not self._packs(place, value):
+        if not self._is_packable(place, value):
             return False
         self._moving.add(place)
         return True
 
-    def _packs(self, place: tuple[str, str], value: Any) -> bool:
+    def _is_packable(self, place: tuple[str, str], value: Any) -> bool:
         if type(value) in PLAIN:
             return True
         if self._immovable.get(place, _ABSENT) is value:
@@ -213,7 +213,7 @@ class ObjectState:
         tensors: list[Tensor] = []
         try:
             pack(_read(value), tensors)
-        except Exception:  # as in `_note`
+        except Exception:  # as in `_record_initial`
             tensors = []
         else:
             if not any(id(tensor) in self.known for tensor in tensors):  # a list of the model's parameters
@@ -222,7 +222,7 @@ class ObjectState:
         return False
 
     def _reset(self, name: str, key: str) -> None:
-        attributes, first = self._variables(name), self._first.get((name, key))
+        attributes, first = self._variables(name), self._initial.get((name, key))
         if first is None:
             del attributes[key]
             return
@@ -277,12 +277,12 @@ def _write(attributes: MutableMapping[str, Any], key: str, value: Any) -> None:
         attributes[key] = holder[key]
 
 
-def _unchanged(first: _First, value: Any) -> bool:
+def _unchanged(first: _Initial, value: Any) -> bool:
     if type(value) in PLAIN:
         return value is first.value or (type(value) is type(first.value) and value == first.value)
     if first.kept is None:
         return value is first.value and (first.length < 0 or first.length == len(value))
     try:
-        return first.kept.same(Kept.of("", _read(value)))
+        return first.kept.same(SavedObject.capture("", _read(value)))
     except Exception:  # it cannot move any more
         return False

@@ -15,7 +15,7 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.loaders import generators_of
 from gridagent.train.frameworks import start_hooks
 from gridagent.train.frameworks.notices import NOTICES, version_of
-from gridagent.train.frameworks.objects import ObjectState, is_scripts
+from gridagent.train.frameworks.objects import ObjectState, is_user_defined
 from gridagent.train.frameworks.variables import Unmoved, Variables
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.session import Session
@@ -43,11 +43,11 @@ def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     setattr(owner, name, call)
 
 
-def keep_out(trainer_class: type, method: str, why: str) -> None:
+def warn_on_train(trainer_class: type, method: str, why: str) -> None:
     """Leave a framework unchanged, except for a warning when its training begins."""
 
     def warn(train: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        NOTICES.not_served(why)
+        NOTICES.warn_no_handover(why)
         return train(*args, **kwargs)
 
     wrap(trainer_class, method, warn)
@@ -56,10 +56,10 @@ def keep_out(trainer_class: type, method: str, why: str) -> None:
 def is_warming() -> bool:
     """Return whether this process runs the script without holding a rank."""
     session = CONTEXT.session
-    return not session.is_owner if session else CONTEXT.registry.standin is not None
+    return not session.is_owner if session else CONTEXT.registry.fake_group_factory is not None
 
 
-def unservable() -> str:
+def session_blocker() -> str:
     """Return why this process cannot have a session now; "" if it can."""
     if CONTEXT.session is not None:
         return "the script has its own Session"
@@ -140,14 +140,14 @@ class Run:
         if session.is_owner:
             session.step = step
             place = f"rank {session.rank} of {session.job}"
-            NOTICES.say(
+            NOTICES.show(
                 f"handover enabled for {package} {version_of(package)} on {dist.get_backend()}:"
                 f" {place} can move"
             )
 
     def keeps_state(self, module: nn.Module) -> bool:
         """Return whether this module might keep lists or tensors besides its parameters and buffers."""
-        return any(map(is_scripts, type(module).__mro__))
+        return any(map(is_user_defined, type(module).__mro__))
 
     def training_loaders(self) -> list[Any]:
         """Return the loaders whose collators and data sets are to be watched."""
@@ -174,7 +174,7 @@ class Run:
         """End the step. Raises `Restart` if the rank's state was replaced meanwhile."""
         if self._unmoved is None and self.session.is_owner:  # a spare repeats what the first step sets up
             self._unmoved = Unmoved(self._states, self._globals.known, self.training_loaders())
-            self._unmoved.note()
+            self._unmoved.record_baseline()
         self.session.end_step(loss=loss)
         if self.session.takeovers != self._takeovers:
             raise Restart
@@ -186,7 +186,7 @@ class Run:
 
     def _take_over(self) -> None:
         try:
-            with start_hooks.undone(self.session.state), _alone():
+            with start_hooks.undone(self.session.state), _local_collectives():
                 self.start_callbacks()
         except Exception:  # this process already holds the rank
             _log.exception("a callback failed to start on rank %s; training continues", self.session.rank)
@@ -197,16 +197,16 @@ class Run:
 
 
 @contextlib.contextmanager
-def _alone() -> Iterator[None]:
+def _local_collectives() -> Iterator[None]:
     """Temporarily answer collectives locally: the other ranks completed them long ago."""
     registry = CONTEXT.registry
     real = {group: group.inner for group in registry.groups()}
-    registry.standin = FakeGroup
+    registry.fake_group_factory = FakeGroup
     for group in real:
         group.inner = FakeGroup(group.rank(), group.size())
     try:
         yield
     finally:
-        registry.standin = None
+        registry.fake_group_factory = None
         for group, inner in real.items():
             group.inner = inner

@@ -39,7 +39,7 @@ def undone(state: RankState) -> Iterator[None]:
     finally:
         for parameter, copy in copies:
             parameter.copy_(copy)
-        if not window.trouble:
+        if not window.save_error:
             window.restore()
         rng.put_back()
 

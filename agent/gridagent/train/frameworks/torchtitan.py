@@ -23,7 +23,7 @@ from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import LoaderWithEpochs
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState
-from gridagent.train.frameworks.run import Run, is_warming, unservable, wrap
+from gridagent.train.frameworks.run import Run, is_warming, session_blocker, wrap
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import forget_step
 
@@ -35,7 +35,7 @@ _LOCAL = ("ntokens_since_last_log", "data_loading_times", "time_last_log", "logg
 def install(_package: ModuleType) -> None:
     """Give the first `Trainer.train()` of this process a session."""
     if why := untested("torchtitan"):
-        NOTICES.not_served(why)
+        NOTICES.warn_no_handover(why)
         return
     names = ("components.checkpoint", "components.metrics", "config")
     checkpoint, metrics, config = (importlib.import_module(f"torchtitan.{name}") for name in names)
@@ -45,7 +45,7 @@ def install(_package: ModuleType) -> None:
         (config, "JobConfig"),
     ]
     if why := untested("torchtitan", needs=needs):
-        NOTICES.not_served(why)
+        NOTICES.warn_no_handover(why)
         return
     wrap(checkpoint.CheckpointManager, "load", _load)
     wrap(metrics, "_build_metric_logger", _build_tracker)
@@ -56,8 +56,8 @@ def _load(load: Callable[..., bool], checkpointer: Any, *args: Any, **kwargs: An
     """Load a checkpoint, except on a spare: it gets the rank's state, and the folder may be half written."""
     loaded = not is_warming() and load(checkpointer, *args, **kwargs)
     trainer = checkpointer.states.get("train_state")
-    if why := unservable() or _unsupported(trainer):
-        NOTICES.not_served(why)
+    if why := session_blocker() or _unsupported(trainer):
+        NOTICES.warn_no_handover(why)
     else:
         _TitanRun(trainer)
     return loaded

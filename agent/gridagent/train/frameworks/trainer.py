@@ -19,7 +19,7 @@ from gridagent.train.data.feeds import Feed
 from gridagent.train.data.loaders import PreparedLoader
 from gridagent.train.frameworks.notices import NOTICES, untested
 from gridagent.train.frameworks.objects import ObjectState, PlainValues
-from gridagent.train.frameworks.run import Restart, Run, is_warming, keep_out, unservable, wrap
+from gridagent.train.frameworks.run import Restart, Run, is_warming, warn_on_train, session_blocker, wrap
 from gridagent.train.frameworks.start_hooks import observing
 
 _PRIVATE = (
@@ -40,7 +40,7 @@ def install(module: ModuleType) -> None:
     """Give the first `Trainer.train()` of this process a session."""
     why = untested("transformers", "accelerate", needs=[(module.Trainer, _PRIVATE)])
     if why:
-        keep_out(module.Trainer, "train", why)
+        warn_on_train(module.Trainer, "train", why)
         return
     wrap(module.Trainer, "_prepare_for_training", _prepare)
     wrap(module.CallbackHandler, "call_event", _call_event)
@@ -56,8 +56,8 @@ def _call_event(call: Callable[..., Any], handler: Any, event: str, *args: Any, 
 
 def _prepare(prepare: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
     model, loader = prepare(trainer, *args, **kwargs)
-    if why := unservable() or _unsupported(trainer):
-        NOTICES.not_served(why)
+    if why := session_blocker() or _unsupported(trainer):
+        NOTICES.warn_no_handover(why)
     else:
         _TrainerRun(trainer, model, loader)
     return model, loader
@@ -352,14 +352,14 @@ class _TrainerRun(Run):
         if not self.muted or event in _START_EVENTS:
             return call(event, *args, **kwargs)
         handler = self._trainer.callback_handler
-        everyone = handler.callbacks
+        all_callbacks = handler.callbacks
         handler.callbacks = [
-            callback for callback in everyone if not type(callback).__module__.startswith(_TRACKERS)
+            callback for callback in all_callbacks if not type(callback).__module__.startswith(_TRACKERS)
         ]
         try:
             return call(event, *args, **kwargs)
         finally:
-            handler.callbacks = everyone
+            handler.callbacks = all_callbacks
 
     def start_callbacks(self) -> None:
         trainer = self._trainer

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset, IterableDataset
 
-from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_scripts, is_scripts_module
+from gridagent.train.frameworks.objects import PLAIN, ObjectState, is_user_defined, is_user_module
 from gridagent.train.state.change_detection import ValueDigest, digest_value
 from gridagent.train.step.undo import SMALL_BYTES
 
@@ -109,7 +109,7 @@ class _Search:
         return new
 
     def _class(self, kind: type) -> None:
-        if not is_scripts(kind) or issubclass(kind, Dataset):  # batches are compared before a commit
+        if not is_user_defined(kind) or issubclass(kind, Dataset):  # batches are compared before a commit
             return
         self._add(f"class {kind.__qualname__}", _Names(kind))
         for part in (*kind.__bases__, *vars(kind).values()):
@@ -118,7 +118,7 @@ class _Search:
     def _function(self, function: types.FunctionType) -> None:
         self.follow(vars(function).get("__wrapped__"))
         module = sys.modules.get(function.__globals__.get("__name__", ""))
-        if module is None or not is_scripts_module(module):
+        if module is None or not is_user_module(module):
             return
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
         closure = _Cells({name: cell for name, cell in cells if self._is_new(cell)})
@@ -137,7 +137,7 @@ class _Search:
             value = vars(module)[name]
             if not is_a(value, types.ModuleType):
                 self.follow(value)
-            elif is_scripts_module(value) and value.__name__ not in passed:  # `utils.counter += 1`
+            elif is_user_module(value) and value.__name__ not in passed:  # `utils.counter += 1`
                 self._module(value, names, passed)
 
     def _add(self, name: str, variables: MutableMapping[str, Any]) -> None:
@@ -179,7 +179,7 @@ class Variables(ObjectState):
         found = {id(v): (f"{n}.{k}", v) for n, k, v in self.everything() if is_a(v, torch.Generator)}
         return dict(found.values())
 
-    def is_scripts(self, name: str) -> bool:
+    def is_user_defined(self, name: str) -> bool:
         return True
 
     def _variables(self, name: str) -> MutableMapping[str, Any]:
@@ -205,13 +205,13 @@ class Unmoved:
         self._feeders = {id(part): part for loader in loaders for part in _feeders(loader)}
         self._first: dict[str, ValueDigest] | None = None
 
-    def note(self) -> None:
+    def record_baseline(self) -> None:
         """Record the current values as those that a new process would have."""
-        self._first = self._now(everything=True)
+        self._first = self._digests(everything=True)
 
     def changed(self) -> list[str]:
         """Return a text for the plan on each value that differs from what was noted."""
-        first, now = self._first, self._now(everything=False)
+        first, now = self._first, self._digests(everything=False)
         return [
             f"`{place}` has changed and does not move with the rank. If it affects training, compute it from"
             " the step, or keep it in a callback as numbers, tensors or an object with state_dict()"
@@ -219,7 +219,7 @@ class Unmoved:
             if first is not None and not (place in first and first[place].same(value))
         ]
 
-    def _now(self, *, everything: bool) -> dict[str, ValueDigest]:
+    def _digests(self, *, everything: bool) -> dict[str, ValueDigest]:
         found: dict[str, list[Any]] = {}
         for place, value in self._values(everything=everything):
             found.setdefault(place, []).append(value)
@@ -229,12 +229,12 @@ class Unmoved:
         for state in self._states:
             moving = set() if everything else set(state.followed())
             for name, key, value in state.everything():
-                own = (state.is_scripts(name) or is_scripts(type(value))) and id(value) not in self._feeders
+                own = (state.is_user_defined(name) or is_user_defined(type(value))) and id(value) not in self._feeders
                 if own and (name, key) not in moving and _may_hold_state(value):
                     yield f"{name}.{key}".removeprefix("__main__.").lstrip("0123456789 "), value
         # The next batch is compared, but a counter or a schedule here may change only later ones.
         for part in self._feeders.values():
-            collator = is_scripts(type(part)) and not is_a(part, Dataset)
+            collator = is_user_defined(type(part)) and not is_a(part, Dataset)
             for key, value in list(vars(part).items()):
                 if "epoch" not in key and (type(value) in PLAIN or (collator and _may_hold_state(value))):
                     yield f"{type(part).__name__}.{key}", value
@@ -267,7 +267,7 @@ def _names_in(code: types.CodeType) -> Iterator[str]:
 def _is_record(value: Any) -> bool:
     if is_a(value, (types.SimpleNamespace, Namespace)):
         return True
-    return is_scripts(type(value)) and hasattr(value, "__dict__") and not is_a(value, (nn.Module, Dataset))
+    return is_user_defined(type(value)) and hasattr(value, "__dict__") and not is_a(value, (nn.Module, Dataset))
 
 
 def _is_small(value: Any, parts_max: int) -> bool:

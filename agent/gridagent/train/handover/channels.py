@@ -16,8 +16,8 @@ from gridagent import wire
 from gridagent.train.agent_link import Link
 from gridagent.train.collectives.group import node_address
 from gridagent.train.errors import HandoverError
-from gridagent.train.handover.events import CHAIR
-from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, SealedError, connect
+from gridagent.train.handover.events import COORDINATOR
+from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, ChannelError, connect
 
 MEET_TIMEOUT_S = 60.0
 
@@ -30,18 +30,18 @@ class Channels:
         handover: str,
         members: Sequence[wire.Member],
         until_s: float,
-        heard: Callable[[str, dict[str, Any]], None],
-        lost: Callable[[str], None],
+        on_message: Callable[[str, dict[str, Any]], None],
+        on_lost: Callable[[str], None],
     ) -> None:
         self._handover = handover
         self._members = members
         self._until_s = until_s
-        self._heard, self._lost = heard, lost
+        self._on_message, self._on_lost = on_message, on_lost
         self._open = True
         self._given_up = False
         self._listener: Listener | None = None
-        self._met: dict[bytes, str] = {}  #: public key -> purpose and party
-        self._star: dict[str, EncryptedSocket] = {}  #: party (or `CHAIR`) -> channel
+        self._exchanged_keys: dict[bytes, str] = {}  #: public key -> purpose and party
+        self._star: dict[str, EncryptedSocket] = {}  #: party (or `COORDINATOR`) -> channel
         self._states: dict[int, EncryptedSocket] = {}  #: by rank: a donor replica may act for several
         self._changed = threading.Condition()
 
@@ -59,14 +59,14 @@ class Channels:
         if not known or request.purpose not in ("star", "state", "shadow", "startup"):
             raise HandoverError(f"{party} is not a member of handover {self._handover}")
         listener = self.listen()
-        self._met[request.public_key] = f"{request.purpose} {party}"
+        self._exchanged_keys[request.public_key] = f"{request.purpose} {party}"
         public = listener.meet(request.public_key, request.purpose)
         return wire.MeetReply(public_key=public, host=listener.host, port=listener.port)
 
-    def call(self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = CHAIR) -> None:
-        """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `SealedError`.
+    def call(self, link: Link, peer: wire.Member, purpose: str, me: wire.Member, name: str = COORDINATOR) -> None:
+        """Exchange keys with `peer` through the agents and connect. Raises `LinkError`, `ChannelError`.
 
-        `name` identifies the channel in `heard`, `lost` and `send` if there are several to the coordinator.
+        `name` identifies the channel in `on_message`, `on_lost` and `send` if there are several to the coordinator.
         """
         pair = KeyPair()
         request = wire.MeetRequest(
@@ -77,7 +77,7 @@ class Channels:
             to_session=peer.session,
             public_key=pair.public,
         )
-        answer = link.ask("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, MEET_TIMEOUT_S)
+        answer = link.request("meet", {"url": peer.url, "node": peer.node, **wire.plain(request)}, MEET_TIMEOUT_S)
         reply = msgspec.convert(answer, wire.MeetReply)
         channel = connect(reply.host, reply.port, pair, reply.public_key, self._handover, purpose)
         self._add(purpose, name if purpose == "star" else f"{me.role}:{me.rank}", channel)
@@ -89,16 +89,16 @@ class Channels:
             return len(self._star)
 
     def state(self, rank: int, timeout_s: float) -> EncryptedSocket:
-        """Return the channel between source and target, waiting up to `timeout_s`. Raises `SealedError`."""
+        """Return the channel between source and target, waiting up to `timeout_s`. Raises `ChannelError`."""
         with self._changed:
             self._changed.wait_for(lambda: rank in self._states or self._given_up, timeout=timeout_s)
             if rank not in self._states:
-                raise SealedError("the other end of the transfer never connected")
+                raise ChannelError("the other end of the transfer never connected")
             self._states[rank].settimeout(timeout_s)
             return self._states[rank]
 
     def send(self, party: str, body: dict[str, Any]) -> None:
-        """Send to a party if it is connected; a member sends to the coordinator. Raises `SealedError`."""
+        """Send to a party if it is connected; a member sends to the coordinator. Raises `ChannelError`."""
         channel = self._star.get(party)
         if channel is not None:
             channel.send(msgspec.msgpack.encode(body))
@@ -130,9 +130,9 @@ class Channels:
     def _accept(self) -> None:
         assert self._listener is not None
         while self._open and time.monotonic() < self._until_s:
-            with contextlib.suppress(SealedError):
+            with contextlib.suppress(ChannelError):
                 key, channel = self._listener.accept(1.0)
-                purpose, _, party = self._met.pop(key).partition(" ")
+                purpose, _, party = self._exchanged_keys.pop(key).partition(" ")
                 self._add(purpose, party, channel)
 
     def _add(self, purpose: str, party: str, channel: EncryptedSocket) -> None:
@@ -148,7 +148,7 @@ class Channels:
     def _read(self, party: str, channel: EncryptedSocket) -> None:
         while True:
             try:
-                self._heard(party, msgspec.msgpack.decode(channel.receive(), type=dict[str, Any]))
-            except (SealedError, msgspec.MsgspecError):
-                self._lost(party)
+                self._on_message(party, msgspec.msgpack.decode(channel.receive(), type=dict[str, Any]))
+            except (ChannelError, msgspec.MsgspecError):
+                self._on_lost(party)
                 return

@@ -18,7 +18,7 @@ from gridagent.train.errors import HandoverError
 from gridagent.train.exit import end_process, end_soon, requeue
 from gridagent.train.handover.channels import Channels
 from gridagent.train.handover.events import (
-    CHAIR,
+    COORDINATOR,
     Cancel,
     CaptureDone,
     CaptureFailed,
@@ -49,28 +49,28 @@ from gridagent.train.handover.events import (
     StopAt,
     Tick,
 )
-from gridagent.train.handover.membership import NextEpoch
+from gridagent.train.handover.membership import NextGeneration
 from gridagent.train.handover.messages import Entry, Party, Plan, Report, TransactionError, from_wire, to_wire
 from gridagent.train.handover.parts import Parts
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 from gridagent.train.handover.records import RecordFile
-from gridagent.train.handover.recovery import align, deputies, tell_shadow
+from gridagent.train.handover.recovery import align, dead_sources, publish_standby_vote
 from gridagent.train.handover.state_source import StateSource
-from gridagent.train.handover.timings import CutLog
-from gridagent.train.transport.encrypted import PeerGoneError, SealedError
-from gridagent.train.transport.fault_injection import Damage, of_environment
+from gridagent.train.handover.timings import CutoverLog
+from gridagent.train.transport.encrypted import PeerGoneError, ChannelError
+from gridagent.train.transport.fault_injection import Damage, damage_from_environment
 from gridagent.train.transport.transfer import TransferError, TransferReport
 
 #: Delay before a closed channel is reported, so that the side that closed it can report the cause first.
 _SYMPTOM_S = 0.5
 
 
-class Ending(Protocol):
+class ExitHandler(Protocol):
     """Ends a process that a handover has left without a rank."""
 
     def freeze(self) -> None: ...
-    def left(self, bound_s: float) -> None: ...
-    def stay(self) -> None: ...
+    def schedule_exit(self, bound_s: float) -> None: ...
+    def keep_standby(self) -> None: ...
 
 
 class Driver:
@@ -79,7 +79,7 @@ class Driver:
     def __init__(
         self,
         parts: Parts,
-        ending: Ending,
+        exit_handler: ExitHandler,
         handover: str,
         epoch_from: int,
         members: list[wire.Member],
@@ -87,32 +87,32 @@ class Driver:
     ) -> None:
         self.handover = handover
         self.live = True
-        self._parts, self._runtime, self._ending = parts, parts.runtime, ending
+        self._parts, self._runtime, self._exit_handler = parts, parts.runtime, exit_handler
         self._epoch_from = epoch_from
         self._members = members
         self._expires_s = time.monotonic() + ttl_s
         self._events: queue.Queue[tuple[str, Any]] = queue.Queue()
         self._member: Member | None = None
-        self._deputies: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
+        self._dead_sources: dict[str, Member] = {}  #: party -> the machine of a dead rank that we act for
         self._adopters = {member.adopts: member.rank for member in members if member.adopts >= 0}
         self._state_source: StateSource | None = None
         self._boundary = -1  #: the step at which all ranks are blocked, if the job is stalled
-        self._chair: Chair | None = None
-        self._channels = Channels(handover, members, self._expires_s, self._heard, self._lost)
-        self._next = NextEpoch()
+        self._coordinator: Coordinator | None = None
+        self._channels = Channels(handover, members, self._expires_s, self._on_message, self._on_lost)
+        self._next = NextGeneration()
         self._records: RecordFile | None = None
         self._groups_made = -1
         self._damage = Damage("")
         self._frozen_s = 0.0
         self._me = ""
-        self._gone: list[str] = []  #: parties whose channel broke
+        self._lost_parties: list[str] = []  #: parties whose channel broke
         self._done = threading.Event()
         self._report: Report | None = None
-        self._log = CutLog()
+        self._log = CutoverLog()
 
     # --------------------------------------------------------------------------------- preparation
 
-    def open_chair(self) -> wire.ChairOffer:
+    def open_as_coordinator(self) -> wire.ChairOffer:
         """As coordinator, listen for the members and host the next generation's store."""
         folder = os.environ.get("GRIDAGENT_HANDOVERS") or "."
         self._records = RecordFile(folder, self.handover)
@@ -135,49 +135,49 @@ class Driver:
         self._frozen_s = order.frozen_s
         registry, link = CONTEXT.registry, CONTEXT.link
         assert link is not None
-        self._damage = Damage(order.damage or of_environment(link))
+        self._damage = Damage(order.damage or damage_from_environment(link))
         self._member = Member(plan, me)
         self._state_source = StateSource(self._parts, order, self._damage)
         self._groups_made = registry.created
         if order.me.session != order.chair.session:
             self._channels.call(link, order.chair, "star", order.me)
-            self._next.reach(order.store)
-        for dead_source in deputies(order.me, order.members):
-            self._become_deputy(order, plan, dead_source)
+            self._next.connect(order.store)
+        for dead_source in dead_sources(order.me, order.members):
+            self._act_for_dead_source(order, plan, dead_source)
         store = self._next.store(order.epoch_to)
         if order.standing and me.role == "target":
-            tell_shadow(self._runtime, self._parts.shadows.follower, store)
+            publish_standby_vote(self._runtime, self._parts.standbys.follower, store)
         elif order.standing:
-            self._boundary = align(self._runtime, self._parts.attempts, store, order.members, self._trouble)
+            self._boundary = align(self._runtime, self._parts.attempts, store, order.members, self._join_error)
         if me.role == "source":
             self._channels.call(link, _target_of(me.rank, order.members), "state", order.me)
         if me.role == "target":
             self._state_source.prepare(lambda: self._channels.state(me.rank, order.ttl_s))
-        for source in [order.me] if me.role == "source" else deputies(order.me, order.members):
+        for source in [order.me] if me.role == "source" else dead_sources(order.me, order.members):
             self._state_source.offer(
                 self._channels.state(source.rank, order.ttl_s), source.rank, self._boundary
             )
         if me.role != "source":
-            self._next.build(order.epoch_to, self._me, plan.new, self._trouble, self._adopters)
+            self._next.build(order.epoch_to, self._me, plan.new, self._join_error, self._adopters)
         if not self.live:
             raise HandoverError("the handover was dropped during the join")
         threading.Thread(target=self._run, name="gridagent-handover", daemon=True).start()
         return self._state_source.found
 
-    def _become_deputy(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
+    def _act_for_dead_source(self, order: wire.HandoverJoin, plan: Plan, me: wire.Member) -> None:
         """Also act as the source for a dead rank, over separate channels like any other source."""
         party = Party(me.role, me.rank)
         assert CONTEXT.link is not None
-        self._deputies[party.id] = Member(plan, party)
+        self._dead_sources[party.id] = Member(plan, party)
         if order.me.session != order.chair.session:
             self._channels.call(CONTEXT.link, order.chair, "star", me, party.id)
         self._channels.call(CONTEXT.link, _target_of(me.rank, order.members), "state", me)
 
-    def _trouble(self) -> str:
+    def _join_error(self) -> str:
         """Return why the join cannot complete, or ""."""
         if not self.live or time.monotonic() > self._expires_s:
             return "the handover was dropped during the join"
-        return f"{', '.join(self._gone)} left the handover" if self._gone else ""
+        return f"{', '.join(self._lost_parties)} left the handover" if self._lost_parties else ""
 
     # --------------------------------------------------------------------------------------- events
 
@@ -191,30 +191,30 @@ class Driver:
                 "member", Refuse("process groups were created or destroyed after the handover was prepared")
             )
         is_source = self._member is not None and self._member.me.role == "source"
-        if is_source and not self._parts.attempts.void and (why := self._parts.script.objection(step)):
+        if is_source and not self._parts.attempts.is_aborted and (why := self._parts.script.objection(step)):
             self.post("member", Refuse(why))
-        for name in ("member", *self._deputies):
+        for name in ("member", *self._dead_sources):
             self.post(name, ReachedBoundary(step))
 
-    def cut(self, order: wire.HandoverCut) -> wire.CutReport:
+    def run_cutover(self, order: wire.HandoverCut) -> wire.CutReport:
         """As coordinator, run the cutover to its end and return the report. Blocks, within the deadlines."""
         if self._member is None or self._records is None:
             raise HandoverError(
                 f"handover {self.handover}: this process is not the coordinator, or has not joined"
             )
-        if self._chair is None:
+        if self._coordinator is None:
             old = self._member.plan
             plan = Plan(
                 old.handover, old.epoch_from, old.members,
                 order.arm_deadline_s, order.cut_deadline_s, order.resume_deadline_s, order.lead_steps,
             )  # fmt: skip
-            others = len(plan.members) - 1 - len(self._deputies)
+            others = len(plan.members) - 1 - len(self._dead_sources)
             if (connected := self._channels.wait_star(others, order.arm_deadline_s)) < others:
                 raise HandoverError(f"only {connected} of {others} members connected to the coordinator")
-            self._chair = Chair(plan)
+            self._coordinator = Coordinator(plan)
             now = self._boundary - plan.lead_steps if self._boundary >= 0 else self._runtime.step
             self.post("chair", Start(now))
-            for party in self._gone:  # lost before the coordinator's machine existed
+            for party in self._lost_parties:  # lost before the coordinator's machine existed
                 self.post("chair", Lost(party))
         bound_s = order.arm_deadline_s + order.cut_deadline_s + 2 * order.resume_deadline_s
         if not self._done.wait(bound_s):
@@ -225,31 +225,31 @@ class Driver:
     def cancel(self, reason: str) -> None:
         """Cancel the handover. Has no effect once the outcome is decided."""
         member = self._member
-        if self._chair is not None:
+        if self._coordinator is not None:
             self.post("chair", Cancel(reason))
         elif member is None or member.phase == Phase.IDLE:
             self.drop()
 
-    def _heard(self, party: str, body: dict[str, Any]) -> None:
+    def _on_message(self, party: str, body: dict[str, Any]) -> None:
         if "metrics" in body:
             self._log.measured(body["metrics"])
             return
         try:
             message = from_wire(body)
         except TransactionError:
-            self._lost(party)
+            self._on_lost(party)
             return
-        self.post(self._at(party), Received(message, party))
+        self.post(self._machine_for(party), Received(message, party))
 
-    def _lost(self, party: str) -> None:
-        self._gone.append(party)
+    def _on_lost(self, party: str) -> None:
+        self._lost_parties.append(party)
         if self._idle():
             self._channels.give_up()
-        self.post(self._at(party), Lost(party))
+        self.post(self._machine_for(party), Lost(party))
 
-    def _at(self, channel: str) -> str:
+    def _machine_for(self, channel: str) -> str:
         """Return the machine that receives from `channel`: the member that opened it, or the coordinator."""
-        return "member" if channel == CHAIR else channel if channel in self._deputies else "chair"
+        return "member" if channel == COORDINATOR else channel if channel in self._dead_sources else "chair"
 
     def _run(self) -> None:
         while self.live:
@@ -259,17 +259,17 @@ class Driver:
                 if self._idle() and time.monotonic() >= self._expires_s:
                     self.drop()
                     return
-                for name in ("member", *self._deputies, "chair"):
+                for name in ("member", *self._dead_sources, "chair"):
                     self._feed(name, Tick())
             else:
                 self._feed(name, event)
             self._end_if_final()
 
     def _idle(self) -> bool:
-        return self._chair is None and (self._member is None or self._member.phase == Phase.IDLE)
+        return self._coordinator is None and (self._member is None or self._member.phase == Phase.IDLE)
 
     def _due_s(self) -> float:
-        candidates = (self._member, *self._deputies.values(), self._chair)
+        candidates = (self._member, *self._dead_sources.values(), self._coordinator)
         machines = [machine for machine in candidates if machine is not None]
         dues = [due_s for machine in machines if (due_s := machine.deadline()) is not None]
         return min(dues) if dues else self._expires_s if self._idle() else time.monotonic() + 1.0
@@ -277,16 +277,16 @@ class Driver:
     def _end_if_final(self) -> None:
         assert self._member is not None
         if self._member.phase >= Phase.RUNNING and (
-            self._chair is None or self._chair.phase >= Phase.RUNNING
+            self._coordinator is None or self._coordinator.phase >= Phase.RUNNING
         ):
             self._close()
             if self._member.phase in (Phase.ABORTED, Phase.LEFT):
                 self._next.forget()
             elif self._member.phase == Phase.RUNNING and self._member.me.role == "source":
-                self._ending.left(self._frozen_s)
+                self._exit_handler.schedule_exit(self._frozen_s)
 
     def _feed(self, name: str, event: Any) -> None:
-        machine = {"chair": self._chair, "member": self._member, **self._deputies}[name]
+        machine = {"chair": self._coordinator, "member": self._member, **self._dead_sources}[name]
         if machine is None:
             return
         phase = machine.phase
@@ -295,20 +295,20 @@ class Driver:
             # takes the lock. Then read its step under the lock.
             self._runtime.attention = True
             with self._runtime.lock:
-                effects = machine.on(Received(event.msg, CHAIR, self._begun()), time.monotonic())
+                effects = machine.on(Received(event.msg, COORDINATOR, self._last_begun_step()), time.monotonic())
                 for effect in effects:
                     if isinstance(effect, StopAt):
                         self._runtime.stop_at = effect.boundary
-            if self._boundary >= 0 and self._runtime.standing and self._runtime.step == self._runtime.stop_at:
+            if self._boundary >= 0 and self._runtime.blocked and self._runtime.step == self._runtime.stop_at:
                 self.post(name, ReachedBoundary(self._runtime.step))  # it was blocked there already
         else:
             effects = machine.on(event, time.monotonic())
         if machine.phase != phase:
             self._entered(name, machine.phase)
         for effect in effects:
-            self._carry_out(name, effect)
+            self._apply_effect(name, effect)
 
-    def _begun(self) -> int:
+    def _last_begun_step(self) -> int:
         if not self._runtime.is_owner:
             return -1
         return self._runtime.step - 1 if self._boundary >= 0 else self._runtime.step  # aborted: not begun
@@ -316,7 +316,7 @@ class Driver:
     def _entered(self, name: str, phase: Phase) -> None:
         """Record a machine's new phase for the report, the agent's spool and the crash matrix."""
         now_s = self._log.entered(name, phase)
-        party = {"chair": CHAIR, "member": self._me}.get(name, name)
+        party = {"chair": COORDINATOR, "member": self._me}.get(name, name)
         if CONTEXT.link is not None:
             CONTEXT.link.send(
                 wire.Phase(
@@ -330,7 +330,7 @@ class Driver:
 
     # -------------------------------------------------------------------------------------- effects
 
-    def _carry_out(self, name: str, effect: Effect) -> None:
+    def _apply_effect(self, name: str, effect: Effect) -> None:
         match effect:
             case Send(msg, party):
                 self._send(name, party, msg)
@@ -339,7 +339,7 @@ class Driver:
             case Finished(report):
                 self._report = report
                 self._done.set()
-            case Freeze() | ContinueOld() | ContinueReturned() if name in self._deputies:
+            case Freeze() | ContinueOld() | ContinueReturned() if name in self._dead_sources:
                 pass  # a dead rank has no process; the survivor in this one gets its own effects
             case Freeze():
                 self._freeze()
@@ -348,9 +348,9 @@ class Driver:
             case Die(why):
                 requeue(self._runtime, why)
             case _:
-                self._steer(name, effect)
+                self._post_to_training_thread(name, effect)
 
-    def _steer(self, name: str, effect: Effect) -> None:
+    def _post_to_training_thread(self, name: str, effect: Effect) -> None:
         """Pass an effect on to the training thread."""
         runtime = self._runtime
         match effect:
@@ -361,13 +361,13 @@ class Driver:
             case StartGather(epoch):
                 runtime.jobs.put(lambda: self._gather(epoch))
             case ContinueOld():
-                runtime.go_on()
+                runtime.cancel_stop()
             case ContinueNew(epoch):
                 runtime.jobs.put(lambda: self._enter(epoch))
-                runtime.go_on()
+                runtime.cancel_stop()
             case ContinueReturned(epoch):
                 runtime.jobs.put(lambda: self._return(epoch))
-                runtime.go_on()
+                runtime.cancel_stop()
 
     def _record(self, entry: Entry) -> None:
         assert self._records is not None
@@ -379,24 +379,24 @@ class Driver:
 
     def _freeze(self) -> None:
         runtime = self._runtime
-        self._ending.freeze()
+        self._exit_handler.freeze()
         runtime.is_owner = False
         if CONTEXT.link is not None:
             CONTEXT.link.send(runtime.hello())
 
     def _send(self, name: str, party: str, msg: Any) -> None:
-        if name == "chair" and (party == self._me or party in self._deputies):
-            self.post("member" if party == self._me else party, Received(msg, CHAIR))
-        elif name != "chair" and self._chair is not None:
+        if name == "chair" and (party == self._me or party in self._dead_sources):
+            self.post("member" if party == self._me else party, Received(msg, COORDINATOR))
+        elif name != "chair" and self._coordinator is not None:
             self.post("chair", Received(msg, self._me if name == "member" else name))
         else:
-            channel = name if name in self._deputies else party
+            channel = name if name in self._dead_sources else party
             try:
                 self._channels.send(channel, to_wire(msg))
-            except SealedError:
+            except ChannelError:
                 self.post(name, Lost(party))
 
-    def _tell_metrics(self, name: str, report: TransferReport) -> None:
+    def _send_metrics(self, name: str, report: TransferReport) -> None:
         party = self._me if name == "member" else name
         metrics = {
             "rank": party.partition(":")[2],
@@ -405,22 +405,22 @@ class Driver:
             "digests": report.digests,
             "key_id": report.key_id,
         }
-        if self._chair is not None:
+        if self._coordinator is not None:
             self._log.measured(metrics)
             return
-        with contextlib.suppress(SealedError):
-            self._channels.send(CHAIR, {"metrics": metrics})
+        with contextlib.suppress(ChannelError):
+            self._channels.send(COORDINATOR, {"metrics": metrics})
 
     # The following methods run in the training thread.
 
     def _capture(self, name: str) -> None:
         assert self._member is not None
         assert self._state_source is not None
-        source = self._deputies.get(name, self._member)
+        source = self._dead_sources.get(name, self._member)
         try:
             channel = self._channels.state(source.me.rank, source.plan.cut_deadline_s)
-            report = self._state_source.give(channel, source.me.rank, source.boundary)
-        except SealedError:
+            report = self._state_source.send(channel, source.me.rank, source.boundary)
+        except ChannelError:
             # The target closed the channel or died. It reports the cause, or the coordinator notices its
             # loss. This end knows only the symptom, which must not be reported before the cause.
             self._channels.close_state()
@@ -429,7 +429,7 @@ class Driver:
             self.post(name, CaptureFailed(f"capture: {error}"))
             self._channels.close_state()  # only now, or the target would report the closed channel first
             return
-        self._tell_metrics(name, report)
+        self._send_metrics(name, report)
         self.post(name, CaptureDone(json.dumps(report.digests, sort_keys=True)))
 
     def _restore(self) -> None:
@@ -439,7 +439,7 @@ class Driver:
         try:
             # The restore starts before the source has reached the boundary.
             channel = self._channels.state(runtime.rank, plan.arm_deadline_s + plan.cut_deadline_s)
-            report = self._state_source.take(channel, self._member.boundary)
+            report = self._state_source.receive(channel, self._member.boundary)
         except TransferError as error:
             self._drop_transfer(tuple(error.found))
             return
@@ -449,7 +449,7 @@ class Driver:
         except Exception as error:  # also what the script's own loader raises: it aborts the swap
             self._drop_transfer((f"restore: {error}",))
             return
-        self._tell_metrics("member", report)
+        self._send_metrics("member", report)
         self.post("member", RestoreDone(json.dumps(report.digests, sort_keys=True)))
 
     def _drop_transfer(self, found: tuple[str, ...]) -> None:
@@ -465,15 +465,15 @@ class Driver:
     def _enter(self, epoch: int) -> None:
         assert self._state_source is not None
         self._runtime.stores = self._next.enter()
-        self._state_source.go_back()
-        self._runtime.own(epoch)
+        self._state_source.roll_back()
+        self._runtime.enter_generation(epoch)
 
     def _return(self, epoch: int) -> None:
         """Continue with the old members and the old groups, as a new generation."""
-        self._next.turn_back()
+        self._next.roll_back()
         self._parts.sharing.shrink({}, -1)
         self._runtime.frozen = False
-        self._runtime.own(epoch)
+        self._runtime.enter_generation(epoch)
 
     # ------------------------------------------------------------------------------------ the end
 
@@ -481,8 +481,8 @@ class Driver:
         """Discard what was prepared. Training continues unaffected."""
         self._close()
         self._next.forget()
-        if self._state_source and self._state_source.heir and self._idle():
-            self._ending.stay()
+        if self._state_source and self._state_source.may_hold_only_copy and self._idle():
+            self._exit_handler.keep_standby()
         elif self._me.startswith("target:"):
             end_soon(self._runtime, "retired")
 

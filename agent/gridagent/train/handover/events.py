@@ -6,7 +6,7 @@ from typing import Final, TypeAlias
 
 from gridagent.train.handover.messages import Entry, Message, Report
 
-CHAIR: Final = "chair"  #: address of the coordinator's machine; members are addressed by their party id
+COORDINATOR: Final = "chair"  #: address of the coordinator's machine; members are addressed by their party id
 
 
 class Phase(IntEnum):
@@ -48,7 +48,7 @@ class Received:
     """
 
     msg: Message
-    party: str = CHAIR
+    party: str = COORDINATOR
     begun: int = -1
 
 
@@ -56,7 +56,7 @@ class Received:
 class Lost:
     """A channel broke or its process died: `party` at the coordinator, the coordinator at a member."""
 
-    party: str = CHAIR
+    party: str = COORDINATOR
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class Refuse:
     why: str
 
 
-ChairEvent: TypeAlias = Start | Received | Lost | Recorded | Cancel | Tick
+CoordinatorEvent: TypeAlias = Start | Received | Lost | Recorded | Cancel | Tick
 MemberEvent: TypeAlias = (
     Received
     | Lost
@@ -157,7 +157,7 @@ class Send:
     """Send `msg` to `party`; a member sends only to the coordinator. A no-op for a lost party."""
 
     msg: Message
-    party: str = CHAIR
+    party: str = COORDINATOR
 
 
 @dataclass(frozen=True, slots=True)

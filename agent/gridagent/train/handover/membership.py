@@ -11,14 +11,14 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from gridagent import wire
 from gridagent.train.collectives.group import inner_group
 from gridagent.train.context import CONTEXT
-from gridagent.train.handover.rendezvous import call_roll, connect_store, host_store
+from gridagent.train.handover.rendezvous import check_in, connect_store, host_store
 from gridagent.train.step.shrink import ShrunkGroup
 
 #: Timeout for building the groups once all members have arrived.
 _BUILD_S = 30.0
 
 
-class NextEpoch:
+class NextGeneration:
     """The generation that a handover prepares during training, and the groups it may roll back to."""
 
     def __init__(self) -> None:
@@ -34,7 +34,7 @@ class NextEpoch:
         self._store = self._server
         return offer
 
-    def reach(self, offer: wire.ChairOffer) -> None:
+    def connect(self, offer: wire.ChairOffer) -> None:
         """Connect to the coordinator's store. Raises `HandoverError`, `RuntimeError`."""
         self._store = connect_store(offer)
 
@@ -47,7 +47,7 @@ class NextEpoch:
         epoch: int,
         me: str,
         parties: Iterable[str],
-        trouble: Callable[[], str],
+        abort_reason: Callable[[], str],
         adopters: Mapping[int, int],
     ) -> None:
         """Wait until all `parties` have arrived, and build the groups with them. Runs beside training.
@@ -55,7 +55,7 @@ class NextEpoch:
         `adopters` maps each rank that the generation goes without to the rank that does its work.
         """
         registry, store = CONTEXT.registry, self.store(epoch)
-        call_roll(store, me, parties, trouble)
+        check_in(store, me, parties, abort_reason)
         timeout = timedelta(seconds=_BUILD_S)
         if adopters:
             (world,) = registry.groups()
@@ -76,7 +76,7 @@ class NextEpoch:
         registry = CONTEXT.registry
         self._before, self._old_store = registry.switch(self._inners, self._store)
         world = registry.groups()[0].inner
-        world = world.among if isinstance(world, ShrunkGroup) else world
+        world = world.survivors_group if isinstance(world, ShrunkGroup) else world
         local = torch.tensor([epoch, boundary], dtype=torch.int64)
         gathered = [torch.empty_like(local) for _ in range(world.size())]
         try:
@@ -98,12 +98,12 @@ class NextEpoch:
         self.forget()
         return kept
 
-    def turn_back(self) -> None:
+    def roll_back(self) -> None:
         """Switch back to the old groups."""
         if self._before:
             CONTEXT.registry.switch(self._before, self._old_store)
         elif self._old_store is not None:  # the job was stalled, so there are no old groups
-            CONTEXT.registry.tolerate().fail("the handover was rolled back")
+            CONTEXT.registry.tolerate_failures().fail("the handover was rolled back")
         self.forget()
 
     def forget(self) -> None:

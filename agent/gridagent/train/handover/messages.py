@@ -205,7 +205,7 @@ class Entry(Message):
     owners: Owners
 
 
-_SPEAKS: Final[dict[type[Message], tuple[str, ...]]] = {  # the roles that may send it to the coordinator
+_SENDER_ROLES: Final[dict[type[Message], tuple[str, ...]]] = {  # the roles that may send it to the coordinator
     Armed: (SURVIVOR, SOURCE, TARGET),
     TooLate: (SURVIVOR, SOURCE, TARGET),
     AtBoundary: (SURVIVOR, SOURCE),
@@ -216,13 +216,13 @@ _SPEAKS: Final[dict[type[Message], tuple[str, ...]]] = {  # the roles that may s
     NotReady: (SURVIVOR, TARGET),
 }
 _KINDS: Final[dict[str, type[Message]]] = {
-    kind.__name__: kind for kind in (*_SPEAKS, Arm, Go, Abort, Commit, Run, Return, Dead, Entry)
+    kind.__name__: kind for kind in (*_SENDER_ROLES, Arm, Go, Abort, Commit, Run, Return, Dead, Entry)
 }
 
 
-def speakers(msg: Message) -> tuple[str, ...]:
+def sender_roles(msg: Message) -> tuple[str, ...]:
     """Return the roles that may send `msg` to the coordinator."""
-    return _SPEAKS.get(type(msg), ())
+    return _SENDER_ROLES.get(type(msg), ())
 
 
 def _integer(value: Any) -> int:

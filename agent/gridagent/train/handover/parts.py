@@ -19,7 +19,7 @@ class Parts:
     runtime: Runtime
     feeds: Feeds
     attempts: Attempts
-    shadows: Standbys
+    standbys: Standbys
     snapshots: Snapshots
     saver: Saver
     sharing: Shares

@@ -1,7 +1,7 @@
 """The handover of ranks as a pure state machine: events and the time in, effects out.
 
 Nothing here reads a clock, touches a file or a socket, or starts a thread; `driver.py` carries out the
-effects. There are two machines: one coordinator (`Chair`, in the process of one survivor), and one
+effects. There are two machines: one coordinator (`Coordinator`, in the process of one survivor), and one
 `Member` in every process of the handover, the coordinator's included. `events.py` defines their phases,
 events and effects, and `messages.py` the plan, messages and records.
 
@@ -23,7 +23,7 @@ from gridagent.train.handover.events import (
     Cancel,
     CaptureDone,
     CaptureFailed,
-    ChairEvent,
+    CoordinatorEvent,
     ContinueNew,
     ContinueOld,
     ContinueReturned,
@@ -77,14 +77,14 @@ from gridagent.train.handover.messages import (
     TooLate,
     TransactionError,
     fold_records,
-    speakers,
+    sender_roles,
 )
 
 # --------------------------------------------------------------------------------------------------
 # The coordinator
 
 
-class Chair:
+class Coordinator:
     """The coordinator of one handover. Times are seconds on one monotonic clock, passed with each event."""
 
     def __init__(self, plan: Plan) -> None:
@@ -94,7 +94,7 @@ class Chair:
         self.reason = ""  # the first failure, which prevented the commit or the run
         self.found: tuple[str, ...] = ()
         self._armed: frozenset[str] = frozenset()
-        self._standing: frozenset[str] = frozenset()
+        self._at_boundary: frozenset[str] = frozenset()
         self._ready: frozenset[str] = frozenset()
         self._lost: frozenset[str] = frozenset()
         self._captured: frozenset[tuple[int, str]] = frozenset()  # (rank, digest)
@@ -108,7 +108,7 @@ class Chair:
         """Return when the next Tick is due, or None if there is no deadline."""
         return self._due_s
 
-    def on(self, event: ChairEvent, now_s: float) -> list[Effect]:
+    def on(self, event: CoordinatorEvent, now_s: float) -> list[Effect]:
         """Handle one event. Raises `TransactionError` for a party that is not in the plan."""
         if isinstance(event, Received | Lost) and event.party not in self.plan.roles:
             raise TransactionError(f"handover {self.plan.handover}: unknown party {event.party!r}")
@@ -119,34 +119,34 @@ class Chair:
                 self.phase = Phase.ARMED
                 self.boundary = step_now + self.plan.lead_steps
                 self._due_s = now_s + self.plan.arm_deadline_s
-                return self._tell(Arm(self.plan.handover, self.boundary))
+                return self._broadcast(Arm(self.plan.handover, self.boundary))
             case Received(msg, party) if msg.handover == self.plan.handover:
-                return self._heard(party, msg, now_s)
+                return self._on_message(party, msg, now_s)
             case Lost(party):
-                return self._lose(party)
+                return self._on_lost(party)
             case Recorded(entry) if entry == self._writing:
                 return self._recorded(entry, now_s)
             case Cancel(reason) if self.phase < Phase.DECIDED:
-                return self._trouble(f"cancelled: {reason}")
+                return self._fail(f"cancelled: {reason}")
             case Tick() if self._due_s is not None and now_s >= self._due_s:
-                return self._trouble(f"deadline passed in phase {self.phase.name}")
+                return self._fail(f"deadline passed in phase {self.phase.name}")
         return []
 
-    def _tell(self, msg: Message) -> list[Effect]:
+    def _broadcast(self, msg: Message) -> list[Effect]:
         return [Send(msg, party) for party in self.plan.roles if party not in self._lost]
 
-    def _heard(self, party: str, msg: Message, now_s: float) -> list[Effect]:
+    def _on_message(self, party: str, msg: Message, now_s: float) -> list[Effect]:
         role = self.plan.roles[party]
-        if role not in speakers(msg):
-            return self._trouble(f"{party} sent {type(msg).__name__}, which is invalid for a {role}")
+        if role not in sender_roles(msg):
+            return self._fail(f"{party} sent {type(msg).__name__}, which is invalid for a {role}")
         rank = int(party.partition(":")[2])
         match msg:
             case Armed():
                 self._armed |= {party}
             case AtBoundary(boundary=step) if step != self.boundary:
-                return self._trouble(f"{party} stopped before step {step} instead of {self.boundary}")
+                return self._fail(f"{party} stopped before step {step} instead of {self.boundary}")
             case AtBoundary():
-                self._standing |= {party}
+                self._at_boundary |= {party}
             case Captured(digest=digest):
                 self._captured |= {(rank, digest)}
             case Restored(digest=digest):
@@ -154,16 +154,16 @@ class Chair:
             case Ready(epoch=epoch) if epoch == self.plan.epoch_from + 1:
                 self._ready |= {party}
             case TooLate(why=why) | NotReady(why=why):
-                return self._trouble(f"{party}: {why}")
+                return self._fail(f"{party}: {why}")
             case Failed(found=found):
-                return self._trouble(f"{party}: {'; '.join(found[:1])}", found)
+                return self._fail(f"{party}: {'; '.join(found[:1])}", found)
         return self._advance(now_s)
 
     def _advance(self, now_s: float) -> list[Effect]:
         if self.phase == Phase.ARMED and self._armed == self.plan.roles.keys():
             self.phase = Phase.GO
-            return self._tell(Go(self.plan.handover))
-        if self.phase == Phase.GO and self._standing:
+            return self._broadcast(Go(self.plan.handover))
+        if self.phase == Phase.GO and self._at_boundary:
             self._pause_began(now_s)
         if self.phase == Phase.PREPARED:
             return self._compare()
@@ -174,7 +174,7 @@ class Chair:
     def _pause_began(self, now_s: float) -> None:
         if self._cut_due_s is None:
             self._cut_due_s = now_s + self.plan.cut_deadline_s
-        if self._standing == self.plan.old:
+        if self._at_boundary == self.plan.old:
             self.phase = Phase.PREPARED
             self._due_s = self._cut_due_s
         elif self._due_s is not None:
@@ -186,21 +186,21 @@ class Chair:
         mismatched = sorted(ranks & {rank for rank, _ in captured ^ restored})
         if mismatched:
             found = tuple(f"rank {rank}: restored state differs from the captured one" for rank in mismatched)
-            return self._trouble(found[0], found)
+            return self._fail(found[0], found)
         moved = {rank for rank, _ in self.plan.owners(TARGET)}
         return self._write("commit") if ranks == moved else []
 
-    def _lose(self, party: str) -> list[Effect]:
+    def _on_lost(self, party: str) -> list[Effect]:
         self._lost |= {party}
-        if self.plan.roles[party] == SOURCE and (self.phase >= Phase.DECIDED or self._gave(party)):
+        if self.plan.roles[party] == SOURCE and (self.phase >= Phase.DECIDED or self._has_sent_state(party)):
             return []  # its rank is given away: only the rollback is no longer possible
-        return self._trouble(f"{party} is gone")
+        return self._fail(f"{party} is gone")
 
-    def _gave(self, party: str) -> bool:
+    def _has_sent_state(self, party: str) -> bool:
         """Return whether this source has sent all its state. If so, its death does not stop the handover."""
         return any(f"{SOURCE}:{rank}" == party for rank, _ in self._captured)
 
-    def _trouble(self, why: str, found: tuple[str, ...] = ()) -> list[Effect]:
+    def _fail(self, why: str, found: tuple[str, ...] = ()) -> list[Effect]:
         """Handle a failure: abort before the outcome is decided, roll back (Return) after a commit."""
         if self._writing is not None and self._writing.kind != "commit":
             return []
@@ -242,7 +242,7 @@ class Chair:
             case "commit":
                 self.phase = Phase.COMMITTED
                 self._due_s = now_s + self.plan.resume_deadline_s
-                return self._tell(Commit(handover, entry.epoch, entry.owners)) + self._end()
+                return self._broadcast(Commit(handover, entry.epoch, entry.owners)) + self._end()
             case "abort":
                 self.phase, msg = Phase.ABORTED, Abort(handover, entry.reason)
             case "run":
@@ -252,7 +252,7 @@ class Chair:
             case _:
                 self.phase, msg = Phase.DEAD, Dead(handover, entry.reason)
         report = fold_records(self._entries, self.plan.epoch_from)
-        return [*self._tell(msg), Finished(report)]
+        return [*self._broadcast(msg), Finished(report)]
 
 
 # --------------------------------------------------------------------------------------------------
@@ -270,7 +270,7 @@ class Member:
         self.phase = Phase.IDLE
         self.boundary = -1
         self._moved = False  # source: captured, target: restored (or failed to)
-        self._alone = False  # the channel to the coordinator is gone
+        self._coordinator_lost = False  # the channel to the coordinator is gone
         self._due_s: float | None = None
 
     def deadline(self) -> float | None:
@@ -283,15 +283,15 @@ class Member:
             return []
         match event:
             case Received(msg=msg, begun=begun) if msg.handover == self.plan.handover:
-                return self._heard(msg, begun, now_s)
+                return self._on_message(msg, begun, now_s)
             case ReachedBoundary(step):
                 return self._reached(step, now_s)
             case Lost():
-                return self._lose_chair()
+                return self._on_coordinator_lost()
             case Refuse(why):
                 return self._refuse(why)
             case Tick() if self._due_s is not None and now_s >= self._due_s:
-                return self._late()
+                return self._on_deadline()
             case CaptureDone() | CaptureFailed() | RestoreDone() | RestoreFailed():
                 return self._state_moved(event)
             case GatherDone() if self.phase == Phase.COMMITTED and self.me.role != SOURCE:
@@ -301,23 +301,23 @@ class Member:
                 return self._refuse(why) if self.phase >= Phase.COMMITTED else []
         return []
 
-    def _heard(self, msg: Message, begun: int, now_s: float) -> list[Effect]:
+    def _on_message(self, msg: Message, begun: int, now_s: float) -> list[Effect]:
         match msg:
             case Arm(boundary=boundary) if self.phase == Phase.IDLE:
                 return self._arm(boundary, begun, now_s)
             case Go() if self.phase in (Phase.ARMED, Phase.STANDING):
                 return self._go(now_s)
             case Abort(reason=reason) if self.phase < Phase.COMMITTED:
-                return self._go_on(Phase.ABORTED, reason)
+                return self._resume_old(Phase.ABORTED, reason)
             case Commit(epoch=epoch) if self.phase == Phase.PREPARED and epoch == self.plan.epoch_from + 1:
                 self.phase = Phase.COMMITTED
                 self._due_s = now_s + 2 * self.plan.resume_deadline_s
                 return [Freeze() if self.me.role == SOURCE else StartGather(epoch)]
         if self.phase in (Phase.COMMITTED, Phase.READY):
-            return self._heard_ending(msg)
+            return self._on_ending(msg)
         return []
 
-    def _heard_ending(self, msg: Message) -> list[Effect]:
+    def _on_ending(self, msg: Message) -> list[Effect]:
         match msg:
             case Run() if self.me.role == SOURCE:
                 self._final(Phase.RUNNING)
@@ -392,8 +392,8 @@ class Member:
         """Return whether only the coordinator can unblock this member. Targets own nothing before Commit."""
         return self.phase >= (Phase.COMMITTED if self.me.role == TARGET else Phase.PREPARED)
 
-    def _lose_chair(self) -> list[Effect]:
-        self._alone = True
+    def _on_coordinator_lost(self) -> list[Effect]:
+        self._coordinator_lost = True
         return [] if self._bound() else self._leave("lost the channel to the coordinator")
 
     def _refuse(self, why: str) -> list[Effect]:
@@ -404,18 +404,18 @@ class Member:
             return [Send(TooLate(handover, why))]
         return [] if self.me.role == SOURCE else [Send(NotReady(handover, why))]
 
-    def _late(self) -> list[Effect]:
+    def _on_deadline(self) -> list[Effect]:
         if not self._bound():
             return self._leave(f"deadline passed in phase {self.phase.name}")
-        cause = "lost the channel to the coordinator" if self._alone else "the coordinator did not respond"
+        cause = "lost the channel to the coordinator" if self._coordinator_lost else "the coordinator did not respond"
         why = f"{cause} and the hard deadline of phase {self.phase.name} passed"
         self._final(Phase.DEAD)
         return [Die(why)]
 
     def _leave(self, why: str) -> list[Effect]:
-        return [Send(TooLate(self.plan.handover, why)), *self._go_on(Phase.LEFT, why)]
+        return [Send(TooLate(self.plan.handover, why)), *self._resume_old(Phase.LEFT, why)]
 
-    def _go_on(self, phase: Phase, why: str) -> list[Effect]:
+    def _resume_old(self, phase: Phase, why: str) -> list[Effect]:
         stopped = self.phase != Phase.IDLE
         self._final(phase)
         if self.me.role == TARGET:

@@ -19,13 +19,13 @@ from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
 
 
-def deputies(me: wire.Member, members: list[wire.Member]) -> list[wire.Member]:
+def dead_sources(me: wire.Member, members: list[wire.Member]) -> list[wire.Member]:
     """Return the dead sources that this process acts for, besides its own role."""
     sources = [member for member in members if member.role == "source" and member.session == me.session]
     return sources if me.role == "survivor" else []
 
 
-def standing_ranks(members: list[wire.Member]) -> list[int]:
+def live_ranks(members: list[wire.Member]) -> list[int]:
     """Return the ranks that have a live process: survivors, and sources that need no donor replica."""
     survivors = {member.session for member in members if member.role == "survivor"}
     return [
@@ -35,27 +35,27 @@ def standing_ranks(members: list[wire.Member]) -> list[int]:
     ]
 
 
-def tell_shadow(runtime: Runtime, follower: Follower | None, store: Store) -> None:
+def publish_standby_vote(runtime: Runtime, follower: Follower | None, store: Store) -> None:
     """Publish the standby's last vote for `align`: its rank may be the only one that saw it succeed."""
     store.set(f"shadow/{runtime.rank}", str(follower.voted if follower else -1))
 
 
 def align(
-    runtime: Runtime, attempts: Attempts, store: Store, members: list[wire.Member], trouble: Callable[[], str]
+    runtime: Runtime, attempts: Attempts, store: Store, members: list[wire.Member], abort_reason: Callable[[], str]
 ) -> int:
     """Bring all live ranks to the same boundary, and return its step once all have reported theirs.
 
     A rank that applied a step had the gradients of all ranks. So all have entered that step's vote, and
     those that did not see it succeed apply the step too. Raises `HandoverError` if that does not hold, and
-    as soon as `trouble` returns a reason.
+    as soon as `abort_reason` returns a reason.
     """
-    ranks = standing_ranks(members)
+    ranks = live_ranks(members)
     standby_keys = [f"shadow/{member.rank}" for member in members if member.state_from == "shadow"]
-    if not attempts.void and not runtime.standing:
+    if not attempts.is_aborted and not runtime.blocked:
         raise HandoverError(f"rank {runtime.rank} is not blocked: nothing to recover")
-    step, entered = runtime.step, attempts.void and attempts.entered
+    step, entered = runtime.step, attempts.is_aborted and attempts.entered
     store.set(f"stand/{runtime.rank}", f"{step} {int(entered)}")
-    await_keys(store, [*standby_keys, *(f"stand/{rank}" for rank in ranks)], trouble)
+    await_keys(store, [*standby_keys, *(f"stand/{rank}" for rank in ranks)], abort_reason)
     positions = {rank: store.get(f"stand/{rank}").decode().split() for rank in ranks}
     boundary = max(
         [*(int(at) for at, _ in positions.values()), *(int(store.get(key)) for key in standby_keys)]

@@ -11,7 +11,7 @@ from gridagent.train.collectives.group import node_address
 from gridagent.train.errors import HandoverError
 
 _NONCE = "gridctl/nonce"
-_LOOK_S = 0.005
+_POLL_S = 0.005
 
 
 def host_store() -> tuple[TCPStore, wire.ChairOffer]:
@@ -32,22 +32,22 @@ def connect_store(offer: wire.ChairOffer) -> TCPStore:
     return store
 
 
-def call_roll(store: Store, me: str, parties: Iterable[str], trouble: Callable[[], str]) -> None:
+def check_in(store: Store, me: str, parties: Iterable[str], abort_reason: Callable[[], str]) -> None:
     """Check in and wait for all `parties`, because building groups cannot be cancelled once it has begun.
 
-    Raises `HandoverError` as soon as `trouble` returns a reason, `RuntimeError` if the store is gone.
+    Raises `HandoverError` as soon as `abort_reason` returns a reason, `RuntimeError` if the store is gone.
     """
     store.set(f"here/{me}", "")
-    await_keys(store, [f"here/{party}" for party in parties], trouble)
+    await_keys(store, [f"here/{party}" for party in parties], abort_reason)
 
 
-def await_keys(store: Store, keys: list[str], trouble: Callable[[], str]) -> None:
+def await_keys(store: Store, keys: list[str], abort_reason: Callable[[], str]) -> None:
     """Wait until all `keys` are set.
 
-    Raises `HandoverError` as soon as `trouble` returns a reason, `RuntimeError` if the store is gone.
+    Raises `HandoverError` as soon as `abort_reason` returns a reason, `RuntimeError` if the store is gone.
     """
     began_s = time.monotonic()
     while not store.check(keys):
-        if why := trouble():
+        if why := abort_reason():
             raise HandoverError(why)
-        time.sleep(min(_LOOK_S, (time.monotonic() - began_s) / 4))  # most waits are short; ranks are blocked
+        time.sleep(min(_POLL_S, (time.monotonic() - began_s) / 4))  # most waits are short; ranks are blocked

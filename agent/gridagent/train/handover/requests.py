@@ -11,7 +11,7 @@ from gridagent import wire
 from gridagent.train.collectives import sockets
 from gridagent.train.context import CONTEXT
 from gridagent.train.errors import HandoverError
-from gridagent.train.exit import end_process, end_soon, hold_s, say
+from gridagent.train.exit import end_process, end_soon, hold_s, print_notice
 from gridagent.train.handover.channels import MEET_TIMEOUT_S
 from gridagent.train.handover.driver import Driver
 from gridagent.train.handover.events import Refuse
@@ -23,7 +23,7 @@ from gridagent.train.transport.encrypted import KeyPair
 _COMMIT_S = 10.0
 
 
-def refuse_other(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
+def check_spare_handover(spare: wire.Specialise | None, args: dict[str, Any]) -> None:
     """Raise `HandoverError` unless `spare` was specialised for the handover that wants to retire it.
 
     A spare has no rank while it warms up for one handover, and another that lost it must not retire it.
@@ -49,7 +49,7 @@ class Handovers:
             "open": self._open,
             "meet": self._meet,
             "join": self._join,
-            "cut": self._cut,
+            "cut": self._cutover,
             "abort": self._abort,
             "release": self._release,
             "retire": self._retire,
@@ -62,7 +62,7 @@ class Handovers:
         """Report that the training thread is blocked before `step`."""
         driver = self._driver
         if driver is None or not driver.live:  # dropped in this very moment
-            self._runtime.go_on()
+            self._runtime.cancel_stop()
         else:
             driver.reached(step)
 
@@ -73,28 +73,28 @@ class Handovers:
 
     # Called by the driver's thread.
 
-    def left(self, bound_s: float) -> None:
+    def schedule_exit(self, bound_s: float) -> None:
         """Schedule the exit of a source once the new generation runs and no rollback is possible.
 
         The controller releases it after watching the next steps. Otherwise it exits by itself after
         `bound_s`, since it holds nothing that is still needed.
         """
-        timer = threading.Timer(bound_s, self._unreleased, args=(bound_s,))
+        timer = threading.Timer(bound_s, self._exit_unreleased, args=(bound_s,))
         timer.daemon = True
         timer.start()
 
-    def stay(self) -> None:
+    def keep_standby(self) -> None:
         """Keep a standby that a dropped takeover left untouched for the next, while the job is stalled."""
-        timer = threading.Timer(hold_s(), self._unneeded, args=(self._driver,))
+        timer = threading.Timer(hold_s(), self._exit_if_unused, args=(self._driver,))
         timer.daemon = True
         timer.start()
 
-    def _unneeded(self, last: Driver | None) -> None:
+    def _exit_if_unused(self, last: Driver | None) -> None:
         if self._driver is last:
             end_process(self._runtime, "retired", 0)
 
-    def _unreleased(self, bound_s: float) -> None:
-        say(
+    def _exit_unreleased(self, bound_s: float) -> None:
+        print_notice(
             f"rank {self._runtime.rank} has moved, but its old process was not released"
             f" within {bound_s:g} s: exiting"
         )
@@ -126,7 +126,7 @@ class Handovers:
         driver = Driver(
             self._parts, self, request.handover, request.epoch_from, request.members, request.ttl_s
         )
-        offer = driver.open_chair()
+        offer = driver.open_as_coordinator()
         try:
             self._start(driver)
         except HandoverError:
@@ -137,7 +137,7 @@ class Handovers:
     def _meet(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.MeetRequest)
         if request.purpose == "shadow":
-            return wire.plain(self._parts.shadows.meet(request))
+            return wire.plain(self._parts.standbys.meet(request))
         return wire.plain(self._get(request.handover, wait_s=MEET_TIMEOUT_S).meet(request))
 
     def _join(self, args: dict[str, Any]) -> Any:
@@ -160,7 +160,7 @@ class Handovers:
         return wire.plain(msgspec.structs.replace(found, unverified=[*found.unverified, *unverified]))
 
     def _check_epoch(self, epoch: int) -> None:
-        if self._parts.shadows.follower is not None:  # other ranks may have moved since it warmed up
+        if self._parts.standbys.follower is not None:  # other ranks may have moved since it warmed up
             self._runtime.epoch = epoch
         if epoch != self._runtime.epoch:
             raise HandoverError(
@@ -169,9 +169,9 @@ class Handovers:
         if self._runtime.frozen:
             raise HandoverError("this process has handed over its rank and is frozen")
 
-    def _cut(self, args: dict[str, Any]) -> Any:
+    def _cutover(self, args: dict[str, Any]) -> Any:
         request = msgspec.convert(args, wire.HandoverCut)
-        return wire.plain(self._get(request.handover).cut(request))
+        return wire.plain(self._get(request.handover).run_cutover(request))
 
     def _abort(self, args: dict[str, Any]) -> Any:
         self._get(str(args["handover"])).cancel(str(args.get("reason", "aborted")))
@@ -191,24 +191,24 @@ class Handovers:
                 self._changed.wait_for(lambda: self._runtime.frozen, timeout=_COMMIT_S)
         if not self._runtime.frozen:
             raise HandoverError("this process holds its rank: only a frozen source can be released")
-        say(f"rank {self._runtime.rank} has moved to another process; this one is exiting")
+        print_notice(f"rank {self._runtime.rank} has moved to another process; this one is exiting")
         end_soon(self._runtime, "released")
         return {}
 
     def _interrupt(self, args: dict[str, Any]) -> Any:
         runtime = self._runtime
-        if not self._parts.attempts.on:
+        if not self._parts.attempts.enabled:
             raise HandoverError(
                 "the rank's steps do not run as attempts: the job would exit instead of stalling"
             )
         if runtime.step > int(args["step"]) + 1:
             raise HandoverError(f"the rank is not hung: it has reached step {runtime.step}")
         if not self._parts.attempts.broken:
-            sockets.sever(sockets.of(group.inner for group in CONTEXT.registry.groups()))
+            sockets.sever(sockets.for_groups(group.inner for group in CONTEXT.registry.groups()))
         return {}
 
     def _retire(self, args: dict[str, Any]) -> Any:
-        refuse_other(CONTEXT.spare, args)
+        check_spare_handover(CONTEXT.spare, args)
         if self._runtime.is_owner or self._runtime.frozen:
             raise HandoverError("this process is not a spare: it holds or held a rank")
         end_soon(self._runtime, "retired")

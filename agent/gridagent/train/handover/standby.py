@@ -16,10 +16,10 @@ from gridagent.train.replication.follower import Follower
 from gridagent.train.replication.leader import Leader
 from gridagent.train.runtime import Runtime
 from gridagent.train.step.attempt import Attempts
-from gridagent.train.step.eligibility import wrapped
+from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.transport.encrypted import EncryptedSocket
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 
 class Standbys:
@@ -28,12 +28,12 @@ class Standbys:
     def __init__(self, runtime: Runtime, feeds: Feeds, attempts: Attempts) -> None:
         self.leader: Leader | None = None
         self.follower: Follower | None = None
-        self.given_up: list[str] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
+        self.dropped_sessions: list[str] = []  #: sessions of dropped standbys; a frozen one cannot report it itself
         self.found = wire.Joined()  #: what a follower has compared with its rank as it began
-        self._led = ""
+        self._standby_session = ""
         self._runtime, self._feeds, self._attempts = runtime, feeds, attempts
         self._channels: Channels | None = None
-        self._expects = threading.Event()
+        self._expecting_leader = threading.Event()
 
     def begin(self, args: dict[str, Any]) -> Any:
         """Handle the command `shadow` at either end; block until the standby is hot.
@@ -51,16 +51,16 @@ class Standbys:
         channel = channels.state(source.rank, MEET_TIMEOUT_S)
         try:
             feeds = self._feeds
-            if differs := preview.offer(channel, feeds, lambda: preview.of_rank(feeds)):
+            if differs := preview.offer(channel, feeds, lambda: preview.rank_preview(feeds)):
                 raise HandoverError(f"{'; '.join(differs)}. A new plan will report this and can be applied")
             leader: Leader = self._runtime.at_boundary(
                 lambda: self._lead(channel, target.session), request.ttl_s
             )
-            while not leader.settled.wait(_LOOK_S) and time.monotonic() < until_s:
+            while not leader.settled.wait(_POLL_S) and time.monotonic() < until_s:
                 if self._attempts.broken:  # the recovery waits for this run's end
                     raise HandoverError("the job stalled before the hot standby was in sync")
-            if not leader.settled.is_set() or leader.why:
-                raise HandoverError(f"the hot standby did not sync: {leader.why or 'too few steps ran'}")
+            if not leader.settled.is_set() or leader.drop_reason:
+                raise HandoverError(f"the hot standby did not sync: {leader.drop_reason or 'too few steps ran'}")
         except Exception:
             channel.close()
             raise
@@ -68,18 +68,18 @@ class Standbys:
 
     def meet(self, request: wire.MeetRequest) -> wire.MeetReply:
         """Answer the rank's key exchange. Raises `HandoverError`."""
-        if not self._expects.wait(MEET_TIMEOUT_S) or self._channels is None:
+        if not self._expecting_leader.wait(MEET_TIMEOUT_S) or self._channels is None:
             raise HandoverError("this process was not asked to follow a rank")
         return self._channels.meet(request)
 
-    def ended(self) -> None:
+    def step_ended(self) -> None:
         """Pass the end of a step on to the standby. Runs in the training thread."""
         assert self.leader is not None
-        self.leader.ended()
-        if self.leader.why:
+        self.leader.step_ended()
+        if self.leader.drop_reason:
             self.close()
-            self.given_up.append(self._led)
-            self._runtime.greet()
+            self.dropped_sessions.append(self._standby_session)
+            self._runtime.send_hello()
 
     def close(self) -> None:
         """Stop leading the standby, if there is one."""
@@ -90,9 +90,9 @@ class Standbys:
     def _lead(self, channel: EncryptedSocket, spare: str) -> Leader:
         if self.leader is not None:
             raise HandoverError(f"rank {self._runtime.rank} already has a hot standby")
-        if hidden := wrapped(self._runtime.state):
+        if hidden := wrapper_optimizer(self._runtime.state):
             raise HandoverError(f"{hidden} is a wrapper around another optimizer: register the inner one")
-        self.leader, self._led = Leader(self._runtime, channel, lambda: self._attempts.broken), spare
+        self.leader, self._standby_session = Leader(self._runtime, channel, lambda: self._attempts.broken), spare
         return self.leader
 
     def _follow(self, order: wire.Shadow, channels: Channels) -> wire.Following:
@@ -100,7 +100,7 @@ class Standbys:
         if runtime.is_owner or self._channels is not None:
             raise HandoverError("this process already holds or follows a rank")
         self._channels = channels
-        self._expects.set()
+        self._expecting_leader.set()
         status = wire.Following(
             handover=order.handover,
             job=runtime.job,

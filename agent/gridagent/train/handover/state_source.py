@@ -15,7 +15,7 @@ from gridagent.train.data import preview
 from gridagent.train.errors import HandoverError
 from gridagent.train.exit import requeue
 from gridagent.train.handover.parts import Parts
-from gridagent.train.replication.reconstruct import deputy_state, own_state
+from gridagent.train.replication.reconstruct import rebuild_peer_state, own_state
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.fingerprint import BEGUN
 from gridagent.train.state.inventory import Entry, StateError, digests
@@ -37,15 +37,15 @@ class StateSource:
         runtime = parts.runtime
         self._parts, self._runtime, self._damage = parts, runtime, damage
         self._sources = {member.rank: member for member in order.members if member.role == "source"}
-        self._standing = order.standing
+        self._stalled = order.standing
         self.found = wire.Joined()  #: what a target has compared with its source
         _check_between(runtime, parts.attempts, order)
         #: Read and verified before the pause.
         self._snapshot = self._parts.snapshots.load(order.back_to) if order.back_to else None
-        follower = self._parts.shadows.follower
+        follower = self._parts.standbys.follower
         survivors = {member.session for member in order.members if member.role == "survivor"}
         #: This process is the standby of a dead rank, and may hold the only copy of its state.
-        self.heir = follower is not None and self._sources[runtime.rank].session in survivors
+        self.may_hold_only_copy = follower is not None and self._sources[runtime.rank].session in survivors
         if follower and (order.standing or self._sources[runtime.rank].state_from != "shadow"):
             follower.stop()
 
@@ -58,29 +58,29 @@ class StateSource:
         """As target, position and check the loaders before the pause. In the joining thread."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
-            self.found = preview.follow(channel(), self._parts.shadows.check_loaders)
+            self.found = preview.follow(channel(), self._parts.standbys.check_loaders)
         elif snapshot := self._snapshot:
             runtime.at_boundary(lambda: self._parts.feeds.follow(snapshot[1]), preview.SKIP_S)
             self.found = self._parts.feeds.findings()
         else:
-            first, now = self._parts.shadows.found, self._parts.feeds.findings()
+            first, now = self._parts.standbys.found, self._parts.feeds.findings()
             pairs = zip(*map(msgspec.structs.astuple, (first, now)), strict=True)
             self.found = wire.Joined(*(list(dict.fromkeys([*earlier, *later])) for earlier, later in pairs))
 
     def _preview(self, rank: int, boundary: int) -> preview.Preview:
-        feeds, buddy = self._parts.feeds, self._parts.attempts.memory.keeper
-        if rank == self._runtime.rank and not self._standing:
-            return preview.of_rank(feeds)
+        feeds, buddy = self._parts.feeds, self._parts.attempts.buddy_exchange.store
+        if rank == self._runtime.rank and not self._stalled:
+            return preview.rank_preview(feeds)
         if buddy is None:
             return preview.Preview(last=True)
         if rank == self._runtime.rank:
             return preview.Preview(buddy.ended.loaders if buddy.ended else {}, last=True)
-        peer_state = buddy.wards.get(boundary)
+        peer_state = buddy.peer_states.get(boundary)
         return preview.Preview(
-            peer_state.letter.loaders if peer_state else {}, buddy.probes(boundary), last=True
+            peer_state.buddy_state.loaders if peer_state else {}, buddy.probes(boundary), last=True
         )
 
-    def give(self, channel: EncryptedSocket, rank: int, boundary: int) -> TransferReport:
+    def send(self, channel: EncryptedSocket, rank: int, boundary: int) -> TransferReport:
         """As source, send the state of our own rank or of a dead one."""
         runtime = self._runtime
         if not self._sources[rank].state_from:
@@ -90,11 +90,11 @@ class StateSource:
         reply = partial.receive(channel)
         if reply.digests:
             # A dead rank's state is known only by the digests that it sent to its standby or its snapshot.
-            leader = self._parts.shadows.leader if rank == runtime.rank else None
-            return TransferReport((leader.said if leader else reply).digests, 0, key_id=channel.key_id)
+            leader = self._parts.standbys.leader if rank == runtime.rank else None
+            return TransferReport((leader.last_header if leader else reply).digests, 0, key_id=channel.key_id)
         entries, _ = self._state(rank, boundary)
         sums = partial.checksums(entries, boundary)
-        if rank != runtime.rank and self._parts.attempts.memory.sharded:
+        if rank != runtime.rank and self._parts.attempts.buddy_exchange.sharded:
             if reply.kind != "tail":
                 raise StateError(
                     f"rank {rank} has no replica, and its hot standby has not reached step {boundary}"
@@ -106,9 +106,9 @@ class StateSource:
             head = Head("rest", kept=[name for name in sums if sums[name] == reply.sums.get(name)])
         kept = set(head.kept)
         sent_bytes = partial.send(channel, head, [entry for entry in entries if entry.name not in kept])
-        return TransferReport(partial.proof(entries, sums), sent_bytes, key_id=channel.key_id)
+        return TransferReport(partial.digests_from_sums(entries, sums), sent_bytes, key_id=channel.key_id)
 
-    def take(self, channel: EncryptedSocket, boundary: int) -> TransferReport:
+    def receive(self, channel: EncryptedSocket, boundary: int) -> TransferReport:
         """As target, receive the state. Afterwards this process is the rank."""
         runtime = self._runtime
         if not self._sources[runtime.rank].state_from:
@@ -118,53 +118,53 @@ class StateSource:
             if self._snapshot:
                 head, loaded = self._snapshot
                 partial.send(channel, Head("whole", digests=head.digests))
-                parts, boundary = partial.settle(loaded, partial.residents(runtime.state)), head.step
+                parts, boundary = partial.copy_into_live(loaded, partial.residents(runtime.state)), head.step
                 report = TransferReport(digests(list(parts.values())), 0, key_id=channel.key_id)
             else:
-                parts, report = self._of_shadow(channel, boundary)
+                parts, report = self._state_from_standby(channel, boundary)
             partial.install(runtime.state, parts, self._parts.feeds.reopen)
             self._snapshot = None
-        if (differs := self._parts.feeds.findings().differs) and not (self._standing or self.found.differs):
+        if (differs := self._parts.feeds.findings().differs) and not (self._stalled or self.found.differs):
             raise TransferError(differs)
         mark = self._sources[runtime.rank].mark
         runtime.repeats_effects = mark.startswith(f"{boundary} ") and mark.endswith(BEGUN)
         runtime.take_over(boundary)
         return report
 
-    def go_back(self) -> None:
+    def roll_back(self) -> None:
         """As survivor, go back to the snapshot. Irreversible, so call it once the new generation runs."""
         if self._snapshot is None:
             return
         runtime, (head, loaded), self._snapshot = self._runtime, self._snapshot, None
         try:
-            self._parts.saver.settle()
+            self._parts.saver.wait_for_staging()
             self._parts.attempts.abandon()
             self._parts.feeds.rehearse_now()
-            parts = partial.settle(loaded, partial.residents(runtime.state))
+            parts = partial.copy_into_live(loaded, partial.residents(runtime.state))
             partial.install(runtime.state, parts, self._parts.feeds.reopen)
         except Exception as error:  # from the script's own load_state_dict
             requeue(runtime, f"cannot roll back to step {head.step}: {error}")
         runtime.take_over(head.step)
-        if self._parts.shadows.leader:
-            self._parts.shadows.ended()
+        if self._parts.standbys.leader:
+            self._parts.standbys.step_ended()
 
-    def _of_shadow(self, channel: EncryptedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
-        follower = self._parts.shadows.follower
+    def _state_from_standby(self, channel: EncryptedSocket, boundary: int) -> tuple[dict[str, Entry], TransferReport]:
+        follower = self._parts.standbys.follower
         if follower is None:
             raise StateError("this spare has not followed any rank")
         follower.stop()
-        if follower.has(boundary):
-            partial.send(channel, Head("whole", digests=follower.said.digests))
-            proof = partial.proof(follower.parts.values(), follower.sums)
+        if follower.has_state_at(boundary):
+            partial.send(channel, Head("whole", digests=follower.last_header.digests))
+            proof = partial.digests_from_sums(follower.parts.values(), follower.sums)
             return follower.parts, TransferReport(proof, 0, key_id=channel.key_id)
         tail = follower.catch_up(boundary)
         live = partial.residents(self._runtime.state)
         sums = partial.checksums(live.values(), boundary)
         partial.send(channel, Head("tail" if tail else "behind", sums=sums))
         head = partial.receive(channel)
-        received = partial.settle(partial.land(channel, head), live)
+        received = partial.copy_into_live(partial.receive_entries(channel, head), live)
         parts = {name: live[name] for name in head.kept} | received
-        proof = partial.proof(parts.values(), sums | partial.checksums(received.values(), boundary))
+        proof = partial.digests_from_sums(parts.values(), sums | partial.checksums(received.values(), boundary))
         if head.about == "small":
             parts |= {name: entry for name, entry in live.items() if partial.is_trained(entry)}
         partial.check_fit(parts, live)
@@ -173,18 +173,18 @@ class StateSource:
     def _state(self, rank: int, boundary: int) -> tuple[list[Entry], Callable[[], list[Entry]]]:
         runtime, source = self._runtime, self._sources[rank]
         if rank == runtime.rank:
-            live = not self._parts.attempts.void
+            live = not self._parts.attempts.is_aborted
             return (
                 (runtime.state.inventory(), runtime.state.rng_entries)
                 if live
                 else own_state(runtime, self._parts.attempts, boundary)
             )
-        memory = self._parts.attempts.memory
-        if rank != memory.ward or (memory.sharded and not source.state_from):
+        memory = self._parts.attempts.buddy_exchange
+        if rank != memory.peer_rank or (memory.sharded and not source.state_from):
             raise StateError(
                 f"rank {runtime.rank} does not have the state of rank {rank} before step {boundary}"
             )
-        return deputy_state(runtime, self._parts.attempts, boundary, source.mark)
+        return rebuild_peer_state(runtime, self._parts.attempts, boundary, source.mark)
 
 
 def _check_between(runtime: Runtime, attempts: Attempts, order: wire.HandoverJoin) -> None:

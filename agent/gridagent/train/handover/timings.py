@@ -11,7 +11,7 @@ from gridagent.train.handover.messages import Report
 _ENDS = (Phase.RUNNING, Phase.ABORTED, Phase.RETURNED, Phase.DEAD)
 
 
-class CutLog:
+class CutoverLog:
     """Times of phases, and what sources and targets measured."""
 
     def __init__(self) -> None:

@@ -21,7 +21,7 @@ from gridagent.train.state.inventory import (
 )
 from gridagent.train.state.optimizers import indexed, put_back_groups
 from gridagent.train.transport import partial
-from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
+from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
 from gridagent.train.transport.partial import Head
 
 
@@ -33,7 +33,7 @@ class Follower:
     ) -> None:
         self.status = status
         self.settled = threading.Event()  #: set once the standby is hot or orphaned
-        self.said = Head("ended")  #: the rank's header for the last boundary that was received in full
+        self.last_header = Head("ended")  #: the rank's header for the last boundary that was received in full
         self.parts: dict[str, Entry] = {}  #: the state at that boundary
         self.sums: dict[str, str] = {}  #: our own checksums at that boundary
         self._runtime, self._feeds, self._channel = runtime, feeds, channel
@@ -42,14 +42,14 @@ class Follower:
         self._commits = 0  #: since that boundary
         self._compared: tuple[dict[str, Entry], dict[str, str]] = ({}, {})
         #: So far, one update per step has been the only change to parameters and moments.
-        self._enough = len(runtime.state.optimizers) == 1
+        self._updates_suffice = len(runtime.state.optimizers) == 1
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gridagent-shadow", daemon=True)
         channel.settimeout(None)  # a rank may evaluate for an hour
 
     def start(self) -> None:
         """Start following."""
-        self._runtime.greet()
+        self._runtime.send_hello()
         self._thread.start()
 
     def stop(self) -> None:
@@ -61,46 +61,46 @@ class Follower:
     @property
     def voted(self) -> int:
         """The first step whose vote is not known to have succeeded."""
-        return self.said.step + bool(self._commits)
+        return self.last_header.step + bool(self._commits)
 
-    def has(self, boundary: int) -> bool:
+    def has_state_at(self, boundary: int) -> bool:
         """Return whether the standby has the rank's whole state at `boundary`."""
-        return bool(self.said.digests) and self.said.step == boundary and not self._commits
+        return bool(self.last_header.digests) and self.last_header.step == boundary and not self._commits
 
     def catch_up(self, boundary: int) -> bool:
         """Apply a step in whose vote the rank died. Return whether parameters and moments are now right."""
-        if self.said.step != boundary - 1:
+        if self.last_header.step != boundary - 1:
             return False
         if self._update is not None:
             self._commit()
-        return self._tail
+        return self._can_catch_up
 
     @property
-    def _tail(self) -> bool:
-        return bool(self.said.digests) and self._enough and self._commits + (self._update is not None) == 1
+    def _can_catch_up(self) -> bool:
+        return bool(self.last_header.digests) and self._updates_suffice and self._commits + (self._update is not None) == 1
 
     def _run(self) -> None:
         try:
             while (head := partial.receive(self._channel)).kind != "farewell":
-                self._take(head)
+                self._handle(head)
         except Exception as error:  # also from the script's own optimizer
-            if not isinstance(error, SealedError):
-                self.said = Head("ended")  # it may have stopped half way
-                with suppress(SealedError):
+            if not isinstance(error, ChannelError):
+                self.last_header = Head("ended")  # it may have stopped half way
+                with suppress(ChannelError):
                     partial.send(self._channel, Head("failed", about=f"{type(error).__name__}: {error}"))
             self._channel.close()
             if not self._stopped.is_set():
-                self._tell("orphaned", str(error))
+                self._set_status("orphaned", str(error))
             if self._stopped.wait(hold_s()):  # as long as a stalled job waits for a replacement
                 return
         end_process(self._runtime, "retired", 0)
 
-    def _take(self, head: Head) -> None:
+    def _handle(self, head: Head) -> None:
         sums: dict[str, str] = {}
         match head.kind:
             case "update":
                 self._update = None  # left over from an aborted step
-                self._update = (head.about, partial.land(self._channel, head, self._places(head)))
+                self._update = (head.about, partial.receive_entries(self._channel, head, self._gradient_buffers(head)))
             case "commit":
                 self._commit()
                 return
@@ -109,12 +109,12 @@ class Follower:
                 sums = partial.checksums(live.values(), head.step)
                 self._compared = (live, sums)
             case "ended":
-                self._ended(head, partial.land(self._channel, head))
+                self._on_step_ended(head, partial.receive_entries(self._channel, head))
         partial.send(self._channel, Head("done", sums=sums))
         if head.kind == "ended" and head.digests:  # after the answer: the rank does not wait for this
             self._feeds.follow(self.parts)
 
-    def _places(self, head: Head) -> dict[str, Entry]:
+    def _gradient_buffers(self, head: Head) -> dict[str, Entry]:
         """Return the gradients' receive buffers: laid out like their parameters, and reused every step."""
         parameters = indexed(self._runtime.state.optimizers[head.about])
         places = self._gradients.setdefault(head.about, {})
@@ -146,24 +146,24 @@ class Follower:
             for parameter, grad in zip(parameters, before, strict=True):
                 parameter.grad = grad
 
-    def _ended(self, head: Head, came: dict[str, Entry]) -> None:
+    def _on_step_ended(self, head: Head, received: dict[str, Entry]) -> None:
         live, sums = self._compared
-        follows = bool(self.said.digests) and head.step == self.said.step + 1
-        if follows and (self._commits > 1 or any(map(partial.is_trained, came.values()))):
-            self._enough = False
-        came = partial.settle(came, live)
-        self.parts = {name: live[name] for name in head.kept} | came
-        self.sums = sums | partial.checksums(came.values(), head.step)
+        follows = bool(self.last_header.digests) and head.step == self.last_header.step + 1
+        if follows and (self._commits > 1 or any(map(partial.is_trained, received.values()))):
+            self._updates_suffice = False
+        received = partial.copy_into_live(received, live)
+        self.parts = {name: live[name] for name in head.kept} | received
+        self.sums = sums | partial.checksums(received.values(), head.step)
         partial.check_fit(self.parts, live)
         self._runtime.state.apply_optimizers(self.parts)
-        if head.digests and partial.proof(self.parts.values(), self.sums) != head.digests:
+        if head.digests and partial.digests_from_sums(self.parts.values(), self.sums) != head.digests:
             raise StateError(f"the standby's state before step {head.step} differs from what was sent")
-        self.said, self._commits, self._update = head, 0, None
+        self.last_header, self._commits, self._update = head, 0, None
         if head.digests and self.status.state == "copying":
-            self._tell("hot")
+            self._set_status("hot")
 
-    def _tell(self, state: str, why: str = "") -> None:
-        step = self.said.step if self.said.digests else -1
-        self.status = replace(self.status, state=state, step=step, tail=self._tail, why=why)
-        self._runtime.greet()
+    def _set_status(self, state: str, why: str = "") -> None:
+        step = self.last_header.step if self.last_header.digests else -1
+        self.status = replace(self.status, state=state, step=step, tail=self._can_catch_up, why=why)
+        self._runtime.send_hello()
         self.settled.set()

@@ -24,33 +24,33 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.attributes import unwrap
 from gridagent.train.state.inventory import Entry, RankState, StateError, local, tree_entries
-from gridagent.train.state.optimizers import OF_THE_SCALER, indexed, plain_groups
+from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, indexed, plain_groups
 from gridagent.train.transport import partial as parcel
-from gridagent.train.transport.encrypted import EncryptedSocket, SealedError
+from gridagent.train.transport.encrypted import EncryptedSocket, ChannelError
 from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
 #: The first copy is spread over this many steps, with at least this many bytes in each.
 _COPY_STEPS, _COPY_BYTES_MIN = 12, 4 << 20
 #: An unresponsive standby blocks training once: this many seconds, plus one per this many bytes of state.
-_PATIENCE_S, _PATIENCE_BYTES = 10.0, 100e6
+_TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 100e6
 
 
 class Leader:
-    """Runs in the training thread. `settled` is set once the standby is hot, or dropped (see `why`)."""
+    """Runs in the training thread. `settled` is set once the standby is hot, or dropped (see `drop_reason`)."""
 
     def __init__(self, runtime: Runtime, channel: EncryptedSocket, broken: Callable[[], bool]) -> None:
-        self.why = ""
+        self.drop_reason = ""
         self.settled = threading.Event()
-        self.said = Head("ended")  #: the header sent at the last boundary
+        self.last_header = Head("ended")  #: the header sent at the last boundary
         self._runtime, self._channel, self._broken = runtime, channel, broken
         self._groups = CONTEXT.registry.created
         self._waiting = _units(runtime.state)
-        self._heat: dict[int, tuple[int, int]] = {}  #: parameter -> its last gradient's step and bytes
+        self._last_gradient: dict[int, tuple[int, int]] = {}  #: parameter -> its last gradient's step and bytes
         self._offered = self._stepping = ""  #: names of optimizers
         state_bytes = sum(sum(unit.values()) for unit in self._waiting.values())
         self._copy_bytes = max(_COPY_BYTES_MIN, state_bytes // _COPY_STEPS)
-        channel.settimeout(_PATIENCE_S + state_bytes / _PATIENCE_BYTES)
+        channel.settimeout(_TIMEOUT_S + state_bytes / _TIMEOUT_BYTES_PER_S)
         self._hooks: list[Any] = []
         for name, optimizer in runtime.state.optimizers.items():
             offer = partial(self._offer, name)
@@ -61,31 +61,31 @@ class Leader:
             last = optimizer.register_step_pre_hook(self._commit)
             self._hooks += [first, last, optimizer.register_step_post_hook(self._stepped)]
 
-    def ended(self) -> None:
+    def step_ended(self) -> None:
         """After a step, synchronise the standby's state as far as the first copy has come."""
-        with self._giving_up():
+        with self._drop_on_error():
             if self._groups != CONTEXT.registry.created:
                 raise StateError("process groups were created or destroyed after the standby warmed up")
             step = self._runtime.step
             parcel.send(self._channel, Head("compare", step))
-            entries = parcel.undisturbed(self._runtime.state)
+            entries = parcel.live_inventory(self._runtime.state)
             ours = parcel.checksums(entries, step)
-            theirs = self._answer().sums
+            theirs = self._receive_reply().sums
             self._copy_next()
             uncopied = {name for unit in self._waiting.values() for name in unit}
             kept = {
                 name for name in ours.keys() & theirs.keys() if name in uncopied or ours[name] == theirs[name]
             }
-            digests = {} if uncopied else parcel.proof(entries, ours)
-            self.said = Head("ended", step, kept=sorted(kept), digests=digests)
-            parcel.send(self._channel, self.said, [entry for entry in entries if entry.name not in kept])
-            self._answer()
+            digests = {} if uncopied else parcel.digests_from_sums(entries, ours)
+            self.last_header = Head("ended", step, kept=sorted(kept), digests=digests)
+            parcel.send(self._channel, self.last_header, [entry for entry in entries if entry.name not in kept])
+            self._receive_reply()
             if digests:
                 self.settled.set()
 
     def close(self) -> None:
         """Ask the standby to exit, if it is still connected. Do not call within an optimizer's step."""
-        with suppress(SealedError):
+        with suppress(ChannelError):
             parcel.send(self._channel, Head("farewell"))
         self._stop("its rank has exited")
         for hook in self._hooks:
@@ -94,7 +94,7 @@ class Leader:
     def _copy_next(self) -> None:
         """Pick what to copy next: stalest first, largest gradients last, as those then travel every step."""
         budget_bytes = self._copy_bytes
-        for parameter in sorted(self._waiting, key=lambda key: self._heat.get(key, (-1, 0))):
+        for parameter in sorted(self._waiting, key=lambda key: self._last_gradient.get(key, (-1, 0))):
             if budget_bytes <= 0:
                 return
             budget_bytes -= sum(self._waiting.pop(parameter).values())
@@ -102,21 +102,21 @@ class Leader:
     def _offer(self, name: str, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._offered = ""
         closure = kwargs.get("closure") or any(args[1:])
-        if self.why or self._stepping or closure or self._broken():
+        if self.drop_reason or self._stepping or closure or self._broken():
             return
-        with self._giving_up():
-            scaled = {key: value for key in OF_THE_SCALER if (value := vars(optimizer).get(key)) is not None}
+        with self._drop_on_error():
+            scaled = {key: value for key in SCALER_ATTRIBUTES if (value := vars(optimizer).get(key)) is not None}
             entries = tree_entries("settings", "other", [plain_groups(optimizer), scaled])
             entries += self._gradients(optimizer)
             parcel.send(self._channel, Head("update", self._runtime.step, name), entries)
-            self._answer()
+            self._receive_reply()
             self._offered = name
 
     def _gradients(self, optimizer: Any) -> Iterator[Entry]:
         for index, parameter in enumerate(indexed(optimizer)):
             if parameter.grad is not None and parameter.grad.layout == torch.strided:
                 entry = Entry(str(index), "buffers", local(parameter.grad))
-                self._heat[id(parameter)] = (self._runtime.step, entry.nbytes)
+                self._last_gradient[id(parameter)] = (self._runtime.step, entry.nbytes)
                 if id(parameter) not in self._waiting:
                     yield entry
 
@@ -124,29 +124,29 @@ class Leader:
         if self._offered:
             # A subclass's step() that calls its parent's runs the hooks once more.
             self._stepping = self._offered
-            with self._giving_up():
+            with self._drop_on_error():
                 parcel.send(self._channel, Head("commit"))
 
     def _stepped(self, *_: Any) -> None:
         self._stepping = ""
 
-    def _answer(self) -> Head:
+    def _receive_reply(self) -> Head:
         head = parcel.receive(self._channel)
         if head.kind == "failed":
             raise StateError(head.about)
         return head
 
     @contextmanager
-    def _giving_up(self) -> Iterator[None]:
+    def _drop_on_error(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # also from a registered object's own code: training must not notice
-            if not self.why:
+            if not self.drop_reason:
                 _log.warning("rank %d lost its hot standby: %s", self._runtime.rank, error)
             self._stop(str(error) or type(error).__name__)
 
-    def _stop(self, why: str) -> None:
-        self.why = self.why or why
+    def _stop(self, drop_reason: str) -> None:
+        self.drop_reason = self.drop_reason or drop_reason
         self._channel.close()
         self.settled.set()
 

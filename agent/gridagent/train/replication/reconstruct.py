@@ -11,10 +11,10 @@ from gridagent.train.state.inventory import Entry, RankState, StateError, attrib
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.attempt import Attempts
 from gridagent.train.step.buddy import Boundary, Buddy, Packed, PeerState, packed
-from gridagent.train.step.undo import Kept, Window
+from gridagent.train.step.undo import SavedObject, Window
 
 
-def deputy_state(
+def rebuild_peer_state(
     runtime: Runtime, attempts: Attempts, step: int, mark: str = ""
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """Return the whole state of this buddy's peer at the start of `step`, for `transfer.send_state`.
@@ -31,9 +31,9 @@ def deputy_state(
     Raises:
         StateError: the state cannot be rebuilt, or `mark` is of this step and has another digest.
     """
-    window, buddy = attempts.window, attempts.memory.keeper
-    owner = (runtime.rank - attempts.memory.shift) % runtime.world_size
-    peer = buddy.wards.get(step) if buddy is not None else None
+    window, buddy = attempts.window, attempts.buddy_exchange.store
+    owner = (runtime.rank - attempts.buddy_exchange.shift) % runtime.world_size
+    peer = buddy.peer_states.get(step) if buddy is not None else None
     if buddy is None or peer is None:
         raise StateError(
             f"rank {runtime.rank} has no buddy state of rank {owner} for step {step}: buddy state is first"
@@ -44,33 +44,33 @@ def deputy_state(
             f"rank {runtime.rank} is at step {runtime.step} and cannot rebuild the state of step {step}"
         )
     try:
-        if attempts.void:
+        if attempts.is_aborted:
             attempts.rewind()
         assembled = assemble(runtime.state, window, buddy, peer)
-        if digest_at(mark, step) not in ("", ward_digest(window, buddy, peer)):
-            buddy.refuted[step] = (
+        if digest_at(mark, step) not in ("", peer_digest(window, buddy, peer)):
+            buddy.mismatches[step] = (
                 "the rebuilt state differs from what the rank had: after its last vote, the script changed"
                 " something on that rank that it did not change on the donor replica"
             )
-            raise StateError(buddy.refuted[step])
+            raise StateError(buddy.mismatches[step])
         return assembled
     except StateError as error:
         raise StateError(f"rank {owner} at step {step}: {error}") from None
 
 
-def objection(runtime: Runtime, attempts: Attempts) -> str:
+def donor_blocker(runtime: Runtime, attempts: Attempts) -> str:
     """Return why this blocked rank cannot be its peer's donor replica, as far as known now; "" if it can."""
-    buddy = attempts.memory.keeper
-    peer = buddy.wards.get(runtime.step) if buddy is not None else None
+    buddy = attempts.buddy_exchange.store
+    peer = buddy.peer_states.get(runtime.step) if buddy is not None else None
     if buddy is None or peer is None:
         return ""  # it will not be asked to
-    if why := attempts.spoilt() or attempts.window.moved_on():
+    if why := attempts.repeat_blocker() or attempts.window.boundary_blocker():
         return why
     try:
-        _own_parts(runtime.state, attempts.window, buddy, peer)
+        _peer_parts(runtime.state, attempts.window, buddy, peer)
     except StateError as error:
         return str(error)
-    return buddy.refuted.get(runtime.step, "")
+    return buddy.mismatches.get(runtime.step, "")
 
 
 def digest_at(mark: str, step: int) -> str:
@@ -79,17 +79,17 @@ def digest_at(mark: str, step: int) -> str:
     return digest if at == str(step) else ""
 
 
-def ward_digest(window: Window, keeper: Buddy, ward: PeerState) -> str:
+def peer_digest(window: Window, buddy: Buddy, peer: PeerState) -> str:
     """Return the fingerprint of the peer's state that `assemble` builds."""
-    buddy_state, live = ward.letter, {}
-    for index in _tail(keeper, ward):
-        live[index] = keeper.buffers.live(index)
+    buddy_state, live = peer.buddy_state, {}
+    for index in _changed_buffers(buddy, peer):
+        live[index] = buddy.buffers.live(index)
     trees = [
-        packed(window.ended_trees[name]) if name in ward.alike else buddy_state.trees[name]
+        packed(window.ended_trees[name]) if name in peer.replicated else buddy_state.trees[name]
         for name in window.ended_trees
     ]
     objects = [*buddy_state.extra, *trees, *buddy_state.loaders.values(), window.ended_attributes]
-    return keeper.digest(buddy_state.rng, keeper.buffers.replaced(ward.copy, live), objects)
+    return buddy.digest(buddy_state.rng, buddy.buffers.replaced(peer.copy, live), objects)
 
 
 def own_state(
@@ -98,22 +98,22 @@ def own_state(
     """Return this rank's own state at the start of the aborted step `step`, which can then only be repeated.
 
     The live objects do not hold it, even after `rewind`: the loader has already yielded the window's
-    batches. Returns and raises like `deputy_state`.
+    batches. Returns and raises like `rebuild_peer_state`.
     """
-    buddy = attempts.memory.keeper
+    buddy = attempts.buddy_exchange.store
     if buddy is None or buddy.ended is None or buddy.ended.step != step:
         raise StateError(f"rank {runtime.rank} did not keep its state at the start of step {step}")
     attempts.rewind()
-    return of_boundary(runtime.state, attempts.window, buddy, buddy.ended)
+    return state_at_boundary(runtime.state, attempts.window, buddy, buddy.ended)
 
 
-def of_boundary(
-    state: RankState, window: Window, keeper: Buddy, ended: Boundary
+def state_at_boundary(
+    state: RankState, window: Window, buddy: Buddy, ended: Boundary
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
     """Build the result of `own_state`. `state` has been rewound to the start of the window."""
-    values = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ended.buffers)}
+    values = {buddy.buffers.names[i]: value for i, value in buddy.buffers.parts(ended.buffers)}
     entries = _replica(state, window, values)
-    for (name, _), kept in zip(keeper.buffers.extra, ended.extra, strict=True):
+    for (name, _), kept in zip(buddy.buffers.extra, ended.extra, strict=True):
         entries += [replace(entry, category="buffers") for entry in kept.entries(name)]
     entries += _attributes(window)
     for name in state.trees:
@@ -125,46 +125,46 @@ def of_boundary(
 
 
 def assemble(
-    state: RankState, window: Window, keeper: Buddy, ward: PeerState
+    state: RankState, window: Window, buddy: Buddy, peer: PeerState
 ) -> tuple[list[Entry], Callable[[], list[Entry]]]:
-    """Build `deputy_state`'s result from a replica at the same step; `window` has its last step's end."""
-    buffers, entries = _own_parts(state, window, keeper, ward)
-    rng = entries_of(ward.letter.rng)
+    """Build `rebuild_peer_state`'s result from a replica at the same step; `window` has its last step's end."""
+    buffers, entries = _peer_parts(state, window, buddy, peer)
+    rng = unpack_rng_entries(peer.buddy_state.rng)
     return [*_replica(state, window, buffers), *entries, *rng], lambda: rng
 
 
-def _own_parts(
-    state: RankState, window: Window, keeper: Buddy, ward: PeerState
+def _peer_parts(
+    state: RankState, window: Window, buddy: Buddy, peer: PeerState
 ) -> tuple[dict[str, Tensor], list[Entry]]:
     """Return the peer's buffers and objects. Raises `StateError` if one cannot be recovered."""
-    buddy_state = ward.letter
+    buddy_state = peer.buddy_state
     if buddy_state.unusable:
         raise StateError(f"its buddy state is unusable: {buddy_state.unusable}")
-    if keeper.doubtful == buddy_state.step + 1 and not buddy_state.final:
+    if buddy.suspect_step == buddy_state.step + 1 and not buddy_state.final:
         raise StateError(
             f"its buddy state is unusable: in step {buddy_state.step} the script changed random states"
             " or a loader between the vote and end_step, at least on the donor replica"
         )
-    buffers = {keeper.buffers.names[i]: value for i, value in keeper.buffers.parts(ward.copy)}
-    for index in _tail(keeper, ward):
-        name = keeper.buffers.names[index]
-        if index in keeper.differing:
+    buffers = {buddy.buffers.names[i]: value for i, value in buddy.buffers.parts(peer.copy)}
+    for index in _changed_buffers(buddy, peer):
+        name = buddy.buffers.names[index]
+        if index in buddy.differing:
             raise StateError(f"{name} is rank-local and changed after the vote: it cannot be recovered")
-        buffers[name] = keeper.buffers.live(index)
+        buffers[name] = buddy.buffers.live(index)
     entries: list[Entry] = []
-    for (name, _), extra in zip(keeper.buffers.extra, buddy_state.extra, strict=True):
+    for (name, _), extra in zip(buddy.buffers.extra, buddy_state.extra, strict=True):
         entries += _unpacked(name, "buffers", extra)
     entries += _attributes(window)
     for name in state.trees:
-        entries += _tree(name, ward, window.ended_trees[name])
+        entries += _tree(name, peer, window.ended_trees[name])
     for name in state.loaders:
         entries += _unpacked(name, "other", buddy_state.loaders[name])
     return buffers, entries
 
 
-def _tail(keeper: Buddy, ward: PeerState) -> set[int]:
+def _changed_buffers(buddy: Buddy, peer: PeerState) -> set[int]:
     """Return the buffers that have changed since the peer's buddy state was captured."""
-    return set() if ward.letter.final else keeper.tail.union(ward.letter.tail)
+    return set() if peer.buddy_state.final else buddy.tail.union(peer.buddy_state.tail)
 
 
 def _replica(state: RankState, window: Window, buffers: dict[str, Tensor]) -> list[Entry]:
@@ -184,17 +184,17 @@ def _attributes(window: Window) -> list[Entry]:
     return [e for name, values in window.ended_attributes.items() for e in attribute_entries(name, values)]
 
 
-def _tree(name: str, ward: PeerState, now: Kept) -> list[Entry]:
+def _tree(name: str, peer: PeerState, now: SavedObject) -> list[Entry]:
     """Return a registered object of the peer: ours if it is replicated, else the peer's as of the vote."""
-    if name in ward.alike:
+    if name in peer.replicated:
         return now.entries(name)
-    ours = ward.ours.get(name)
+    ours = peer.ours.get(name)
     if ours is None or not ours.same(now):
         raise StateError(f"{name} is rank-local and changed after the vote: it cannot be recovered")
-    return _unpacked(name, "other", ward.letter.trees[name])
+    return _unpacked(name, "other", peer.buddy_state.trees[name])
 
 
-def entries_of(packed: bytes) -> list[Entry]:
+def unpack_rng_entries(packed: bytes) -> list[Entry]:
     """Return the `RankState.rng_entries` of the process that packed these states. Raises `StateError`."""
     try:
         return rng_entries_of(Rng.unpack(packed))

@@ -25,7 +25,7 @@ from gridagent.train.transport.partial import Head
 
 _log = logging.getLogger("gridagent.train")
 #: An unresponsive agent blocks training for this many seconds, plus one per this many bytes.
-_PATIENCE_S, _PATIENCE_BYTES = 10.0, 50e6
+_TIMEOUT_S, _TIMEOUT_BYTES_PER_S = 10.0, 50e6
 
 
 class FileFrames:
@@ -54,7 +54,7 @@ class Snapshots:
         self._runtime = runtime
         self._folder = Path()
         self._copying: threading.Thread | None = None
-        self.trouble = ""  #: why the last snapshot was not stored as configured
+        self.last_error = ""  #: why the last snapshot was not stored as configured
 
     def replicate(self, args: dict[str, Any]) -> Any:
         """Handle the command `replicate`. Raises `LinkError`."""
@@ -62,29 +62,29 @@ class Snapshots:
         if request.cadence.memory_steps:
             self._folder = _folder(request.series)
         self.replication = request if request.cadence.memory_steps else None
-        self._runtime.greet()
+        self._runtime.send_hello()
         return {}
 
-    def ended(self) -> None:
+    def step_ended(self) -> None:
         """Take a snapshot if one is due after this step. Runs in the training thread."""
         runtime, replication = self._runtime, self.replication
         if replication is None or runtime.step % replication.cadence.memory_steps:
             return
-        self.settle()
+        self.wait_for_copy()
         taken = wire.Snapshot(replication.series, runtime.rank, runtime.epoch, runtime.step)
         draft = self._folder / f"{runtime.rank}.draft"
         try:
             draft.unlink(missing_ok=True)  # a slow agent may still be reading the old file
             with draft.open("xb") as file:
-                size_bytes = write(file, taken, partial.undisturbed(runtime.state))
+                size_bytes = write(file, taken, partial.live_inventory(runtime.state))
         except Exception as error:  # memory is full, or a registered object's own code fails
             draft.unlink(missing_ok=True)
-            self._tell(str(error))
+            self._set_error(str(error))
             return
         self._copying = threading.Thread(target=self._copy, args=(taken, size_bytes), daemon=True)
         self._copying.start()
 
-    def settle(self) -> None:
+    def wait_for_copy(self) -> None:
         """Wait until the buddy has the last snapshot, or the copy has failed."""
         if self._copying is not None:
             self._copying.join()
@@ -105,17 +105,17 @@ class Snapshots:
     def _copy(self, taken: wire.Snapshot, size_bytes: int) -> None:
         assert CONTEXT.link is not None
         try:
-            CONTEXT.link.ask("snapshot", wire.plain(taken), _PATIENCE_S + size_bytes / _PATIENCE_BYTES)
+            CONTEXT.link.request("snapshot", wire.plain(taken), _TIMEOUT_S + size_bytes / _TIMEOUT_BYTES_PER_S)
         except LinkError as error:
-            self._tell(str(error))
+            self._set_error(str(error))
         else:
-            self._tell("")
+            self._set_error("")
 
-    def _tell(self, trouble: str) -> None:
-        if bool(trouble) != bool(self.trouble):
-            _log.warning("snapshots of rank %d: %s", self._runtime.rank, trouble or "working again")
-            self.trouble = trouble
-            self._runtime.greet()
+    def _set_error(self, last_error: str) -> None:
+        if bool(last_error) != bool(self.last_error):
+            _log.warning("snapshots of rank %d: %s", self._runtime.rank, last_error or "working again")
+            self.last_error = last_error
+            self._runtime.send_hello()
 
 
 def write(file: BinaryIO, taken: wire.Snapshot, entries: list[Entry]) -> int:
@@ -128,7 +128,7 @@ def read(file: BinaryIO, wanted: wire.Snapshot) -> tuple[Head, dict[str, Entry]]
     """Read a snapshot. Raises `StateError` if it is the wrong one, damaged, or of a diverged run."""
     try:
         head = partial.receive(FileFrames(file))
-        entries = partial.land(FileFrames(file), head)
+        entries = partial.receive_entries(FileFrames(file), head)
         found = digests(list(entries.values()))
     except Exception as error:  # whatever damaged bytes lead to
         raise StateError(f"it is damaged: {error}") from None
@@ -153,4 +153,4 @@ def _name(snapshot: wire.Snapshot) -> str:
 
 def _folder(series: str) -> Path:
     assert CONTEXT.link is not None
-    return Path(CONTEXT.link.ask("shelf", {"series": series}, _PATIENCE_S))
+    return Path(CONTEXT.link.request("shelf", {"series": series}, _TIMEOUT_S))

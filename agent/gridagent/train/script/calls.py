@@ -116,7 +116,7 @@ class Calls(Expressions):
                 memory.store.pop((self.scope, name), None)
         self.scope, memory.position, memory.control = outer
         if call.result is not None and _is_generator(node):
-            return Value(memory.sources(result), iterables.of_generator(node))
+            return Value(memory.sources(result), iterables.describe_generator(node))
         return result
 
     def _bound(self, parameters: ast.arguments, arguments: Arguments) -> Iterator[tuple[str, Value]]:

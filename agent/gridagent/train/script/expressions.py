@@ -128,12 +128,12 @@ class Expressions(abc.ABC):
             case ast.Compare():
                 return self._compared([self.value(side) for side in (node.left, *node.comparators)])
             case ast.IfExp():
-                return self._chosen([node.test], [node.body, node.orelse])
+                return self._conditional([node.test], [node.body, node.orelse])
             case ast.BoolOp():
-                return self._chosen(node.values, [])
-        return self._rarer(node)
+                return self._conditional(node.values, [])
+        return self._other_value(node)
 
-    def _rarer(self, node: ast.AST | None) -> Value:
+    def _other_value(self, node: ast.AST | None) -> Value:
         match node:
             case ast.NamedExpr():
                 self.assign(node.target, value := self.value(node.value))
@@ -181,7 +181,7 @@ class Expressions(abc.ABC):
         """Return the next item of an iterable."""
         if iterable.place is not None and issubclass(type(iterable.obj), Iterator):
             self.memory.flows.consumed.add(iterable.place)
-            if iterables.of_object(iterable.obj).kind == "doubtful":
+            if iterables.describe_object(iterable.obj).kind == "doubtful":
                 self.memory.flows.doubtful.add(iterable.place)
         return self.element(iterable)
 
@@ -209,7 +209,7 @@ class Expressions(abc.ABC):
                 sources |= {Limit(known)}
         return Value(sources)
 
-    def _chosen(self, tests: list[ast.expr], branches: list[ast.expr]) -> Value:
+    def _conditional(self, tests: list[ast.expr], branches: list[ast.expr]) -> Value:
         """Return the result of `and`, `or` or a conditional expression: later parts run or do not."""
         memory, outer, decided = self.memory, self.memory.control, NONE
         results = []
@@ -307,10 +307,10 @@ class Expressions(abc.ABC):
             callee = self._attribute(receiver, name, arguments.node)
             if callee.obj is not UNKNOWN or not inspect.ismodule(obj):
                 return self._invoke(callee, name, arguments)
-            effect = library.of_function(obj.__name__, name, given_state=_has_state(arguments))
+            effect = library.function_effect(obj.__name__, name, given_state=_has_state(arguments))
             return self._apply(effect, name, None, arguments)
         is_state, given_state = REGISTERED in receiver.refs, _has_state(arguments)
-        effect = library.of_method(
+        effect = library.method_effect(
             obj, name, self.memory.registered, is_state=is_state, given_state=given_state
         )
         return self._apply(effect, name, receiver, arguments)
@@ -330,15 +330,15 @@ class Expressions(abc.ABC):
             return self.run_function(closure, arguments)
         if type(obj) is MethodType:
             bound = callee.place and callee.place._replace(path=(*callee.place.path, (True, "__self__")))
-            owner = callee.items[0] if callee.items else memory.of_object(obj.__self__, bound)
+            owner = callee.items[0] if callee.items else memory.value_of(obj.__self__, bound)
             if _member(owner.obj, obj.__name__) is obj.__func__:
                 return self.call_method(owner, obj.__name__, arguments)
         if type(obj) is functools.partial:
-            given = [memory.of_object(value).depending(callee.sources) for value in obj.args]
+            given = [memory.value_of(value).depending(callee.sources) for value in obj.args]
             merged = Arguments(arguments.node, [*given, *arguments.positional], dict(arguments.named))
             for key, value in obj.keywords.items():
-                merged.named.setdefault(key, memory.of_object(value).depending(callee.sources))
-            return self._invoke(memory.of_object(obj.func), name, merged)
+                merged.named.setdefault(key, memory.value_of(value).depending(callee.sources))
+            return self._invoke(memory.value_of(obj.func), name, merged)
         if inspect.isclass(obj) and self._function(constructor := part_of(obj, True, "__init__")):
             made = Value(obj=Instance(obj), refs=frozenset([arguments.node]))
             self._invoke(Value(obj=constructor), name, arguments.after(made))
@@ -350,7 +350,7 @@ class Expressions(abc.ABC):
         if (result := self._call_builtin(obj, name, arguments)) is not None:
             return result
         name = getattr(obj, "__name__", name)
-        effect = library.of_function(library.module_of(obj, UNKNOWN), name, given_state=_has_state(arguments))
+        effect = library.function_effect(library.module_of(obj, UNKNOWN), name, given_state=_has_state(arguments))
         return self._apply(effect, name, None, arguments).depending(callee.sources)
 
     def _call_builtin(self, function: Any, name: str, arguments: Arguments) -> Value | None:
@@ -366,7 +366,7 @@ class Expressions(abc.ABC):
             return CLEAN  # of a DataLoader, whatever its position
         if function is math.isnan or function is math.isfinite or function is math.isinf:
             return CLEAN  # a guard against divergence, which a warm-up's loss passes like the job's
-        iteration = iterables.of_call(function, [self.iterated(value) for value in given])
+        iteration = iterables.describe_call(function, [self.iterated(value) for value in given])
         if iteration is None:
             return None
         used = given[:1] if name in ("tqdm", "track") else given

@@ -37,7 +37,7 @@ DATA = Iteration("data", finite=True)
 INDEX = Iteration("numbers")
 
 
-def of_object(obj: Any) -> Iteration:
+def describe_object(obj: Any) -> Iteration:
     """Describe an object of the running script."""
     kind = type(obj)
     if kind is Iteration:
@@ -51,12 +51,12 @@ def of_object(obj: Any) -> Iteration:
         if obj.gi_frame is not None and source.package_of(obj.gi_frame.f_globals) == "gridagent":
             return Iteration(next((k for k in ("epochs", "steps") if k in obj.__name__), "batches"))
         with contextlib.suppress(source.AnalysisError):
-            return of_generator(source.definition(obj.gi_code))
+            return describe_generator(source.definition(obj.gi_code))
     if kind in (enumerate, zip):
-        inner = [of_object(part) for part in obj.__reduce__()[1] if not isinstance(part, int)]
+        inner = [describe_object(part) for part in obj.__reduce__()[1] if not isinstance(part, int)]
         return Iteration("zip", parts=(INDEX, *inner) if kind is enumerate else tuple(inner))
     if str(kind.__module__).startswith("tqdm") and (wrapped := part_of(obj, True, "iterable")) is not None:
-        return of_object(wrapped)
+        return describe_object(wrapped)
     return (
         Iteration("batches")
         if str(kind.__module__).startswith("gridagent.train") and hasattr(kind, "__next__")
@@ -64,7 +64,7 @@ def of_object(obj: Any) -> Iteration:
     )
 
 
-def of_generator(function: ast.AST) -> Iteration:
+def describe_generator(function: ast.AST) -> Iteration:
     """Describe a generator by its source: does it keep anything from one item to the next?"""
     nodes = source.own_nodes(function)
     read = [node.iter for node in nodes if isinstance(node, ast.For) and _yields(node)]
@@ -87,7 +87,7 @@ def _draws(call: ast.Call) -> bool:
     return not ast.unparse(call.func).startswith(("torch.", "random.", "np.random.")) or bool(call.keywords)
 
 
-def of_call(function: Any, arguments: list[Any]) -> Iteration | None:
+def describe_call(function: Any, arguments: list[Any]) -> Iteration | None:
     """Describe what a builtin or a progress bar makes of `arguments`; None for any other function."""
     if not (inspect.isroutine(function) or inspect.isclass(function)):
         return None
@@ -95,10 +95,10 @@ def of_call(function: Any, arguments: list[Any]) -> Iteration | None:
         str(getattr(function, "__module__", "")).partition(".")[0],
         getattr(function, "__name__", ""),
     )
-    inner = [of_object(argument) for argument in arguments]
+    inner = [describe_object(argument) for argument in arguments]
     if function is range or (package, name) == ("tqdm", "trange"):
         if 1 <= len(arguments) <= 2 and all(type(argument) is int for argument in arguments):
-            return of_object(range(*arguments))
+            return describe_object(range(*arguments))
         return Iteration("numbers", True)
     if function is itertools.count:
         return INDEX

@@ -152,7 +152,7 @@ def module_of(function: Any, receiver: Any) -> str:
     return str(type(function).__module__)
 
 
-def of_function(module: str, name: str, *, given_state: bool) -> Effect:
+def function_effect(module: str, name: str, *, given_state: bool) -> Effect:
     """Judge a call of a function. `given_state`: an argument is part of a registered object."""
     package = module.partition(".")[0]
     if name == "backward":
@@ -173,7 +173,7 @@ def of_function(module: str, name: str, *, given_state: bool) -> Effect:
     return Effect.PURE if package in _PURE_PACKAGES or (module and not given_state) else Effect.UNCLEAR
 
 
-def of_method(
+def method_effect(
     receiver: Any, name: str, registered: Registered, *, is_state: bool, given_state: bool
 ) -> Effect:
     """Judge a call of a method. `is_state`: the receiver is part of a registered object."""

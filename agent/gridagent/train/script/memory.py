@@ -56,7 +56,7 @@ class Memory:
         """Record the loop counters that decide at which step the following code runs."""
         self.store[_PHASE] = Value(sources)
 
-    def of_object(self, obj: Any, place: Place | None = None) -> Value:
+    def value_of(self, obj: Any, place: Place | None = None) -> Value:
         """Return the value of an object that exists at the boundary."""
         kind = type(obj)
         if obj is not UNKNOWN and not issubclass(kind, SCALARS):
@@ -64,7 +64,7 @@ class Memory:
                 return Value(frozenset([place] if place else []), obj, frozenset([REGISTERED]), place)
             if inspect.ismodule(obj) or inspect.isclass(obj):
                 return Value(obj=obj)
-            if (iteration := iterables.of_object(obj)).resumes:
+            if (iteration := iterables.describe_object(obj)).resumes:
                 return Value(obj=iteration)
         refs = frozenset([] if obj is UNKNOWN or issubclass(kind, SCALARS) else [id(obj)])
         return Value(frozenset([place] if place else []), obj, refs, place, linear=True)
@@ -149,7 +149,7 @@ class Memory:
         if (scope, name) not in self._initial:
             obj = scope.get(name)
             builtin = obj is UNKNOWN and scope.parent is None and hasattr(builtins, name)
-            value = Value(obj=getattr(builtins, name)) if builtin else self.of_object(obj, Place(scope, name))
+            value = Value(obj=getattr(builtins, name)) if builtin else self.value_of(obj, Place(scope, name))
             self._initial[scope, name] = value
         return self._initial[scope, name]
 
@@ -161,7 +161,7 @@ class Memory:
         if inspect.isclass(owner.obj) and not callable(obj):
             place = Place(Scope(live={owner.obj.__name__: owner.obj}), owner.obj.__name__, ((named, key),))
         if (id(owner.obj), named, key) not in self._initial:
-            self._initial[id(owner.obj), named, key] = self.of_object(obj, place)
+            self._initial[id(owner.obj), named, key] = self.value_of(obj, place)
         return self._initial[id(owner.obj), named, key]
 
     def _assign(self, key: Hashable, initial: Value, value: Value) -> None:

@@ -94,7 +94,7 @@ class _Statements(Calls):
             if isinstance(loop, ast.For):
                 memory.position, self._calls = (frame.code.co_filename, loop.lineno), [Call(root)]
                 saved, memory.recording = dict(memory.store), False
-                iteration = iterables.of_object(self.iterated(self.value(loop.iter)))
+                iteration = iterables.describe_object(self.iterated(self.value(loop.iter)))
                 memory.store, memory.recording = saved, True
                 self._items[loop] = self._next_item(loop, loop.target, iteration)
         for loop, places in self._counters.items():
@@ -216,7 +216,7 @@ class _Statements(Calls):
         memory = self.memory
         match node:
             case ast.Expr(value=ast.Yield() | ast.YieldFrom() as given):
-                self._give(self.value(given.value))
+                self._add_result(self.value(given.value))
             case ast.Assign():
                 value = self.value(node.value)
                 for target in node.targets:
@@ -242,7 +242,7 @@ class _Statements(Calls):
             self.end_step()
         return reached
 
-    def _give(self, value: Value) -> None:
+    def _add_result(self, value: Value) -> None:
         call, value = self._calls[-1], value.depending(self.memory.control)
         call.result = either(call.result or value, value)
 
@@ -254,7 +254,7 @@ class _Statements(Calls):
             return
         call.jumps += 1
         if isinstance(node, ast.Return):
-            self._give(self.value(node.value))
+            self._add_result(self.value(node.value))
             self._leave(call.loops)
             call.returns.append(dict(self.memory.store))
         elif isinstance(node, ast.Break):
@@ -269,7 +269,7 @@ class _Statements(Calls):
             found: Any = sys.modules.get(alias.name if alias.asname else name)
             if isinstance(node, ast.ImportFrom):
                 found = getattr(sys.modules.get(node.module or ""), "__dict__", {}).get(alias.name)
-            self.memory.write(self.scope, name, CLEAN if found is None else self.memory.of_object(found))
+            self.memory.write(self.scope, name, CLEAN if found is None else self.memory.value_of(found))
 
     def _test(self, node: ast.If | ast.While) -> Sources:
         sources = self.sources(node.test)
@@ -372,7 +372,7 @@ class _Statements(Calls):
         """Return the items of a loop that begins after the boundary, and record what decides their number."""
         iterable = self.value(node.iter)
         obj, item = iterable.obj, self.advance(iterable)
-        iteration = iterables.of_object(self.iterated(iterable))
+        iteration = iterables.describe_object(self.iterated(iterable))
         # How many batches a whole pass over a loader has does not depend on the passes before.
         whole_pass = iterable.place is not None and hasattr(type(obj), "_get_iterator")
         self._lengths[node] = (

@@ -103,11 +103,11 @@ class Value:
 CLEAN = Value()
 
 
-def either(one: Value, other: Value) -> Value:
-    """Return a value that covers both; `one` itself if it does already."""
-    if one is other:
-        return one
-    obj = one.obj
+def either(first: Value, other: Value) -> Value:
+    """Return a value that covers both; `first` itself if it does already."""
+    if first is other:
+        return first
+    obj = first.obj
     if obj is None:
         obj = other.obj
     elif (
@@ -115,13 +115,13 @@ def either(one: Value, other: Value) -> Value:
     ):
         obj = UNKNOWN
     items = None
-    if one.items is not None and other.items is not None and len(one.items) == len(other.items):
-        items = tuple(map(either, one.items, other.items))
-    place, linear = one.place if obj is one.obj else None, one.linear and other.linear
-    covered = other.sources <= one.sources and other.refs <= one.refs
-    if covered and obj is one.obj and (items, linear) == (one.items, one.linear):
-        return one
-    return Value(one.sources | other.sources, obj, one.refs | other.refs, place, linear, items)
+    if first.items is not None and other.items is not None and len(first.items) == len(other.items):
+        items = tuple(map(either, first.items, other.items))
+    place, linear = first.place if obj is first.obj else None, first.linear and other.linear
+    covered = other.sources <= first.sources and other.refs <= first.refs
+    if covered and obj is first.obj and (items, linear) == (first.items, first.linear):
+        return first
+    return Value(first.sources | other.sources, obj, first.refs | other.refs, place, linear, items)
 
 
 def part_of(obj: Any, named: bool, key: Any) -> Any:

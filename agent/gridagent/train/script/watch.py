@@ -82,7 +82,7 @@ class ScriptWatch:
         self._compare([p for p in self._first if not (stalled and p in self._counters)], step)
         self._reported = set(self._changed)
         report = self._report(self._reported, step, stalled=stalled)
-        if not stalled and (moved := self._moved()):
+        if not stalled and (moved := self._loop_change()):
             report.unverified.append(moved)
         return report
 
@@ -105,7 +105,7 @@ class ScriptWatch:
         # The caller that ends the step is the script, even if installed; but not a progress bar's generator.
         plain = [frame for frame in callers if not frame.f_code.co_flags & inspect.CO_GENERATOR]
         self._packages = {source.package_of(frame.f_globals) for frame in ([] if adapted else plain[-1:])}
-        own = self._own(stack)
+        own = self._script_frames(stack)
         managed = [_locals(frame).get("self") for frame in callers if adapted and frame not in own]
         self._registered = Registered(self._state, [obj for obj in managed if obj is not None])
         for frame in own:
@@ -138,12 +138,12 @@ class ScriptWatch:
                     outer.live = {k: v for k, v in outer.live.items() if (outer, k) in owners}
                 outer = outer.parent
 
-    def _own(self, stack: list[FrameType]) -> list[FrameType]:
+    def _script_frames(self, stack: list[FrameType]) -> list[FrameType]:
         return [f for f in stack if source.is_script(f.f_code.co_filename, f.f_globals, self._packages)]
 
-    def _moved(self) -> str:
+    def _loop_change(self) -> str:
         """Return a text if steps end in another loop by now than the one that was analysed."""
-        own = self._own(stack := _stack())
+        own = self._script_frames(stack := _stack())
         try:
             if _site(_paths(own, stack)) == self._site:
                 return ""

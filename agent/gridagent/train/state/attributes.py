@@ -25,10 +25,10 @@ _OPTIMIZER_HOOKS = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 #: Path under which a DistributedDataParallel's own attributes are listed.
 _WRAPPER = "(ddp)"
 #: torch's private attributes of every module.
-_MODULES_OWN = frozenset(name for name in dir(nn.Module()) if name.startswith("_"))
+_MODULE_INTERNALS = frozenset(name for name in dir(nn.Module()) if name.startswith("_"))
 #: Prefix of the attributes that torch.compile sets on parameters.
-_COMPILERS = "_dynamo"
-_NOBODYS = {"torch", *sys.stdlib_module_names}
+_DYNAMO_PREFIX = "_dynamo"
+_LIBRARY_PACKAGES = {"torch", *sys.stdlib_module_names}
 _CHANGED = (
     "changed after the Session was created, and the change does not move with the rank: make the change"
     " earlier, or keep the value in a registered object"
@@ -65,7 +65,7 @@ class Attributes:
         self._owners = dict(self._parts())
         self._modules = {path: vars(part) for path, part in self._owners.items()}
         #: Modules that declare their state themselves, through `get_extra_state`.
-        self._tell = {
+        self._extra_state_paths = {
             path
             for path, part in self._owners.items()
             if isinstance(part, nn.Module) and has_extra_state(part)
@@ -73,13 +73,13 @@ class Attributes:
         self._classes = {path: _classes(part) for path, part in self._owners.items()}
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         self._shapes: list[tuple[int, str]] = []
-        self._look()
+        self._track_new()
         self._first = {where: place[key] for where, (place, key) in self._places.items()}
         named = unwrap(owner).named_parameters() if isinstance(owner, nn.Module) else ()
         self._named = dict(named)
         self._parameters = {f"{name}{_GRAD}": param for name, param in self._named.items()}
         self._trained = [parameter.requires_grad for parameter in self._parameters.values()]
-        self._held = {where: self._like(value) for where, value in self._values()}
+        self._baseline = {where: self._comparable(value) for where, value in self._values()}
         self._hooked = dict(self._hooks())
 
     def _parts(self) -> Iterator[tuple[str, Any]]:
@@ -91,19 +91,19 @@ class Attributes:
             yield _WRAPPER, self._owner
         yield from unwrap(self._owner).named_modules()
 
-    def _counts(self, path: str, key: str) -> bool:
+    def _is_tracked(self, path: str, key: str) -> bool:
         """Return whether an attribute is the script's rather than internal to torch."""
         if isinstance(self._owner, nn.Module):
-            if (path in self._tell and key != _TRAINING) or derived(self._owners[path], key):
+            if (path in self._extra_state_paths and key != _TRAINING) or derived(self._owners[path], key):
                 return False
-            return not key.startswith("_") or (bool(self._classes[path]) and key not in _MODULES_OWN)
-        return key not in _optimizers_own() and (not key.startswith("_") or bool(self._classes[path]))
+            return not key.startswith("_") or (bool(self._classes[path]) and key not in _MODULE_INTERNALS)
+        return key not in _optimizer_internals() and (not key.startswith("_") or bool(self._classes[path]))
 
     def _values(self) -> Iterator[tuple[str, Any]]:
         """Yield the attributes that training might change: of modules, script classes and parameters."""
         for path, place in self._modules.items():
             for key, value in place.items():
-                if self._counts(path, key):
+                if self._is_tracked(path, key):
                     yield f"{path}.{key}", value
         for kind in {kind: None for kinds in self._classes.values() for kind in kinds}:
             for key, value in vars(kind).items():
@@ -111,7 +111,7 @@ class Attributes:
                     yield f"class {kind.__qualname__}.{key}", value
         for name, parameter in self._named.items():
             for key, value in vars(parameter).items():
-                if key.startswith(_COMPILERS):
+                if key.startswith(_DYNAMO_PREFIX):
                     continue
                 yield f"parameter {name}.{key}", value
         if isinstance(self._owner, torch.optim.Optimizer):
@@ -119,7 +119,7 @@ class Attributes:
             others = [key for key in self._owner.state if not isinstance(key, str) and id(key) not in groups]
             yield "state of parameters in no group", len(others)
 
-    def _like(self, value: Any) -> Any:
+    def _comparable(self, value: Any) -> Any:
         return value if type(value) in _PLAIN else digest_value(value, self._known)
 
     def _hooks(self) -> Iterator[tuple[str, list[Any]]]:
@@ -131,7 +131,7 @@ class Attributes:
         if isinstance(self._owner, nn.parallel.DistributedDataParallel):
             yield "communication hooks", [hook for hook, _ in self._owner._comm_hooks]
 
-    def strayed(self) -> dict[str, str]:
+    def untransferred_changes(self) -> dict[str, str]:
         """Return path -> warning for untransferred values that changed or are too large to compare."""
         parts = {path: vars(part) for path, part in self._parts()}
         replaced = sorted(
@@ -140,9 +140,9 @@ class Attributes:
         )  # fmt: skip
         moved, now = self.now(), dict(self._values())
         found = dict.fromkeys(replaced, _CHANGED)
-        for where in {**self._held, **now}:
+        for where in {**self._baseline, **now}:
             if where not in moved:
-                first, value = self._held.get(where, _ABSENT), now.get(where, _ABSENT)
+                first, value = self._baseline.get(where, _ABSENT), now.get(where, _ABSENT)
                 found[where.lstrip(".")] = self._verdict(first, value)
         for where, hooks in self._hooks():
             if not _identical(self._hooked[where], hooks):
@@ -150,17 +150,17 @@ class Attributes:
         return {where: why for where, why in found.items() if why}
 
     def _verdict(self, first: Any, value: Any) -> str:
-        now = self._like(value)
+        now = self._comparable(value)
         if not isinstance(first, ValueDigest) or not isinstance(now, ValueDigest):
             return "" if _same(first, now) else _CHANGED
         return _CHANGED if not first.same(now) else "" if now.whole else _TOO_LARGE
 
-    def _look(self) -> None:
+    def _track_new(self) -> None:
         """Start tracking newly added attributes."""
         self._shapes = self._shape()
         for path, place in self._modules.items():
             for key, value in place.items():
-                if _moves(value) and self._counts(path, key):
+                if _moves(value) and self._is_tracked(path, key):
                     self._places.setdefault(f"{path}.{key}", (place, key))
 
     def _shape(self) -> list[tuple[int, str]]:
@@ -170,7 +170,7 @@ class Attributes:
     def read(self) -> list[Any]:
         """Return all current values, for `put_back` and `changed`."""
         if self._shapes != self._shape():
-            self._look()
+            self._track_new()
         trained = [parameter.requires_grad for parameter in self._parameters.values()]
         return [*trained, *(place.get(key, _ABSENT) for place, key in self._places.values())]
 
@@ -187,12 +187,12 @@ class Attributes:
 
     def put_back(self, values: list[Any]) -> None:
         """Restore the values from `read`, and remove attributes added since."""
-        self._look()
+        self._track_new()
         count = len(self._parameters)
         for parameter, trained in zip(self._parameters.values(), values[:count], strict=True):
-            _train(parameter, trained)
+            _set_requires_grad(parameter, trained)
         for where, (place, key) in list(self._places.items())[len(values) - count :]:
-            if where not in self._held:
+            if where not in self._baseline:
                 place.pop(key, None)
         for (place, key), value in zip(self._places.values(), values[count:], strict=False):
             _set(place, key, value)
@@ -215,12 +215,12 @@ class Attributes:
 
     def put(self, changed: dict[str, Any]) -> None:
         """Restore the values to when `changed` was read. Raises `KeyError` for an unknown module."""
-        self._look()
+        self._track_new()
         for where, (place, key) in self._places.items():
-            if where not in changed and (where in self._first or where not in self._held):
+            if where not in changed and (where in self._first or where not in self._baseline):
                 _set(place, key, self._first.get(where, _ABSENT))
         for (where, parameter), first in zip(self._parameters.items(), self._trained, strict=True):
-            _train(parameter, changed.get(where, first))
+            _set_requires_grad(parameter, changed.get(where, first))
         for where, value in changed.items():
             if where not in self._parameters:
                 path, _, key = where.rpartition(".")
@@ -228,7 +228,7 @@ class Attributes:
 
 
 @cache
-def _optimizers_own() -> frozenset[str]:
+def _optimizer_internals() -> frozenset[str]:
     """Return the attributes that torch, schedulers and scalers set on an optimizer.
 
     Lazy, because creating an optimizer imports much of torch.
@@ -239,7 +239,7 @@ def _optimizers_own() -> frozenset[str]:
 
 def _classes(owner: Any) -> list[type]:
     """Return the object's classes that come from neither torch nor the standard library."""
-    return [kind for kind in type(owner).__mro__ if kind.__module__.partition(".")[0] not in _NOBODYS]
+    return [kind for kind in type(owner).__mro__ if kind.__module__.partition(".")[0] not in _LIBRARY_PACKAGES]
 
 
 def _moves(value: Any) -> bool:
@@ -255,11 +255,11 @@ def _ours(hook: Any) -> bool:
     return str(getattr(hook, "__module__", "")).startswith("gridagent.")
 
 
-def _identical(one: list[Any], two: list[Any]) -> bool:
-    return len(one) == len(two) and all(a is b for a, b in zip(one, two, strict=True))
+def _identical(left: list[Any], right: list[Any]) -> bool:
+    return len(left) == len(right) and all(a is b for a, b in zip(left, right, strict=True))
 
 
-def _train(parameter: nn.Parameter, trained: bool) -> None:
+def _set_requires_grad(parameter: nn.Parameter, trained: bool) -> None:
     if parameter.requires_grad is not trained:
         parameter.requires_grad_(trained)
 
@@ -287,7 +287,7 @@ def _set(place: dict[str, Any], key: str, value: Any) -> None:
         place[key] = value
 
 
-def _same(one: Any, two: Any) -> bool:
-    if type(one) is not type(two):
+def _same(left: Any, right: Any) -> bool:
+    if type(left) is not type(right):
         return False
-    return bool(one == two) or bool(one != one and two != two)  # NaN counts as unchanged
+    return bool(left == right) or bool(left != left and right != right)  # NaN counts as unchanged

@@ -34,7 +34,7 @@ _LARGE_BYTES = 256 << 20
 #: Limits for a sampled value: parts in total, and items at each end of a container or array.
 _SAMPLED_PARTS = 2_000
 _SAMPLED_EACH = 64
-_ITSELF = (
+_BY_IDENTITY = (
     type,
     types.FunctionType,
     types.ModuleType,
@@ -44,11 +44,11 @@ _ITSELF = (
     threading.Thread,
 )
 #: Internals of these packages are not the script's state: their counters change at each step.
-_MACHINERY = ("torch._", "torch.distributed.", "gridagent.", "accelerate.state.", "accelerate.accelerator.")
+_INTERNAL_PACKAGES = ("torch._", "torch.distributed.", "gridagent.", "accelerate.state.", "accelerate.accelerator.")
 _TEXT = (float, complex, PurePath, torch.dtype, torch.device, torch.layout, torch.memory_format)
 
 
-class _TooMuch(Exception):
+class _TooLarge(Exception):
     """The value is too large or too deep to read."""
 
 
@@ -57,15 +57,15 @@ class ValueDigest:
     """The digest of a value at one moment."""
 
     digest: bytes
-    selves: list[Callable[[], Any]]  #: references to the objects compared by identity; None once collected
+    identity_refs: list[Callable[[], Any]]  #: references to the objects compared by identity; None once collected
     whole: bool  #: the whole value was read
 
     def same(self, other: "ValueDigest") -> bool:
         """Return whether no change is detectable."""
-        return (self.digest, self.whole, len(self.selves)) == (
-            other.digest, other.whole, len(other.selves)
+        return (self.digest, self.whole, len(self.identity_refs)) == (
+            other.digest, other.whole, len(other.identity_refs)
         ) and all(
-            a() is not None and a() is b() for a, b in zip(self.selves, other.selves, strict=True)
+            a() is not None and a() is b() for a, b in zip(self.identity_refs, other.identity_refs, strict=True)
         )  # fmt: skip
 
 
@@ -79,42 +79,42 @@ def digest_value(value: Any, known: Set[int] = frozenset(), *, sampled: bool = F
     reader = _Sampler(known) if sampled else _Reader(known)
     try:
         reader.read(value)
-    except (_TooMuch, RuntimeError, RecursionError):  # RuntimeError: another thread is changing it
+    except (_TooLarge, RuntimeError, RecursionError):  # RuntimeError: another thread is changing it
         return ValueDigest(b"", [_weak(value)], whole=False)
-    return ValueDigest(reader.sum.digest(), reader.selves, whole=True)
+    return ValueDigest(reader.sum.digest(), reader.identity_refs, whole=True)
 
 
 class _Reader:
     def __init__(self, known: Set[int]) -> None:
         self.sum = hashlib.blake2b(digest_size=16)
-        self.selves: list[Callable[[], Any]] = []
+        self.identity_refs: list[Callable[[], Any]] = []
         self._known = known
         self._left = _PARTS_MAX
-        self._above: dict[int, int] = {}
+        self._ancestors: dict[int, int] = {}
 
     def read(self, value: Any) -> None:
         self._left -= 1
         if self._left < 0:
-            raise _TooMuch
+            raise _TooLarge
         self._put(f"{type(value).__module__}.{type(value).__qualname__}".encode())
         if id(value) in self._known:
-            self.selves.append(_weak(value))
+            self.identity_refs.append(_weak(value))
         elif (plain := _plain(value)) is not None:
             self._put(plain)
         elif isinstance(value, Tensor):
             self._tensor(value)
-        elif id(value) in self._above:
-            self._put(b"above %d" % (len(self._above) - self._above[id(value)]))
+        elif id(value) in self._ancestors:
+            self._put(b"above %d" % (len(self._ancestors) - self._ancestors[id(value)]))
         elif (parts := _parts(value)) is None:
-            self.selves.append(_weak(value))
-        elif len(self._above) >= _DEPTH_MAX:
-            raise _TooMuch
+            self.identity_refs.append(_weak(value))
+        elif len(self._ancestors) >= _DEPTH_MAX:
+            raise _TooLarge
         else:
-            self._above[id(value)] = len(self._above)
+            self._ancestors[id(value)] = len(self._ancestors)
             self._put(b"%d" % len(parts))
             for part in parts:
                 self.read(part)
-            del self._above[id(value)]
+            del self._ancestors[id(value)]
 
     def _put(self, data: bytes | memoryview) -> None:
         self.sum.update(b"%d " % len(data))
@@ -131,12 +131,12 @@ class _Reader:
         except (RuntimeError, TypeError):  # sparse, meta or inference tensors
             version = 0
         self._put(b"%d" % version)
-        self.selves.append(_weak(tensor))
+        self.identity_refs.append(_weak(tensor))
 
 
 class _Sampler(_Reader):
     def read(self, value: Any) -> None:
-        if _PARTS_MAX - self._left < _SAMPLED_PARTS and len(self._above) < _DEPTH_MAX:
+        if _PARTS_MAX - self._left < _SAMPLED_PARTS and len(self._ancestors) < _DEPTH_MAX:
             super().read(value if id(value) in self._known else _sample(value))
 
 
@@ -182,7 +182,7 @@ def _plain(value: Any) -> bytes | None:
         content = hashlib.blake2b(numpy.ascontiguousarray(value).reshape(-1).view("u1"))
         return f"{value.dtype} {value.shape} {content.hexdigest()}".encode()
     if value.flags.writeable:
-        raise _TooMuch
+        raise _TooLarge
     return None  # e.g. a mapped file: compared by identity
 
 
@@ -190,12 +190,12 @@ def _parts(value: Any) -> list[Any] | None:
     """Return the parts of a value; None if it is compared by identity."""
     kind = type(value)
     module = f"{kind.__module__}."
-    if isinstance(value, _ITSELF) or kind is object or isinstance(value, weakref.ref):
+    if isinstance(value, _BY_IDENTITY) or kind is object or isinstance(value, weakref.ref):
         return None
     try:
         if (state := _random_state(value)) is not None:
             return [state]
-        if module.startswith(_MACHINERY) and not module.startswith("torch.distributed.algorithms."):
+        if module.startswith(_INTERNAL_PACKAGES) and not module.startswith("torch.distributed.algorithms."):
             return None
         if isinstance(value, types.MethodType | types.BuiltinMethodType):
             return [value.__name__, value.__self__]

@@ -93,7 +93,7 @@ class MarkFile:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
-            self._told(error)
+            self._warn_and_close(error)
 
     def write(self, step: int, digest: str) -> None:
         """Record the digest at the start of `step`; it ends in `BEGUN` once that step has begun."""
@@ -102,7 +102,7 @@ class MarkFile:
         try:
             os.pwrite(self._descriptor, f"{step} {digest}\n".ljust(MARK_BYTES).encode(), 0)
         except OSError as error:
-            self._told(error)
+            self._warn_and_close(error)
 
     def remove(self) -> None:
         """Delete the file once the rank has ended or was handed over."""
@@ -111,7 +111,7 @@ class MarkFile:
             self._descriptor = -1
             self._path.unlink(missing_ok=True)
 
-    def _told(self, error: OSError) -> None:
+    def _warn_and_close(self, error: OSError) -> None:
         _log.warning(
             "%s cannot be written (%s): if this rank dies, its replacement cannot be compared with it",
             self._path,

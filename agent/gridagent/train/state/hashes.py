@@ -43,10 +43,10 @@ def known_hashes() -> tuple[Hash, ...]:
     return ("blake3", *builtin)
 
 
-def hasher(by: Hash) -> Hasher:
+def hasher(algorithm: Hash) -> Hasher:
     """Return a new hasher. Raises `HashMissing`."""
-    if by != "blake3":
-        return hashlib.sha256() if by == "sha256" else hashlib.blake2b(digest_size=32)
+    if algorithm != "blake3":
+        return hashlib.sha256() if algorithm == "sha256" else hashlib.blake2b(digest_size=32)
     try:
         from blake3 import blake3
     except ImportError:
@@ -54,8 +54,8 @@ def hasher(by: Hash) -> Hasher:
     return blake3()
 
 
-def hash_of(content: bytes | memoryview, by: Hash) -> str:
+def hash_of(content: bytes | memoryview, algorithm: Hash) -> str:
     """Return the hash as 64 hexadecimal digits. Raises `HashMissing`."""
-    running = hasher(by)
+    running = hasher(algorithm)
     running.update(content)
     return running.hexdigest()

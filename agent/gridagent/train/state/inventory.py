@@ -25,11 +25,11 @@ from gridagent.train.state.attributes import Attributes, derived, has_extra_stat
 from gridagent.train.state.gradients import GradientWatch
 from gridagent.train.state.hashes import hash_of
 from gridagent.train.state.optimizers import (
-    further,
+    extra_state,
     indexed,
     keep_zeroed,
     kept_elsewhere,
-    set_further,
+    set_extra_state,
     zeroed,
 )
 from gridagent.train.state.packing import PackError, memory_of, pack, put_back, unpack
@@ -181,10 +181,10 @@ class RankState:
         """Return the entries of the rank's random states."""
         return rng_entries_of(Rng.read(self.generators))
 
-    def blockers(self, *, void: bool = False) -> list[tuple[str, str, bool]]:
+    def blockers(self, *, aborted: bool = False) -> list[tuple[str, str, bool]]:
         """Return (code, text, fatal) for what forbids a swap or bit identity; `inventory` raises the rest.
 
-        `void`: the gradients are those of an aborted step and will be discarded.
+        `aborted`: the gradients are those of an aborted step and will be discarded.
         """
         found: list[tuple[str, str, bool]] = []
         loose, moved = set(), self.moved_otherwise()
@@ -193,7 +193,7 @@ class RankState:
                 loose.add(path)
                 text = f"{path} is a tensor that is neither a parameter nor a buffer: use register_buffer()"
                 found.append(("unregistered-tensor", text, True))
-            if not void and (left := self.gradients.carried(unwrap(module))):
+            if not aborted and (left := self.gradients.carried(unwrap(module))):
                 text = f"{name}/{left} keeps its gradient from step to step: call zero_grad() in each step"
                 found.append(("gradient-at-boundary", text, True))
         return found + self._unregistered() + self.caveats(loose)
@@ -203,9 +203,9 @@ class RankState:
         found: list[tuple[str, str, bool]] = []
         loose = self.moved_otherwise().union(loose)
         for name, attributes in self.attributes.items():
-            strayed = {f"{name}/{where}": why for where, why in attributes.strayed().items()}
+            changes = {f"{name}/{where}": why for where, why in attributes.untransferred_changes().items()}
             found += [
-                ("changed-attribute", f"{p} {why}", False) for p, why in strayed.items() if p not in loose
+                ("changed-attribute", f"{p} {why}", False) for p, why in changes.items() if p not in loose
             ]
         found += self._communication()
         for name, loader in self.loaders.items():
@@ -275,7 +275,7 @@ class RankState:
     def apply_optimizers(self, received: dict[str, Entry]) -> None:
         """Run the part of `apply` that affects an optimizer's step. Raises whatever the objects raise."""
         for name, optimizer in self.optimizers.items():
-            set_further(optimizer, received_tree(f"{name}#further", received))
+            set_extra_state(optimizer, received_tree(f"{name}#further", received))
             _apply_optimizer(name, optimizer, received)
         for name, attributes in self.attributes.items():
             attributes.put(received_tree(f"{name}#attributes", received))
@@ -431,7 +431,7 @@ def _optimizer_entries(name: str, optimizer: torch.optim.Optimizer) -> list[Entr
     scalars = {"state": states, "groups": groups, "shared": shared}
     scalars |= {"zeroed": indices} if (indices := zeroed(optimizer)) else {}
     entries += tree_entries(f"{name}#scalars", "optimizer", scalars)
-    return entries + tree_entries(f"{name}#further", "optimizer", further(optimizer))
+    return entries + tree_entries(f"{name}#further", "optimizer", extra_state(optimizer))
 
 
 def _apply_optimizer(name: str, optimizer: torch.optim.Optimizer, received: dict[str, Entry]) -> None:
@@ -502,9 +502,9 @@ def category_digests(hashed: Iterable[tuple[Entry, str]]) -> dict[str, str]:
     return {category: total.hexdigest() for category, total in sums.items()}
 
 
-def digests(entries: list[Entry], by: Hash = "sha256") -> dict[str, str]:
+def digests(entries: list[Entry], algorithm: Hash = "sha256") -> dict[str, str]:
     """Return category -> digest of the current state."""
-    return category_digests((entry, hash_of(entry_bytes(entry), by)) for entry in entries)
+    return category_digests((entry, hash_of(entry_bytes(entry), algorithm)) for entry in entries)
 
 
 def inventory_digest(entries: list[Entry]) -> str:

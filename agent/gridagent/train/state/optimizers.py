@@ -14,9 +14,9 @@ from gridagent.train.state.packing import pack
 
 _USUAL = ("state", "param_groups")
 #: A grad scaler sets these on a fused optimizer during its step.
-OF_THE_SCALER = ("grad_scale", "found_inf")
+SCALER_ATTRIBUTES = ("grad_scale", "found_inf")
 #: Parameter -> its view of DDP's bucket, kept while its gradient must be None.
-_places: Any = WeakTensorKeyDictionary()
+_bucket_views: Any = WeakTensorKeyDictionary()
 _ZERO = "ZeroRedundancyOptimizer"
 _partitioned: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()
 
@@ -71,11 +71,11 @@ def keep_zeroed(optimizer: Optimizer, wanted: Collection[int]) -> None:
     """Give the `wanted` parameters, as listed by `zeroed`, a gradient, and the others None."""
     for index, parameter in enumerate(indexed(optimizer)):
         if index in wanted and parameter.grad is None:
-            place = _places.pop(parameter, None)
+            place = _bucket_views.pop(parameter, None)
             parameter.grad = torch.zeros_like(parameter) if place is None else place.zero_()
         elif index not in wanted and parameter.grad is not None:
             if parameter.grad._is_view():
-                _places[parameter] = parameter.grad
+                _bucket_views[parameter] = parameter.grad
             parameter.grad = None
 
 
@@ -108,7 +108,7 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
     """
     if getattr(optimizer, "_overlap_with_ddp", False):
         return f"{_ZERO} with overlap_with_ddp=True steps in a DDP hook and cannot move: switch that off"
-    own = not _is_torchs(optimizer) and not optimizer.state
+    own = not _has_stock_state_dict(optimizer) and not optimizer.state
     zero = any(kind.__name__ == _ZERO for kind in type(optimizer).__mro__)
     if not zero and not (own and optimizer.state_dict().get("state")):
         return ""
@@ -118,24 +118,24 @@ def kept_elsewhere(optimizer: Optimizer) -> str:
     )
 
 
-def further(optimizer: Optimizer) -> dict[str, Any]:
+def extra_state(optimizer: Optimizer) -> dict[str, Any]:
     """Return the entries of an optimizer's `state_dict` other than state and groups."""
-    if _is_torchs(optimizer):
+    if _has_stock_state_dict(optimizer):
         return {}
     return {key: value for key, value in optimizer.state_dict().items() if key not in _USUAL}
 
 
-def set_further(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
-    """Load the result of `further` into an optimizer. Its state and groups keep their identity."""
+def set_extra_state(optimizer: Optimizer, wanted: dict[str, Any]) -> None:
+    """Load the result of `extra_state` into an optimizer. Its state and groups keep their identity."""
     tensors: list[Tensor] = []
-    if pack(wanted, tensors) == pack(further(optimizer), []) and not tensors:
+    if pack(wanted, tensors) == pack(extra_state(optimizer), []) and not tensors:
         return
     held = {key: vars(optimizer)[key] for key in _USUAL if key in vars(optimizer)}
     optimizer.load_state_dict({**optimizer.state_dict(), **wanted})
     vars(optimizer).update(held)
 
 
-def _is_torchs(optimizer: Optimizer) -> bool:
+def _has_stock_state_dict(optimizer: Optimizer) -> bool:
     """Return whether its `state_dict` is torch's own, which holds only state and groups."""
     inherited = getattr(optimizer.state_dict, "__func__", None) is Optimizer.state_dict
     return inherited and not optimizer._optimizer_state_dict_post_hooks

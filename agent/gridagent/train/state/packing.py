@@ -20,7 +20,7 @@ from torch import nn
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
-_AS_THEY_ARE = frozenset({type(None), bool, float, str, bytes})
+_NATIVE_TYPES = frozenset({type(None), bool, float, str, bytes})
 #: Converts a subclass's value to the plain type, even if the subclass overrides `str()` and the like.
 _SCALARS: tuple[tuple[type, Callable[[Any], Any]], ...] = (
     (int, int.__int__),
@@ -38,7 +38,7 @@ _MAPPINGS: dict[str, Callable[[dict[Any, Any]], Any]] = {
 
 
 #: What damaged bytes make msgspec, Python, torch and numpy raise (numpy parses the name of a dtype).
-_DAMAGE = (
+_DECODE_ERRORS = (
     msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError, RuntimeError, ArithmeticError,
     SyntaxError,
 )  # fmt: skip
@@ -96,7 +96,7 @@ def put_back(
 def _read(data: bytes, reader: "_Reader", own: Any, path: str) -> Any:
     try:
         return reader.read(_decode(data), own, path)
-    except _DAMAGE as error:
+    except _DECODE_ERRORS as error:
         raise PackError(f"{path + ': ' if path else ''}not a packed tree: {error}") from None
 
 
@@ -117,13 +117,13 @@ _PARAMETER = _name(nn.Parameter)
 
 def _to_plain(value: Any, tensors: list[torch.Tensor], path: str) -> Any:
     kind = type(value)
-    if kind in _AS_THEY_ARE:
+    if kind in _NATIVE_TYPES:
         return value
     if kind is int:
         return value if -(1 << 63) <= value < 1 << 64 else ["i", str(value)]
     if isinstance(value, torch.Tensor):
         tensors.append(value)
-        return ["T", len(tensors) - 1, *_of_tensor(value)]
+        return ["T", len(tensors) - 1, *_tensor_metadata(value)]
     numpy = sys.modules.get("numpy")
     if numpy is not None and isinstance(value, numpy.generic | numpy.ndarray):  # first: float64 is a float
         return _array_to_plain(value, path)
@@ -156,7 +156,7 @@ def _pairs(value: Mapping[Any, Any], tensors: list[torch.Tensor], path: str) -> 
     return pairs
 
 
-def _of_tensor(tensor: torch.Tensor) -> tuple[Any, ...]:
+def _tensor_metadata(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Return (type name, is a leaf that requires grad, device); () for a plain CPU tensor."""
     kind, grad = type(tensor), tensor.requires_grad and tensor.is_leaf
     if kind is torch.Tensor and not grad and tensor.is_cpu:
@@ -196,58 +196,58 @@ class _Reader:
         self._landed = landed
         self._taken: dict[int, tuple[Any, Any]] = {}  #: by id: what was filled, and with what
 
-    def read(self, told: Any, own: Any, path: str) -> Any:
-        if not isinstance(told, list):
-            return told
-        kind = told[0]
+    def read(self, encoded: Any, own: Any, path: str) -> Any:
+        if not isinstance(encoded, list):
+            return encoded
+        kind = encoded[0]
         if kind == "i":
-            return int(told[1])
+            return int(encoded[1])
         if kind == "T":
-            return self._tensor(told[1], told[2:], own, path)
+            return self._tensor(encoded[1], encoded[2:], own, path)
         if kind == "s":
             import numpy
 
-            return numpy.frombuffer(told[2], dtype=told[1])[0]
+            return numpy.frombuffer(encoded[2], dtype=encoded[1])[0]
         if kind == "n":
-            return self._array(told, own, path)
-        name = told[2] if len(told) > 2 else ""
+            return self._array(encoded, own, path)
+        name = encoded[2] if len(encoded) > 2 else ""
         if kind == "l":
-            return self._list(told[1], name, own, path)
+            return self._list(encoded[1], name, own, path)
         if kind == "t":
-            return self._tuple(told[1], name, own, path)
+            return self._tuple(encoded[1], name, own, path)
         if kind == "d":
-            return self._dict(told[1], name, own, path)
+            return self._dict(encoded[1], name, own, path)
         if kind == "c":
-            return self._typed(self.read(told[1], None, path), name, own, path)
+            return self._typed(self.read(encoded[1], None, path), name, own, path)
         raise ValueError(f"unknown kind {kind!r}")
 
-    def _list(self, told: list[Any], name: str, own: Any, path: str) -> Any:
-        fits = _fits(own, name, list) and self._free(own, told)
-        olds = own if fits else []
-        items = [self.read(item, _at(olds, i), f"{path}[{i}]") for i, item in enumerate(told)]
+    def _list(self, encoded: list[Any], name: str, own: Any, path: str) -> Any:
+        fits = _fits(own, name, list) and self._can_fill(own, encoded)
+        existing = own if fits else []
+        items = [self.read(item, _at(existing, i), f"{path}[{i}]") for i, item in enumerate(encoded)]
         if fits:
             own[:] = items
             return own
         return self._unknown(items, name, path) if name else items
 
-    def _free(self, own: Any, told: Any) -> bool:
+    def _can_fill(self, own: Any, encoded: Any) -> bool:
         """Return whether `own` can be filled: not if it also occurs at a path that got other values."""
-        before = self._taken.setdefault(id(own), (own, told))[1]
-        return before is told or (isinstance(told, list) and before == told)
+        before = self._taken.setdefault(id(own), (own, encoded))[1]
+        return before is encoded or (isinstance(encoded, list) and before == encoded)
 
-    def _tuple(self, told: list[Any], name: str, own: Any, path: str) -> Any:
-        olds = own if _fits(own, name, tuple) else ()
-        items = [self.read(item, _at(olds, i), f"{path}[{i}]") for i, item in enumerate(told)]
-        if olds and len(olds) == len(items) and all(map(_is, olds, items)):
+    def _tuple(self, encoded: list[Any], name: str, own: Any, path: str) -> Any:
+        existing = own if _fits(own, name, tuple) else ()
+        items = [self.read(item, _at(existing, i), f"{path}[{i}]") for i, item in enumerate(encoded)]
+        if existing and len(existing) == len(items) and all(map(_is, existing, items)):
             return own
         return self._typed(tuple(items), name, own, path) if name else tuple(items)
 
-    def _dict(self, told: list[Any], name: str, own: Any, path: str) -> Any:
-        fits = _fits(own, name, dict) and isinstance(own, MutableMapping) and self._free(own, told)
+    def _dict(self, encoded: list[Any], name: str, own: Any, path: str) -> Any:
+        fits = _fits(own, name, dict) and isinstance(own, MutableMapping) and self._can_fill(own, encoded)
         made = {}
-        for packed_key, item in told:
+        for packed_key, item in encoded:
             key = self.read(packed_key, None, path)
-            made[key] = self.read(item, _of_key(own, key, item) if fits else None, f"{path}.{key}")
+            made[key] = self.read(item, _existing_value(own, key, item) if fits else None, f"{path}.{key}")
         if fits:
             own.clear()
             for key, value in made.items():  # not update(): a Counter's adds
@@ -282,19 +282,19 @@ class _Reader:
             return True
         if not self._fill:
             return False
-        if not self._free(own, given) or inner.untyped_storage().data_ptr() in self._landed:
+        if not self._can_fill(own, given) or inner.untyped_storage().data_ptr() in self._landed:
             return torch.equal(inner, given.to(inner.device))
         with torch.inference_mode(inner.is_inference()), torch.no_grad():
             inner.copy_(given)
         return True
 
-    def _array(self, told: list[Any], own: Any, path: str) -> Any:
+    def _array(self, encoded: list[Any], own: Any, path: str) -> Any:
         import numpy
 
-        name = told[4] if len(told) > 4 else ""
-        array = numpy.frombuffer(told[3], dtype=told[1]).reshape(told[2])
+        name = encoded[4] if len(encoded) > 4 else ""
+        array = numpy.frombuffer(encoded[3], dtype=encoded[1]).reshape(encoded[2])
         fits = _fits(own, name, numpy.ndarray) and (own.dtype, own.shape) == (array.dtype, array.shape)
-        if fits and own.flags.writeable and self._free(own, told):
+        if fits and own.flags.writeable and self._can_fill(own, encoded):
             own[...] = array
             return own
         return self._unknown(array.copy(), name, path) if name else array.copy()
@@ -324,19 +324,19 @@ def _fits(own: Any, name: str, plain: type) -> bool:
     return _name(type(own)) == name if name else type(own) is plain
 
 
-def _is(one: Any, other: Any) -> bool:
-    return one is other
+def _is(left: Any, other: Any) -> bool:
+    return left is other
 
 
-def _at(olds: Any, index: int) -> Any:
-    return olds[index] if index < len(olds) else None
+def _at(existing: Any, index: int) -> Any:
+    return existing[index] if index < len(existing) else None
 
 
-def _of_key(own: Any, key: Any, told: Any) -> Any:
+def _existing_value(own: Any, key: Any, encoded: Any) -> Any:
     """Return the dict's value for `key`, or a defaultdict's new default if a container is being loaded."""
     if key in own:
         return own[key]
-    container = isinstance(told, list) and told[0] in ("l", "d")
+    container = isinstance(encoded, list) and encoded[0] in ("l", "d")
     if container and isinstance(own, defaultdict) and own.default_factory is not None:
         return own.default_factory()
     return None

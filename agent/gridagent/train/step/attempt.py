@@ -22,24 +22,24 @@ from gridagent.train.context import CONTEXT
 from gridagent.train.data.feeds import Feed, Feeds
 from gridagent.train.data.loops import Loops
 from gridagent.train.errors import SessionError
-from gridagent.train.exit import hold_s, requeue, say
+from gridagent.train.exit import hold_s, requeue, print_notice
 from gridagent.train.outputs import OUTPUTS
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.batches import StepBatches
 from gridagent.train.step.between import CollectiveLog
-from gridagent.train.step.buddy import Memory
+from gridagent.train.step.buddy import BuddyExchange
 from gridagent.train.step.ddp import add_exits, can_disarm, disarm
-from gridagent.train.step.eligibility import all_fit, unfit
-from gridagent.train.step.fsdp import evaluation_ender, forget_step
+from gridagent.train.step.eligibility import all_eligible, ineligible_reason
+from gridagent.train.step.fsdp import make_eval_reset, forget_step
 from gridagent.train.step.undo import Window
 
 _log = logging.getLogger("gridagent.train")
 #: How many of a process's first steps are checked for anything that would prevent a repeat.
-_LOOKS = 3
+_CHECKED_STEPS = 3
 #: No peer can finish a step before our vote. After it one may, and exit normally.
-_VOTE_PATIENCE_S, _TAIL_PATIENCE_S = 5.0, 60.0
+_VOTE_GRACE_S, _TAIL_GRACE_S = 5.0, 60.0
 
 
 class Attempts:
@@ -52,8 +52,8 @@ class Attempts:
         self._feeds, self._loops, self._before_vote = feeds, loops, before_vote
         self.entered = False
         self.used = False  #: the script calls `attempt`
-        self.off = ""  #: why attempts are disabled although the script calls `attempt`
-        self.memory = Memory(runtime, lambda: feeds.fetched)
+        self.disabled_reason = ""  #: why attempts are disabled although the script calls `attempt`
+        self.buddy_exchange = BuddyExchange(runtime, lambda: feeds.fetched)
         self._runtime = runtime
         self._window: Window | None = None
         self._failures: FailureHandler | None = None
@@ -77,12 +77,12 @@ class Attempts:
         self.restarts = False  #: an adapter restarts an aborted step, wherever it was aborted
         self.ends_step: Callable[[], None] | None = None  #: called when the next attempt exits
         self._contents = ""  #: checksum, taken at the abort, of the state that is not restored
-        self._looks = _LOOKS
+        self._checks_left = _CHECKED_STEPS
 
     # ------------------------------------------------------------------- queries and commands
 
     @property
-    def void(self) -> bool:
+    def is_aborted(self) -> bool:
         """Whether the training thread is blocked in an aborted step."""
         return self._runtime.aborted
 
@@ -90,11 +90,11 @@ class Attempts:
     def window(self) -> Window:
         """The saved state of the running step. Raises `StateError` if none is saved yet."""
         if self._window is None:
-            raise StateError(f"this rank's steps do not run as attempts: {self.off or 'none has started'}")
+            raise StateError(f"this rank's steps do not run as attempts: {self.disabled_reason or 'none has started'}")
         return self._window
 
     @property
-    def on(self) -> bool:
+    def enabled(self) -> bool:
         """Whether this rank blocks and waits for recovery when a peer dies."""
         return self._window is not None and not self._runtime.absent
 
@@ -106,8 +106,8 @@ class Attempts:
     def abandon(self) -> None:
         """Prepare a rollback to an earlier step: drop the aborted step, if any, and the buddy states."""
         self.rewind()
-        self._abandoned, self._ended = self.void, False
-        self.memory.keeper = None
+        self._abandoned, self._ended = self.is_aborted, False
+        self.buddy_exchange.store = None
 
     def unrepeatable_collectives(self) -> str:
         """Return why a new process could not repeat the collectives since the last step; "" if it could."""
@@ -123,16 +123,16 @@ class Attempts:
 
         The groups need not be rebuilt yet: no collectives follow the vote.
         """
-        if not self.void or not self.entered or self._rewound:
+        if not self.is_aborted or not self.entered or self._rewound:
             raise SessionError("this rank is not blocked in a vote whose step could still be applied")
         self._apply = True
-        self._runtime.leave()
+        self._runtime.unblock()
 
-    def spoilt(self) -> str:
+    def repeat_blocker(self) -> str:
         """Return why this process cannot repeat the running step; "" if no reason is known."""
         if not self._open or self._window is None:
             return ""
-        return self._unrepeatable() or self._window.spoilt()
+        return self._unrepeatable() or self._window.repeat_blocker()
 
     def rewind(self) -> None:
         """Restore the state at the start of the window. The step can then only be repeated.
@@ -157,9 +157,9 @@ class Attempts:
             assert self._failures is not None
             self._fed_now = self._batches.use()
             if not self._fed_now:
-                self._polled()
+                self._on_first_batch()
                 self._begin(None)
-            self._failures.armed, self._failures.patience_s = True, 0.0
+            self._failures.armed, self._failures.grace_s = True, 0.0
             self._open, self._fed = True, self._fed + self._fed_now
         self._micros += 1
         return self
@@ -184,8 +184,8 @@ class Attempts:
         """Return the feed's next batch, or that of the aborted step again. Raises `StopIteration`."""
         active = self.used and self._active()
         if active:
-            self._polled()
-        again = self._batches.again(feed.loader)
+            self._on_first_batch()
+        again = self._batches.pop_repeat(feed.loader)
         batch = again.value if again else self._feeds.next(feed)
         if active:
             self._begin(again.rng if again else None)
@@ -204,21 +204,21 @@ class Attempts:
             if not self._open:
                 raise SessionError("session.end_step() twice in one session.attempt()")
             self.vote()
-            if self._failures.spoilt:
+            if self._failures.got_placeholder:
                 requeue(
                     self._runtime,
                     f"a collective failed after step {self._runtime.step} was applied"
                     f" ({self._failures.failure}), which cannot be repeated",
                 )
-            if self.on:
-                self.memory.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
-                if why := self._failure_of(self.memory.exchange_final):
+            if self.enabled:
+                self.buddy_exchange.check_tail(loaders=len(self._batches.kept) != self._kept_at_vote or not self._fed)
+                if why := self._try_exchange(self.buddy_exchange.exchange_final):
                     self._failures.fail(why)
 
     def ended(self) -> None:
         """Close the window of a step that has been counted; the next batch begins a new one."""
         if self._open and self._window is not None:
-            if (read := self.memory.ended) is None:
+            if (read := self.buddy_exchange.ended) is None:
                 self._window.ended()
             else:
                 self._window.ended(read.trees, read.attributes)
@@ -257,23 +257,23 @@ class Attempts:
             self._before_vote()
             self.entered = True
             self._kept_at_vote = len(self._batches.kept)
-            if why := self._failed_vote():  # by now nothing holds the works that failed
+            if why := self._try_vote():  # by now nothing holds the works that failed
                 self._failures.fail(why)
         if self._failures.failure:
-            self._stand()
+            self._block_until_recovery()
             if not self._apply:
                 self._aborted = True
                 raise StepAborted("this step was aborted and will be repeated")
         self._voted = True
-        self.memory.applied(self._runtime.step)
-        self._look()
+        self.buddy_exchange.applied(self._runtime.step)
+        self._warn_if_unrepeatable()
 
-    def _look(self) -> None:
+    def _warn_if_unrepeatable(self) -> None:
         """Warn during the first steps if they could not be repeated, rather than only when a peer dies."""
-        if self._looks and not self._apply:
-            self._looks -= 1
-            if why := self.spoilt():
-                self._looks = 0
+        if self._checks_left and not self._apply:
+            self._checks_left -= 1
+            if why := self.repeat_blocker():
+                self._checks_left = 0
                 _log.warning("if a peer dies in a step like this one, the job exits: %s", why)
 
     # ---------------------------------------------------------------------------- internals
@@ -281,24 +281,24 @@ class Attempts:
     def _active(self) -> bool:
         """Return whether this process runs its steps as attempts, and set them up on first use."""
         runtime = self._runtime
-        if self._window is not None or self.off or not runtime.is_owner:
+        if self._window is not None or self.disabled_reason or not runtime.is_owner:
             return self._window is not None and runtime.is_owner
-        self.off = unfit(runtime)
+        self.disabled_reason = ineligible_reason(runtime)
         if (
             runtime.epoch == runtime.first_epoch
             and runtime.world_size > 1
-            and not all_fit(runtime, not self.off)
+            and not all_eligible(runtime, not self.disabled_reason)
         ):
-            self.off = self.off or "another rank reports that its steps cannot run as attempts"
-        if self.off:
+            self.disabled_reason = self.disabled_reason or "another rank reports that its steps cannot run as attempts"
+        if self.disabled_reason:
             if CONTEXT.link is not None:
-                _log.warning("steps cannot be repeated, so the job is lost if a peer dies: %s", self.off)
+                _log.warning("steps cannot be repeated, so the job is lost if a peer dies: %s", self.disabled_reason)
             return False
-        self._failures = CONTEXT.registry.tolerate()
+        self._failures = CONTEXT.registry.tolerate_failures()
         give_up = functools.partial(requeue, runtime)
         self._failures.between = self._between = CollectiveLog(self._failures, self._block, give_up)
         self._window = Window(runtime.state)
-        self._end_evaluation = evaluation_ender(runtime.state)
+        self._end_evaluation = make_eval_reset(runtime.state)
         self._feeds.sampling = True
         for optimizer in runtime.state.optimizers.values():
             optimizer.register_step_pre_hook(self._before_optimizer)
@@ -307,7 +307,7 @@ class Attempts:
             if isinstance(tree, torch.amp.GradScaler):
                 # On an infinite gradient it skips the optimizer's step, and with it the vote.
                 vars(tree)["update"] = self._after_vote(tree.update)
-        runtime.greet()
+        runtime.send_hello()
         return True
 
     def _before_optimizer(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -329,7 +329,7 @@ class Attempts:
 
         return call
 
-    def _polled(self) -> None:
+    def _on_first_batch(self) -> None:
         """Handle the script's request for a step's first batch, or the start of a step without one."""
         if self._micros:
             return
@@ -352,7 +352,7 @@ class Attempts:
         if self._micros == 0:
             self._end_evaluation()
             self._between.end()
-            self.memory.begun()
+            self.buddy_exchange.begun()
             OUTPUTS.release()
         if rng:
             rng.put_back()
@@ -379,7 +379,7 @@ class Attempts:
     def _unrepeatable(self) -> str:
         """Return why the window's batches cannot be repeated; "" if no reason is known."""
         if self.restarts:
-            return self._batches.trouble()
+            return self._batches.repeat_blocker()
         counted = self._loops.counts_steps
         if counted and max(self._micros, self._micros_before) > 1:
             return "within session.steps(), one session.attempt() must enclose all micro-batches of a step"
@@ -388,10 +388,10 @@ class Attempts:
         repeated_anyway = self._micros == 1 and (counted or not self._feeds.used) and self._feeds.all_read()
         if self._fed < self._micros and self._ended and not repeated_anyway:
             return "its batch did not come through session.batches()"
-        return self._batches.trouble()
+        return self._batches.repeat_blocker()
 
     def _leave(self, failures: FailureHandler, error: BaseException | None) -> bool:
-        if not (failures.failure or self._aborted) or _passes(error):
+        if not (failures.failure or self._aborted) or _should_propagate(error):
             return False
         if self._voted:
             requeue(
@@ -402,7 +402,7 @@ class Attempts:
         if error is not None and not isinstance(error, StepAborted):
             _log.warning("treating this error as a consequence of the failed collective: %r", error)
         if not self._aborted:
-            self._stand(midway=error is not None)
+            self._block_until_recovery(midway=error is not None)
         if self._abandoned:
             self._start_over()
             return True
@@ -416,7 +416,7 @@ class Attempts:
         # The script now runs what follows a step, as the new process does.
         assert self._between is not None
         self._between.repeat()
-        if (ended := self.memory.ended) and self._ended and not self.restarts:
+        if (ended := self.buddy_exchange.ended) and self._ended and not self.restarts:
             self.window.rewind_further(ended.buffers)
         self._loops.resume(self._runtime.step, restored=False)
         self._rngs = self._rngs or [Rng.read(self._runtime.state.generators)]
@@ -432,71 +432,71 @@ class Attempts:
     def _block(self) -> None:
         """Block until recovery, after a collective between two steps has failed."""
         self.blocked_between = True
-        self._stand()
+        self._block_until_recovery()
         self.blocked_between = False
         if self._abandoned:
             self._start_over()
             raise StepAborted("the job was rolled back to an earlier step")
 
-    def _failure_of(self, exchange: Callable[[int], None]) -> str:
+    def _try_exchange(self, exchange: Callable[[int], None]) -> str:
         try:
             exchange(self._runtime.step)
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
-            self.memory.sending()
+            self.buddy_exchange.take_pending_sends()
             return f"the end of step {self._runtime.step}: {error}"
         return ""
 
-    def _failed_vote(self) -> str:
+    def _try_vote(self) -> str:
         """Exchange buddy states and vote. Return what failed, or "".
 
         The vote is a barrier: a rank that leaves it knows that all entered it with their peer's buddy state.
         """
-        failures = CONTEXT.registry.tolerate()
+        failures = CONTEXT.registry.tolerate_failures()
         try:
-            if self.on:
-                self.memory.exchange(self._runtime.step)
+            if self.enabled:
+                self.buddy_exchange.exchange(self._runtime.step)
             world_group: Any = dist.group.WORLD
-            failures.patience_s = _VOTE_PATIENCE_S
-            works = [world_group.inner.barrier(), *self.memory.sending()]
+            failures.grace_s = _VOTE_GRACE_S
+            works = [world_group.inner.barrier(), *self.buddy_exchange.take_pending_sends()]
             failures.wait(lambda: [work.wait() for work in works])
-            failures.patience_s = _TAIL_PATIENCE_S
+            failures.grace_s = _TAIL_GRACE_S
         except (RuntimeError, AttributeError) as error:  # AttributeError: another thread saw it first
-            self.memory.sending()
+            self.buddy_exchange.take_pending_sends()
             return f"the vote on step {self._runtime.step}: {error}"
         return ""
 
     # ------------------------------------------------------------------------------ blocking
 
-    def _stand(self, *, midway: bool = False) -> None:
+    def _block_until_recovery(self, *, midway: bool = False) -> None:
         """Block in an aborted step and run the jobs that recovery posts, until the groups are rebuilt."""
         runtime, failures = self._runtime, self._failures
         assert failures is not None
         until_s = time.monotonic() + hold_s()
         why = failures.failure
-        if not self.on:
+        if not self.enabled:
             requeue(runtime, f"a job that has shrunk cannot lose another rank ({why})")
-        if failures.buckets_spoilt:
+        if failures.buckets_got_placeholder:
             requeue(runtime, f"DDP's exchange of its bucket layout failed ({why}), which cannot be repeated")
-        if trouble := self.spoilt():
+        if trouble := self.repeat_blocker():
             requeue(runtime, f"step {runtime.step} was aborted ({why}) and cannot be repeated: {trouble}")
-        if not failures.terminal(hold_s()):
+        if not failures.wait_until_dropped(hold_s()):
             requeue(runtime, f"collectives of the old groups did not finish within {hold_s():g} s ({why})")
         remedy = f"until recovery (`gridctl recover rank {runtime.job}`)"
-        say(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
+        print_notice(f"step {runtime.step} was aborted; rank {runtime.rank} is blocked {remedy}: {why}")
         runtime.aborted = True
-        runtime.stand(True)  # jobs posted from now on wait for the cleanup below
+        runtime.set_blocked(True)  # jobs posted from now on wait for the cleanup below
         if self._open and self._window is not None:
             self._contents = self._window.contents()
         if not self.blocked_between:  # else a forward pass may be under way, which goes on
             forget_step(runtime.state)
-        failures.patience_s = _VOTE_PATIENCE_S  # `disarm`'s own backward pass must not exit early
+        failures.grace_s = _VOTE_GRACE_S  # `disarm`'s own backward pass must not exit early
         for replica in filter(can_disarm, runtime.state.replicas if midway or failures.left_early else []):
             disarm(replica)
-        self._obey(failures, until_s)
+        self._run_recovery_jobs(failures, until_s)
         runtime.aborted = False
-        runtime.stand(False)
+        runtime.set_blocked(False)
 
-    def _obey(self, failures: FailureHandler, until_s: float) -> None:
+    def _run_recovery_jobs(self, failures: FailureHandler, until_s: float) -> None:
         runtime, why = self._runtime, failures.failure
         while True:
             try:
@@ -511,9 +511,9 @@ class Attempts:
             elif self._apply or not failures.failure:
                 break
             else:  # meant for a handover that was under way: no rank can resume without groups
-                runtime.stand(True)
+                runtime.set_blocked(True)
 
 
-def _passes(error: BaseException | None) -> bool:
+def _should_propagate(error: BaseException | None) -> bool:
     """Return whether `error` comes from the script's exit or the user, not from a failed collective."""
     return error is not None and not isinstance(error, Exception | StepAborted)

@@ -3,7 +3,7 @@
 from collections import deque
 from typing import Any
 
-from gridagent.train.data.batch import Batch, places
+from gridagent.train.data.batch import Batch, tensor_addresses
 from gridagent.train.state.inventory import RankState
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Packed, read_loaders
@@ -16,14 +16,14 @@ class StepBatches:
         self.kept: list[Batch] = []
         self._state = state
         self._waiting: dict[int, Batch] = {}  #: by loader: fetched, but not yet used by an attempt
-        self._again: dict[int, deque[Batch]] = {}
+        self._to_repeat: dict[int, deque[Batch]] = {}
         self._positions: dict[str, Packed] = {}  #: where the other loaders were as the step began
 
     def add(self, loader: Any, batch: Any, *, in_attempt: bool) -> None:
         """Keep a batch that the script is about to get. Outside an attempt the script may still skip it."""
         if not (self.kept or self._waiting):
-            self._positions = self._others(loader)
-        self._waiting[id(loader)] = Batch.of(id(loader), batch, Rng.read(self._state.generators))
+            self._positions = self._other_positions(loader)
+        self._waiting[id(loader)] = Batch.capture(id(loader), batch, Rng.read(self._state.generators))
         if in_attempt:
             self.use()
 
@@ -33,32 +33,32 @@ class StepBatches:
         self.kept += waiting.values()
         return bool(waiting)
 
-    def again(self, loader: Any) -> Batch | None:
+    def pop_repeat(self, loader: Any) -> Batch | None:
         """Pop the next batch of `loader` that has to be repeated, if any."""
-        waiting = self._again.get(id(loader))
+        waiting = self._to_repeat.get(id(loader))
         return waiting.popleft() if waiting else None
 
     def for_repeat(self) -> "StepBatches":
         """Return the batches of the same step's next try."""
         repeat = StepBatches(self._state)
-        for batch in (*self.kept, *(batch for waiting in self._again.values() for batch in waiting)):
-            repeat._again.setdefault(batch.loader, deque()).append(batch)
+        for batch in (*self.kept, *(batch for waiting in self._to_repeat.values() for batch in waiting)):
+            repeat._to_repeat.setdefault(batch.loader, deque()).append(batch)
         return repeat
 
-    def trouble(self) -> str:
+    def repeat_blocker(self) -> str:
         """Return why the batches cannot be repeated; "" if no reason is known."""
         changed = (why for batch in self.kept if (why := batch.trouble()))
-        return next(changed, "") or self._shared() or self._strayed()
+        return next(changed, "") or self._reused_memory() or self._untracked_loaders()
 
-    def _shared(self) -> str:
+    def _reused_memory(self) -> str:
         seen: set[int] = set()
         for batch in self.kept:
-            if seen & (own := places(batch.marks)):
+            if seen & (own := tensor_addresses(batch.marks)):
                 return "the loader reuses the previous batch's memory for each batch"
             seen |= own
         return ""
 
-    def _others(self, fed: Any) -> dict[str, Packed]:
+    def _other_positions(self, fed: Any) -> dict[str, Packed]:
         """Read the positions of the loaders other than `fed`, leaving the random states unchanged."""
         state = self._state
         others = {name: loader for name, loader in state.loaders.items() if loader is not fed}
@@ -72,12 +72,12 @@ class StepBatches:
         finally:
             rng.put_back()
 
-    def _strayed(self) -> str:
+    def _untracked_loaders(self) -> str:
         """Return which registered loaders advanced without their batches being kept; "" if none did."""
         if not self._positions:
             return ""
         loaders, fed = self._state.loaders, {batch.loader for batch in self.kept}
-        now = self._others(next(loader for name, loader in loaders.items() if name not in self._positions))
+        now = self._other_positions(next(loader for name, loader in loaders.items() if name not in self._positions))
         strayed = [
             name for name in now if id(loaders[name]) not in fed and now[name] != self._positions[name]
         ]

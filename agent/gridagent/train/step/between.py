@@ -60,23 +60,23 @@ class CollectiveLog:
         self.incomplete = ""  #: why a new process could not repeat them
         self._failures, self._block, self._give_up = failures, block, give_up
         self._sent: list[_Call] = []  #: over the current groups
-        self._owed: deque[_Call] = deque()  #: sent over groups that have failed since
+        self._to_resend: deque[_Call] = deque()  #: sent over groups that have failed since
         self._bytes = 0
         self._interrupts = False  #: a failed collective raises `_Interrupted` in its caller
 
     def begin(self) -> None:
         """Start recording: a step has ended."""
         self.recording, self.incomplete, self._bytes = True, "", 0
-        self._sent, self._owed = [], deque()
+        self._sent, self._to_resend = [], deque()
 
     def repeat(self) -> None:
         """Mark all collectives for resending over new groups. The script may repeat the first ones itself."""
         self.recording = True
-        self._owed, self._sent = deque([*self._sent, *self._owed]), []
+        self._to_resend, self._sent = deque([*self._sent, *self._to_resend]), []
 
     def end(self) -> None:
         """Resend the outstanding collectives and stop recording: the next step begins."""
-        self._send_until(len(self._sent) + len(self._owed))
+        self._send_until(len(self._sent) + len(self._to_resend))
         self.recording = False
 
     def run_once(self, work: Callable[[], object]) -> None:
@@ -100,15 +100,15 @@ class CollectiveLog:
                 self._interrupts = False
             del self._sent[count:]
             if not done:
-                self._owed.clear()
+                self._to_resend.clear()
                 self.repeat()
                 self._send_until(count)
 
     def forward(self, group: Any, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Run a collective to its end and return finished work; None if it is to be run as usual."""
         ours = threading.get_ident() == self._failures.trainer
-        if self._owed and ours and not method.startswith(_NOT_REPEATED):
-            if (self._owed[0].group, self._owed[0].method) != (group, method):
+        if self._to_resend and ours and not method.startswith(_NOT_REPEATED):
+            if (self._to_resend[0].group, self._to_resend[0].method) != (group, method):
                 self._give_up("the script calls different collectives between two steps than the first time")
         elif not self._record(group, method, args, kwargs):
             return None
@@ -131,8 +131,8 @@ class CollectiveLog:
         elif self._bytes > _BYTES_MAX:
             self.incomplete = f"of more than {_BYTES_MAX >> 20} MiB"
         else:
-            outputs = _each(args[:written], lambda tensor: _Output(tensor.shape, tensor.dtype, tensor.device))
-            self._owed.append(_Call(group, method, outputs + _each(args[written:], _fresh), kwargs))
+            outputs = _map_tensors(args[:written], lambda tensor: _Output(tensor.shape, tensor.dtype, tensor.device))
+            self._to_resend.append(_Call(group, method, outputs + _map_tensors(args[written:], _fresh), kwargs))
             return True
         return False
 
@@ -140,10 +140,10 @@ class CollectiveLog:
         """Send until `count` calls have completed over the current groups. Return the last one's args."""
         args: tuple[Any, ...] = ()
         while len(self._sent) < count:
-            call = self._owed[0]
-            args = _each(call.args, _fresh)
+            call = self._to_resend[0]
+            args = _map_tensors(call.args, _fresh)
             if self._completes(call, args):
-                self._sent.append(self._owed.popleft())
+                self._sent.append(self._to_resend.popleft())
             else:
                 self._block()
                 if self._interrupts:
@@ -160,7 +160,7 @@ class CollectiveLog:
             work = getattr(inner, call.method)(*args, **call.kwargs)
         except Exception as error:
             if not failures.is_failure(call.method, error):
-                self._owed.popleft()  # the script's own mistake
+                self._to_resend.popleft()  # the script's own mistake
                 raise
             why = str(error)
         else:
@@ -168,7 +168,7 @@ class CollectiveLog:
             why = _failure(failures, work)
             del work
             if failures.is_wrong_call(wrong := RuntimeError(why)):
-                self._owed.popleft()
+                self._to_resend.popleft()
                 raise wrong
         if why:
             failures.fail(f"{call.method}: {why}")
@@ -190,9 +190,9 @@ def _fresh(value: Tensor | _Output) -> Tensor:
     return value.detach().clone()
 
 
-def _each(value: Any, change: Callable[[Any], Any]) -> Any:
+def _map_tensors(value: Any, change: Callable[[Any], Any]) -> Any:
     if isinstance(value, Tensor | _Output):
         return change(value)
     if isinstance(value, list | tuple):
-        return type(value)(_each(item, change) for item in value)
+        return type(value)(_map_tensors(item, change) for item in value)
     return value

@@ -29,16 +29,16 @@ from gridagent.train.state.inventory import Entry, RankState, StateError, tree_e
 from gridagent.train.state.packing import memory_of, unpack
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.fsdp import replica_shift
-from gridagent.train.step.undo import BufferCopy, Buffers, Kept, changed_attributes, digest_of, keep_trees
+from gridagent.train.step.undo import BufferCopy, Buffers, SavedObject, changed_attributes, digest_of, save_trees
 
 _log = logging.getLogger("gridagent.train")
 _encode = msgspec.msgpack.Encoder().encode
 #: Tells these messages from the script's own. The remainder of a long message uses the next tag.
 _TAG = 0x67726964
 _HEAD_BYTES = 8
-_ROOM_BYTES = 16 << 10  #: initial capacity of the first message; both ends grow it by the same rule
+_INITIAL_CAPACITY_BYTES = 16 << 10  #: initial capacity of the first message; both ends grow it by the same rule
 
-_UNSEEN = "no step has finished since the rank started sending buddy state"
+_NO_STEP_YET = "no step has finished since the rank started sending buddy state"
 
 
 class Part(msgspec.Struct, frozen=True, array_like=True):
@@ -49,7 +49,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     data: bytes
 
     @classmethod
-    def of(cls, tensor: Tensor) -> "Part":
+    def from_tensor(cls, tensor: Tensor) -> "Part":
         """Copy a tensor's bytes."""
         dtype = str(tensor.dtype).removeprefix("torch.")
         return cls(dtype, tuple(tensor.shape), bytes(memory_of(tensor.cpu().contiguous())))
@@ -114,10 +114,10 @@ _decode = msgspec.msgpack.Decoder(BuddyState).decode
 class PeerState:
     """The peer's state at the start of one step, and our registered objects at the same vote."""
 
-    letter: BuddyState
+    buddy_state: BuddyState
     copy: BufferCopy
-    alike: frozenset[str]  #: registered objects whose values have always equalled ours
-    ours: dict[str, Kept]
+    replicated: frozenset[str]  #: registered objects whose values have always equalled ours
+    ours: dict[str, SavedObject]
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,8 +127,8 @@ class _Own:
     step: int
     rng: Rng
     buffers: BufferCopy
-    extra: list[Kept]
-    trees: dict[str, Kept]
+    extra: list[SavedObject]
+    trees: dict[str, SavedObject]
     loaders: dict[str, Packed]
     drawn: bool  #: reading a loader's state drew random numbers
 
@@ -140,8 +140,8 @@ class Boundary:
     step: int  #: the step that begins at this boundary
     rng: Rng
     buffers: BufferCopy
-    extra: list[Kept]
-    trees: dict[str, Kept]
+    extra: list[SavedObject]
+    trees: dict[str, SavedObject]
     loaders: dict[str, Packed]
     attributes: dict[str, dict[str, Any]]
 
@@ -151,19 +151,19 @@ class Buddy:
 
     def __init__(self, state: RankState) -> None:
         self.buffers = Buffers(state)
-        self.wards: dict[int, PeerState] = {}  #: step -> the peer's state at its start
+        self.peer_states: dict[int, PeerState] = {}  #: step -> the peer's state at its start
         self.tail: set[int] = set()  #: our buffers that change after the vote
         self.differing: set[int] = set()  #: buffers that have ever differed from the peer's
-        self.unusable = _UNSEEN  #: why what we send must not be used
-        self.doubtful = -1  #: step at whose start our state, so maybe the peer's, is not what was sent
-        self.refuted: dict[int, str] = {}  #: step -> how the peer's own mark contradicts its buddy state
+        self.unusable = _NO_STEP_YET  #: why what we send must not be used
+        self.suspect_step = -1  #: step at whose start our state, so maybe the peer's, is not what was sent
+        self.mismatches: dict[int, str] = {}  #: step -> how the peer's own mark contradicts its buddy state
         self.follows = False  #: our last buddy state announced a final one
         self._fetched: dict[str, Fetched] = {}
         self._state = state
         self._layout = hashlib.sha256("\n".join(self.buffers.describe()).encode()).digest()
         self.ended: Boundary | None = None  #: our own, where the last step ended
         self._own: _Own | None = None
-        self._own_kind: set[str] = set()  #: rank-specific objects: they have differed from the peer's
+        self._rank_specific: set[str] = set()  #: rank-specific objects: they have differed from the peer's
         self._sent: list[Tensor] = []  #: large buffers as last sent
         self._large: list[Tensor] = []  #: the peer's large buffers
 
@@ -181,7 +181,7 @@ class Buddy:
             why = f"cannot read the state of a registered object: {type(error).__name__}: {error}"
             return _encode(BuddyState(step, why, [], b"", b"", [], [], [], {}, {}))
         self.follows = bool(self.unusable or self.tail & self.differing)
-        return self._letter(own, final=False)
+        return self._encode_state(own, final=False)
 
     def write_final(self) -> bytes:
         """Encode our final buddy state, as `check_tail` read it."""
@@ -189,9 +189,9 @@ class Buddy:
         assert own is not None
         assert now is not None
         self._own = _Own(own.step, now.rng, now.buffers, now.extra, now.trees, now.loaders, own.drawn)
-        return self._letter(self._own, final=True)
+        return self._encode_state(self._own, final=True)
 
-    def _letter(self, own: _Own, *, final: bool) -> bytes:
+    def _encode_state(self, own: _Own, *, final: bool) -> bytes:
         sent: list[Tensor | None] = [*self._sent] or [None] * len(own.buffers.large)
         unusable = "" if final else self.unusable
         buddy_state = BuddyState(
@@ -200,9 +200,9 @@ class Buddy:
             [] if final else sorted(self.tail),
             self._layout,
             own.rng.pack(),
-            [Part.of(flat) for flat in own.buffers.flats],
+            [Part.from_tensor(flat) for flat in own.buffers.flats],
             [
-                None if buffer is previous else Part.of(buffer)
+                None if buffer is previous else Part.from_tensor(buffer)
                 for buffer, previous in zip(own.buffers.large, sent, strict=True)
             ],
             [packed(kept) for kept in own.extra],
@@ -217,13 +217,13 @@ class Buddy:
 
     def probes(self, step: int) -> dict[str, Probe]:
         """Build probes of the peer's loaders from its last two buddy states before `step`."""
-        before, last = self.wards.get(step - 1), self.wards.get(step)
-        if before is None or last is None or (before.letter.unusable and not before.letter.followed):
+        before, last = self.peer_states.get(step - 1), self.peer_states.get(step)
+        if before is None or last is None or (before.buddy_state.unusable and not before.buddy_state.followed):
             return {}
         return {
-            name: Probe(step - 1, before.letter.loaders[name], fetched, last.letter.trees)
-            for name, fetched in last.letter.fetched.items()
-            if name in before.letter.loaders
+            name: Probe(step - 1, before.buddy_state.loaders[name], fetched, last.buddy_state.trees)
+            for name, fetched in last.buddy_state.fetched.items()
+            if name in before.buddy_state.loaders
         }
 
     def take(self, step: int, data: bytes) -> None:
@@ -245,7 +245,7 @@ class Buddy:
         if state.layout != self._layout:
             why = state.unusable or "its buffers do not match this rank's"
             self._large = []
-            self.wards[step + 1] = PeerState(
+            self.peer_states[step + 1] = PeerState(
                 msgspec.structs.replace(state, unusable=why), BufferCopy([], []), frozenset(), {}
             )
             return
@@ -254,18 +254,18 @@ class Buddy:
             old if part is None else part.tensor() for part, old in zip(state.large, before, strict=True)
         ]
         copy = BufferCopy([part.tensor() for part in state.flats], self._large)
-        ours: dict[str, Kept] = {}
+        ours: dict[str, SavedObject] = {}
         if self._own is not None:
             ours = self._own.trees
-            self._own_kind.update(
+            self._rank_specific.update(
                 name for name, kept in ours.items() if state.trees.get(name) != packed(kept)
             )
             self.differing |= self.buffers.changed(copy, self._own.buffers, self.differing)
-        self.wards[step + 1] = PeerState(state, copy, frozenset(ours.keys() - self._own_kind), ours)
+        self.peer_states[step + 1] = PeerState(state, copy, frozenset(ours.keys() - self._rank_specific), ours)
 
     def applied(self, step: int) -> None:
         """Drop the peer's states from before `step`, whose vote has succeeded."""
-        self.wards = {start: peer for start, peer in self.wards.items() if start >= step}
+        self.peer_states = {start: peer for start, peer in self.peer_states.items() if start >= step}
 
     def check_tail(self, *, loaders: bool) -> None:
         """Check whether the sent state changed after the vote. `loaders`: check the loaders too."""
@@ -274,7 +274,7 @@ class Buddy:
             return
         at_end = read_loaders(self._state.loaders) if loaders else own.loaders
         rng, copy = Rng.read(self._state.generators), self.buffers.copy()
-        trees, attributes = keep_trees(self._state), changed_attributes(self._state)
+        trees, attributes = save_trees(self._state), changed_attributes(self._state)
         now = Boundary(own.step + 1, rng, copy, self._read_extra(), trees, at_end, attributes)
         self.ended = now
         changed = [] if own.rng.same(now.rng) else ["random states"]
@@ -283,13 +283,13 @@ class Buddy:
             changed.append("extra state of modules")
         if own.loaders != now.loaders:
             changed.append("a loader")
-        rank_specific = sorted(self._own_kind & own.trees.keys() & now.trees.keys())
+        rank_specific = sorted(self._rank_specific & own.trees.keys() & now.trees.keys())
         changed += [name for name in rank_specific if not own.trees[name].same(now.trees[name])]
-        if self.unusable == _UNSEEN:
+        if self.unusable == _NO_STEP_YET:
             self.unusable = ""
         if changed:
             # The peer runs the same script, and may die before it can report the same change.
-            self.doubtful = own.step + 1
+            self.suspect_step = own.step + 1
         if changed and not self.unusable:
             self.unusable = (
                 f"its script changes {' and '.join(changed)} between the vote and end_step, and the rank died"
@@ -302,11 +302,11 @@ class Buddy:
         drawn = bool(loaders) and not torch.equal(torch.get_rng_state(), rng.tensors["rng/torch"])
         if drawn:
             rng.put_back()
-        extra, trees = self._read_extra(), keep_trees(self._state)
+        extra, trees = self._read_extra(), save_trees(self._state)
         return _Own(step, rng, self.buffers.copy(), extra, trees, loaders, drawn)
 
-    def _read_extra(self) -> list[Kept]:
-        return [Kept.of(name, module.get_extra_state()) for name, module in self.buffers.extra]
+    def _read_extra(self) -> list[SavedObject]:
+        return [SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra]
 
     def fingerprint(self) -> str:
         """Return the fingerprint of our state as `check_tail` last read it; "" if it read none."""
@@ -331,30 +331,30 @@ def read_loaders(loaders: dict[str, Any]) -> dict[str, Packed]:
     }
 
 
-def packed(kept: Kept) -> Packed:
+def packed(kept: SavedObject) -> Packed:
     """Convert a saved object to the form used in buddy states and fingerprints."""
-    parts = [None if copy is None else Part.of(copy) for copy in kept.copies]
+    parts = [None if copy is None else Part.from_tensor(copy) for copy in kept.copies]
     return Packed(kept.packed, parts, kept.large_digests())
 
 
 def _packed_entries(entries: list[Entry]) -> Packed:
     plain, *rest = [entry.data for entry in entries]
     assert isinstance(plain, bytes)
-    return Packed(plain, [Part.of(tensor) for tensor in rest if isinstance(tensor, Tensor)])
+    return Packed(plain, [Part.from_tensor(tensor) for tensor in rest if isinstance(tensor, Tensor)])
 
 
-class Memory:
+class BuddyExchange:
     """The buddy exchange of one session: sends our state to the buddy and receives the peer's."""
 
     def __init__(self, runtime: Runtime, fetched: Callable[[], dict[str, Fetched]]) -> None:
         self._runtime, self._fetched = runtime, fetched
         self._sending: list[Any] = []
-        self.keeper: Buddy | None = None
+        self.store: Buddy | None = None
         replica = replica_shift(runtime.state, runtime.world_size)
         self.shift = replica or shift(runtime.world_size)
         self.sharded = replica == 0  #: our parameters and optimizer state differ from the peer's
         self._group: weakref.ref[Any] | None = None  #: the group of the last exchange
-        self._room = [_ROOM_BYTES, _ROOM_BYTES]  #: capacity of the outgoing and of the incoming message
+        self._capacity = [_INITIAL_CAPACITY_BYTES, _INITIAL_CAPACITY_BYTES]  #: capacity of the outgoing and of the incoming message
         self._recorded_bytes = 0  #: size of our start-up recording when the buddy last got it
         self._marks: MarkFile | None = None
         self._mark: tuple[int, str] | None = None  #: of the last boundary, until its step has begun
@@ -365,9 +365,9 @@ class Memory:
         return (self._runtime.rank + self.shift) % self._runtime.world_size
 
     @property
-    def ward(self) -> int:
+    def peer_rank(self) -> int:
         """The peer whose buddy state this rank stores; -1 while it has none."""
-        if self.keeper is None or not self.keeper.wards:
+        if self.store is None or not self.store.peer_states:
             return -1
         return (self._runtime.rank - self.shift) % self._runtime.world_size
 
@@ -377,53 +377,53 @@ class Memory:
         There is no need to wait for the send: the buddy does not vote until it has our state.
         """
         runtime = self._runtime
-        if self.keeper is None:
-            self.keeper = Buddy(runtime.state)
+        if self.store is None:
+            self.store = Buddy(runtime.state)
         inner = dist.group.WORLD.inner  # type: ignore[union-attr]
         if self._group is None or self._group() is not inner:
             self._group = weakref.ref(inner)  # a strong reference would keep its sockets open
-            self._room = [_ROOM_BYTES, _ROOM_BYTES]
+            self._capacity = [_INITIAL_CAPACITY_BYTES, _INITIAL_CAPACITY_BYTES]
             self._recorded_bytes = 0
-            self.keeper.forget_sent()
+            self.store.forget_sent()
         del inner
-        payload = self.keeper.write(step, self._fetched())
+        payload = self.store.write(step, self._fetched())
         try:
-            self.keeper.take(step, self._swap_with_recording(payload))
+            self.store.take(step, self._swap_with_recording(payload))
         except StateError as error:
             _log.warning("rank %s: %s", runtime.rank, error)
 
-    def sending(self) -> list[Any]:
+    def take_pending_sends(self) -> list[Any]:
         """Return and forget the pending sends of our buddy state, which hold the group's sockets."""
         works, self._sending = self._sending, []
         return works
 
     def applied(self, step: int) -> None:
         """Record that the vote of `step` succeeded."""
-        if self.keeper is not None:
-            self.keeper.applied(step)
+        if self.store is not None:
+            self.store.applied(step)
 
     def check_tail(self, *, loaders: bool) -> None:
         """Run `Buddy.check_tail` and write the mark of the new boundary."""
-        if self.keeper is None:
+        if self.store is None:
             return
-        self.keeper.check_tail(loaders=loaders)
+        self.store.check_tail(loaders=loaders)
         if self._marks is None:
             self._marks = MarkFile(os.environ.get("GRIDAGENT_SOCKET", ""), CONTEXT.session_id)
-        if self.keeper.ended is not None:
-            self._mark = (self.keeper.ended.step, self.keeper.fingerprint())
+        if self.store.ended is not None:
+            self._mark = (self.store.ended.step, self.store.fingerprint())
             self._marks.write(*self._mark)
 
     def exchange_final(self, step: int) -> None:
         """Exchange the final buddy states that were announced. Raises `RuntimeError` if a peer is gone."""
-        buddy = self.keeper
+        buddy = self.store
         if buddy is None or self._group is None or self._group() is not cast(Any, dist.group.WORLD).inner:
             return  # the groups of the vote have failed
-        peer = buddy.wards.get(step + 1)
-        receive = peer is not None and peer.letter.followed
+        peer = buddy.peer_states.get(step + 1)
+        receive = peer is not None and peer.buddy_state.followed
         if buddy.follows or receive:
             received = self._swap(buddy.write_final() if buddy.follows else None, receive=receive)
-            works = self.sending()
-            CONTEXT.registry.tolerate().wait(lambda: [work.wait() for work in works])
+            works = self.take_pending_sends()
+            CONTEXT.registry.tolerate_failures().wait(lambda: [work.wait() for work in works])
             if receive:
                 with contextlib.suppress(StateError):  # the first state stays, and records what it lacks
                     buddy.take(step, received)
@@ -437,25 +437,25 @@ class Memory:
     @property
     def ended(self) -> Boundary | None:
         """The latest boundary as `check_tail` read it; None if it read none."""
-        return self.keeper.ended if self.keeper is not None else None
+        return self.store.ended if self.store is not None else None
 
     def close(self) -> None:
         """Remove the mark file when this process gives up its rank."""
         if self._marks is not None:
             self._marks.remove()
 
-    def _swap_with_recording(self, letter: bytes) -> bytes:
+    def _swap_with_recording(self, payload: bytes) -> bytes:
         """Run `_swap`, then exchange the start-up recording if it has grown: a spare needs it."""
         runtime, recording = self._runtime, CONTEXT.registry.recording
         peer, size_bytes = (runtime.rank - self.shift) % runtime.world_size, recording.size_bytes
         ours = recording.dump() if size_bytes != self._recorded_bytes else b""
         self._recorded_bytes = size_bytes
-        data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + letter, receive=True)
+        data = self._swap(len(ours).to_bytes(_HEAD_BYTES, "little") + payload, receive=True)
         sizes = len(ours), int.from_bytes(data[:_HEAD_BYTES], "little")
         if any(sizes):
             out, received = (torch.empty(size, dtype=torch.uint8) for size in sizes)
             memory_of(out)[:] = ours
-            self._pass(out, self.buddy, received, peer, _TAG + 2)
+            self._send_and_receive(out, self.buddy, received, peer, _TAG + 2)
             if received.numel():
                 recording.peer = (peer, bytes(memory_of(received)))
         return data[_HEAD_BYTES:]
@@ -465,35 +465,35 @@ class Memory:
         runtime, payload = self._runtime, sent or b""
         buddy, peer = self.buddy, (runtime.rank - self.shift) % runtime.world_size
         out, received = (
-            torch.empty((_HEAD_BYTES + room) * wanted, dtype=torch.uint8)
-            for room, wanted in zip(self._room, (sent is not None, receive), strict=True)
+            torch.empty((_HEAD_BYTES + capacity) * wanted, dtype=torch.uint8)
+            for capacity, wanted in zip(self._capacity, (sent is not None, receive), strict=True)
         )
         if sent is not None:
-            first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._room[0]]
+            first = len(payload).to_bytes(_HEAD_BYTES, "little") + payload[: self._capacity[0]]
             memory_of(out)[: len(first)] = first
-        self._pass(out, buddy, received, peer, _TAG)
+        self._send_and_receive(out, buddy, received, peer, _TAG)
         size = int.from_bytes(memory_of(received)[:_HEAD_BYTES], "little")
         data = bytes(memory_of(received)[_HEAD_BYTES : _HEAD_BYTES + size])
-        more = [max(0, total - room) for total, room in zip((len(payload), size), self._room, strict=True)]
+        more = [max(0, total - capacity) for total, capacity in zip((len(payload), size), self._capacity, strict=True)]
         if any(more):
             out, received = (torch.empty(count, dtype=torch.uint8) for count in more)
-            memory_of(out)[:] = payload[self._room[0] :]
-            self._pass(out, buddy, received, peer, _TAG + 1)
+            memory_of(out)[:] = payload[self._capacity[0] :]
+            self._send_and_receive(out, buddy, received, peer, _TAG + 1)
             data += bytes(memory_of(received))
-        self._room = [
-            max(room, 1 << (total - 1).bit_length())
-            for room, total in zip(self._room, (len(payload), size), strict=True)
+        self._capacity = [
+            max(capacity, 1 << (total - 1).bit_length())
+            for capacity, total in zip(self._capacity, (len(payload), size), strict=True)
         ]
         return data
 
-    def _pass(self, out: Tensor, buddy: int, came: Tensor, ward: int, tag: int) -> None:
-        """Start sending `out` and wait to receive `came`; an empty tensor is skipped."""
+    def _send_and_receive(self, out: Tensor, buddy: int, received: Tensor, peer: int, tag: int) -> None:
+        """Start sending `out` and wait to receive `received`; an empty tensor is skipped."""
         inner = cast(Any, dist.group.WORLD).inner
-        work = inner.recv([came], ward, tag) if came.numel() else None
+        work = inner.recv([received], peer, tag) if received.numel() else None
         if out.numel():
             self._sending.append(inner.send([out], buddy, tag))
         if work is not None:
-            CONTEXT.registry.tolerate().wait(work.wait)
+            CONTEXT.registry.tolerate_failures().wait(work.wait)
 
 
 def shift(world_size: int) -> int:

@@ -58,7 +58,7 @@ def _at_buffers(caller: FrameType) -> None:
 
 def _leave(frame: FrameType | None) -> None:
     failures, session = CONTEXT.registry.failures, CONTEXT.session
-    if not failures or threading.get_ident() != failures.trainer or not failures.in_vain():
+    if not failures or threading.get_ident() != failures.trainer or not failures.is_step_aborted():
         return
     if session and called_by_script(frame) and all(map(can_disarm, session.state.replicas)):
         failures.left_early = True
@@ -67,7 +67,7 @@ def _leave(frame: FrameType | None) -> None:
 
 def _after_gradient(failures: FailureHandler, replicas: Sequence[Any], _parameter: torch.Tensor) -> None:
     """Exit an aborted backward pass, except with a communication hook: nothing would await its writes."""
-    if torch.compiler.is_compiling() or not failures.in_vain():
+    if torch.compiler.is_compiling() or not failures.is_step_aborted():
         return
     if all(can_disarm(replica) and not replica._comm_hooks for replica in replicas):
         failures.left_early = True
@@ -87,7 +87,7 @@ def can_disarm(replica: Any) -> bool:
     return not any(sparse) and len(trained) == replica._get_ddp_logging_data()["num_parameter_tensors"]
 
 
-def show_buckets(state: RankState) -> None:
+def bind_bucket_views(state: RankState) -> None:
     """After a warm-up, make the gradients of the parameters that it did not use bucket views too.
 
     For `optimizers.keep_zeroed`: DDP divides a gradient that is a bucket view, and multiplies any other. All
@@ -97,7 +97,7 @@ def show_buckets(state: RankState) -> None:
         kept = any(parameter.grad is not None for parameter in replica.parameters())
         lacking = replica.find_unused_parameters and replica.gradient_as_bucket_view
         if kept and lacking and can_disarm(replica):
-            _give_zeros(replica)
+            _backward_zeros(replica)
 
 
 def disarm(replica: Any) -> None:
@@ -106,20 +106,20 @@ def disarm(replica: Any) -> None:
     Creating the gradients first takes twice as long, but `find_unused_parameters` requires it.
     """
     if replica.find_unused_parameters:
-        _give_zeros(replica)
+        _backward_zeros(replica)
         return
 
-    def tell(_gradient: torch.Tensor) -> None:  # the reducer accepts this only within a backward pass
+    def mark_ready(_gradient: torch.Tensor) -> None:  # the reducer accepts this only within a backward pass
         for index in range(len(replica._build_params_for_reducer()[0])):
             replica.reducer._autograd_hook(index)
 
     dummy = torch.zeros((), requires_grad=True)
-    dummy.register_hook(tell)
+    dummy.register_hook(mark_ready)
     replica.reducer.prepare_for_backward([])
     torch.autograd.backward(dummy)
 
 
-def _give_zeros(replica: Any) -> None:
+def _backward_zeros(replica: Any) -> None:
     """Backpropagate zeros to all parameters. DDP reduces them, unless the groups are dropped."""
     with torch.set_grad_enabled(True):
         outputs = [param.view_as(param) for param in replica._build_params_for_reducer()[0]]

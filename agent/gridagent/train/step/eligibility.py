@@ -17,12 +17,12 @@ from gridagent.train.unsupported import unsupported
 
 _log = logging.getLogger("gridagent.train")
 #: How long to wait for the other ranks at the first attempt before logging a warning.
-_MEET_S = 20.0
+_WARN_AFTER_S = 20.0
 #: Buffers are compared in every step; more bytes of large buffers would slow it noticeably.
 _LARGE_BUFFERS_BYTES_MAX = 16 << 20
 
 
-def all_fit(runtime: Runtime, fit: bool) -> bool:
+def all_eligible(runtime: Runtime, eligible: bool) -> bool:
     """Return whether all ranks can run attempts. A rank that voted alone would wait forever.
 
     Uses the store, because a collective would be matched with an unrelated one on a rank whose script does
@@ -30,21 +30,21 @@ def all_fit(runtime: Runtime, fit: bool) -> bool:
     """
     store, world_group = c10d._get_default_store(), cast(Any, dist.group.WORLD)
     keys = {rank: f"gridagent/attempt/{rank}" for rank in range(runtime.world_size)}
-    store.set(keys[runtime.rank], str(int(fit)))
+    store.set(keys[runtime.rank], str(int(eligible)))
     begun_s, warned = time.monotonic(), False
     while missing := [rank for rank, key in keys.items() if not store.check([key])]:
         waited_s = time.monotonic() - begun_s
         late = f"after {waited_s:.0f} s rank {', '.join(map(str, missing))} has not reached session.attempt()"
         if waited_s > getattr(world_group, "timeout", dist.default_pg_timeout).total_seconds():
             raise SessionError(f"{late}: it must enclose the step on every rank")
-        if waited_s > _MEET_S and not warned:
+        if waited_s > _WARN_AFTER_S and not warned:
             warned = True
             _log.warning("%s: is it slow, or does the script not call it on every rank?", late)
         time.sleep(0.005)
     return all(store.get(key) == b"1" for key in keys.values())
 
 
-def unfit(runtime: Runtime) -> str:
+def ineligible_reason(runtime: Runtime) -> str:
     """Return why a step of this session cannot be repeated; "" if it can."""
     if CONTEXT.link is None:
         return "there is no agent on this node"
@@ -56,7 +56,7 @@ def unfit(runtime: Runtime) -> str:
         return library
     if sharded := _cannot_reset(runtime.state):
         return f"{sharded} is sharded by FSDP1, or by the FSDP2 of a torch before 2.13"
-    if hidden := wrapped(runtime.state):
+    if hidden := wrapper_optimizer(runtime.state):
         return f"{hidden} is a wrapper around another optimizer: register the inner one"
     try:
         runtime.state.inventory(loaders=False)
@@ -68,7 +68,7 @@ def unfit(runtime: Runtime) -> str:
     return ""
 
 
-def wrapped(state: RankState) -> str:
+def wrapper_optimizer(state: RankState) -> str:
     """Return the name of an optimizer that skipped `Optimizer.__init__` and so has no step hooks, or ""."""
     return next(
         (

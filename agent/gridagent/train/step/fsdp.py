@@ -60,7 +60,7 @@ def fully_sharded(state: RankState) -> Iterator[Any]:
         yield from (child for child in module.modules() if hasattr(child, "_get_fsdp_state"))
 
 
-def evaluation_ender(state: RankState) -> Callable[[], None]:
+def make_eval_reset(state: RankState) -> Callable[[], None]:
     """Return a function that resets FSDP2 after a forward pass that had no backward pass.
 
     FSDP2 then keeps some parameters gathered and prefetches more in the next backward pass. A rank that

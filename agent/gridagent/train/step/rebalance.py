@@ -24,8 +24,8 @@ from gridagent.train.errors import SessionError
 from gridagent.train.runtime import Runtime
 from gridagent.wire import MICRO_BATCHES_MAX, Portions
 
-_ORDER = MICRO_BATCHES_MAX + 1
-_IN_FORCE_S = 3600.0
+_SEQUENCE_BASE = MICRO_BATCHES_MAX + 1
+_APPLY_TIMEOUT_S = 3600.0
 
 
 class Rebalancer:
@@ -44,7 +44,7 @@ class Rebalancer:
         """Median host time per micro-batch, without a step's last one, which waits for the other ranks."""
         return statistics.median(self._took_s) if self._took_s else 0.0
 
-    def order(self, args: dict[str, Any]) -> dict[str, int]:
+    def request_counts(self, args: dict[str, Any]) -> dict[str, int]:
         """Request new counts and wait until all ranks have them. Raises `SessionError`."""
         counts = msgspec.convert(args, Portions).counts
         if (len(counts), sum(counts)) != (len(self.counts), sum(self.counts)):
@@ -53,13 +53,13 @@ class Rebalancer:
                 f" over {plural(len(self.counts), 'rank')}"
             )
         with self._changed:
-            number = max(self._agreed, self._wanted)[0] // _ORDER + 1
-            self._wanted = wanted = [number * _ORDER + count for count in counts]
-            if not self._changed.wait_for(lambda: self._agreed >= wanted, _IN_FORCE_S):
+            number = max(self._agreed, self._wanted)[0] // _SEQUENCE_BASE + 1
+            self._wanted = wanted = [number * _SEQUENCE_BASE + count for count in counts]
+            if not self._changed.wait_for(lambda: self._agreed >= wanted, _APPLY_TIMEOUT_S):
                 raise SessionError("no step has started since the request")
         return {"step": self._runtime.step}
 
-    def of(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
+    def portion(self, micro_batches: Sequence[Any]) -> Iterator[tuple[Any, float]]:
         """See `Session.portion`."""
         runtime, total = self._runtime, len(micro_batches)
         if not runtime.state.replicas or not runtime.world_size <= total <= MICRO_BATCHES_MAX:
@@ -67,7 +67,7 @@ class Rebalancer:
                 f"session.portion() needs DDP and {runtime.world_size} to {MICRO_BATCHES_MAX} micro-batches;"
                 f" got {total}"
             )
-        self._deal(total)
+        self._agree_on_counts(total)
         first, weight = sum(self.counts[: runtime.rank]), runtime.world_size / total
         last = first + self.counts[runtime.rank] - 1
         for index in range(first, last):
@@ -79,15 +79,15 @@ class Rebalancer:
             self._took_s.append(time.perf_counter() - began_s)
         yield micro_batches[last], weight
 
-    def _deal(self, total: int) -> None:
+    def _agree_on_counts(self, total: int) -> None:
         """Agree on this step's counts; split evenly if they are for another total (an epoch's last batch)."""
         runtime, agreed = self._runtime, torch.tensor(max(self._agreed, self._wanted))
         dist.all_reduce(agreed, dist.ReduceOp.MAX)
-        ordered, even = (agreed % _ORDER).tolist(), Portions.even(total, runtime.world_size).counts
+        ordered, even = (agreed % _SEQUENCE_BASE).tolist(), Portions.even(total, runtime.world_size).counts
         self.counts = ordered if sum(ordered) == total else even
         before, self.uneven = self.uneven, self.counts[runtime.rank] * (self.counts != even)
         if before != self.uneven:
-            runtime.greet()
+            runtime.send_hello()
         with self._changed:
             self._agreed = agreed.tolist()
             self._changed.notify_all()

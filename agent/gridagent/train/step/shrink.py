@@ -19,28 +19,28 @@ from gridagent.train.data.loaders import adapt
 from gridagent.train.runtime import Runtime
 from gridagent.train.state.inventory import StateError
 from gridagent.train.state.rng import Rng
-from gridagent.train.step.buddy import Memory
+from gridagent.train.step.buddy import BuddyExchange
 
 #: Collectives that need no slot for every rank.
-_POSSIBLE = frozenset(("allreduce", "allreduce_coalesced", "barrier", "broadcast"))
+_ALLOWED_COLLECTIVES = frozenset(("allreduce", "allreduce_coalesced", "barrier", "broadcast"))
 
 
 class ShrunkGroup:
-    """The world group's inner group, `among` the surviving ranks. `places` maps each rank to one of it."""
+    """The world group's inner group, `survivors_group` the surviving ranks. `rank_map` maps each rank to one of it."""
 
-    def __init__(self, among: Any, places: dict[int, int]) -> None:
-        self.among = among
-        self._places = places
+    def __init__(self, survivors_group: Any, rank_map: dict[int, int]) -> None:
+        self.survivors_group = survivors_group
+        self._rank_map = rank_map
 
     def broadcast(self, tensors: Any, opts: Any) -> Any:
         options = dist.BroadcastOptions()
-        options.rootRank, options.rootTensor = self._places[opts.rootRank], opts.rootTensor
-        return self.among.broadcast(tensors, options)
+        options.rootRank, options.rootTensor = self._rank_map[opts.rootRank], opts.rootTensor
+        return self.survivors_group.broadcast(tensors, options)
 
     def __getattr__(self, name: str) -> Any:
-        if name in COLLECTIVES and name not in _POSSIBLE:
+        if name in COLLECTIVES and name not in _ALLOWED_COLLECTIVES:
             raise GroupError(f"{name} needs every rank, and this job has shrunk: requeue it")
-        return getattr(self.among, name)
+        return getattr(self.survivors_group, name)
 
 
 @dataclass
@@ -60,10 +60,10 @@ class _Adopted:
 class Shares:
     """The batches that this process computes: its own, and those of a dead rank that it adopted."""
 
-    def __init__(self, runtime: Runtime, memory: Memory) -> None:
+    def __init__(self, runtime: Runtime, buddy_exchange: BuddyExchange) -> None:
         self.loader_of: Callable[[int], Any] | None = None
         self.adopted: _Adopted | None = None
-        self._runtime, self._memory = runtime, memory
+        self._runtime, self._buddy_exchange = runtime, buddy_exchange
         self._reduced = False  #: the previous batch's gradients were all-reduced
 
     @property
@@ -72,7 +72,7 @@ class Shares:
         state, registry = self._runtime.state, CONTEXT.registry
         if self.loader_of is None or not state.replicas:
             return False
-        return len(state.loaders) == registry.created == 1 and registry.methods <= _POSSIBLE
+        return len(state.loaders) == registry.created == 1 and registry.methods <= _ALLOWED_COLLECTIVES
 
     def shrink(self, adopters: dict[int, int], boundary: int) -> str:
         """Shrink from `boundary` on; `adopters` maps absent ranks to adopters. Return why not, or ""."""
@@ -87,22 +87,22 @@ class Shares:
 
     def _adopt(self, rank: int, boundary: int) -> _Adopted:
         """Open the dead peer's loader at its position at `boundary`."""
-        state, memory = self._runtime.state, self._memory
-        peer = memory.keeper.wards.get(boundary) if memory.keeper and memory.ward == rank else None
-        if peer is None or peer.letter.unusable or self.loader_of is None:
+        state, buddy_exchange = self._runtime.state, self._buddy_exchange
+        peer = buddy_exchange.store.peer_states.get(boundary) if buddy_exchange.store and buddy_exchange.peer_rank == rank else None
+        if peer is None or peer.buddy_state.unusable or self.loader_of is None:
             raise StateError(f"the loader position of rank {rank} before step {boundary} is unknown")
         own = Rng.read(state.generators)
         try:
-            (position,) = peer.letter.loaders.values()
+            (position,) = peer.buddy_state.loaders.values()
             loader = adapt(self.loader_of(rank))
             loader.load_state_dict(position.value())
             return _Adopted(
-                rank, Feed(loader), replace(Rng.unpack(peer.letter.rng), generators=own.generators)
+                rank, Feed(loader), replace(Rng.unpack(peer.buddy_state.rng), generators=own.generators)
             )
         finally:
             own.put_back()
 
-    def of(self, batch: Any) -> Iterator[Any]:
+    def batches(self, batch: Any) -> Iterator[Any]:
         """See `Session.shares`."""
         state, adopted = self._runtime.state, self.adopted
         if adopted is not None:

@@ -25,7 +25,7 @@ from gridagent.train.state.inventory import (
     tree_entries,
     with_extra_state,
 )
-from gridagent.train.state.optimizers import OF_THE_SCALER, plain_groups, put_back_groups
+from gridagent.train.state.optimizers import SCALER_ATTRIBUTES, plain_groups, put_back_groups
 from gridagent.train.state.packing import PackError, memory_of, put_back, unpack
 from gridagent.train.state.rng import Rng
 
@@ -129,14 +129,14 @@ class Buffers:
             yield index, flat[offset : offset + like.numel()].view(like.shape)
             offset += like.numel()
 
-    def changed(self, one: BufferCopy, two: BufferCopy, known: set[int]) -> set[int]:
+    def changed(self, first: BufferCopy, second: BufferCopy, known: set[int]) -> set[int]:
         """Return the buffers that differ, except `known`. Large ones that share a clone are not compared."""
         found: set[int] = set()
-        for indices, before, after in zip(self._small.values(), one.flats, two.flats, strict=True):
+        for indices, before, after in zip(self._small.values(), first.flats, second.flats, strict=True):
             if not known.issuperset(indices) and not torch.equal(before, after):
                 parts = zip(self._parts(indices, before), self._parts(indices, after), strict=True)
                 found |= {index for (index, a), (_, b) in parts if not torch.equal(a, b)}
-        for index, before, after in zip(self._large, one.large, two.large, strict=True):
+        for index, before, after in zip(self._large, first.large, second.large, strict=True):
             if (
                 before is not after
                 and index not in known
@@ -153,7 +153,7 @@ class Buffers:
 
 
 @dataclass(frozen=True, slots=True)
-class Kept:
+class SavedObject:
     """A registered object's state at one moment: packed values, and small tensors as copies."""
 
     packed: bytes
@@ -166,7 +166,7 @@ class Kept:
         return [digest_of(t) for t, copy in zip(self.tensors, self.copies, strict=True) if copy is None]
 
     @classmethod
-    def of(cls, name: str, value: Any) -> "Kept":
+    def capture(cls, name: str, value: Any) -> "SavedObject":
         """Save a value such as a state dict. Raises `StateError`."""
         packed, *rest = tree_entries(name, "other", value)
         assert isinstance(packed.data, bytes)
@@ -177,18 +177,18 @@ class Kept:
         ]
         return cls(packed.data, tensors, copies, [_mark(tensor) for tensor in tensors])
 
-    def same(self, other: "Kept") -> bool:
+    def same(self, other: "SavedObject") -> bool:
         """Return whether all values are equal; large tensors are compared by identity and version."""
         return self.packed == other.packed and self.copies_equal(other) and not self.large_changed(other)
 
-    def copies_equal(self, other: "Kept") -> bool:
+    def copies_equal(self, other: "SavedObject") -> bool:
         """Return whether the small tensors are equal."""
         return len(self.copies) == len(other.copies) and all(
             ours is theirs or (ours is not None and theirs is not None and _equal(ours, theirs))
             for ours, theirs in zip(self.copies, other.copies, strict=True)
         )
 
-    def large_changed(self, other: "Kept") -> bool:
+    def large_changed(self, other: "SavedObject") -> bool:
         """Return whether a large tensor was replaced or written to."""
         pairs = zip(self.copies, self.marks, other.marks, strict=False)
         return any(copy is None and mark != now for copy, mark, now in pairs)
@@ -220,10 +220,10 @@ def digest_of(tensor: Tensor) -> bytes:
     return known[2]
 
 
-def keep_trees(state: RankState) -> dict[str, Kept]:
+def save_trees(state: RankState) -> dict[str, SavedObject]:
     """Save the current state of each registered object."""
     return {
-        name: Kept.of(name, tree if isinstance(tree, dict) else tree.state_dict())
+        name: SavedObject.capture(name, tree if isinstance(tree, dict) else tree.state_dict())
         for name, tree in state.trees.items()
     }
 
@@ -233,8 +233,8 @@ def changed_attributes(state: RankState) -> dict[str, dict[str, Any]]:
     return {name: attributes.now() for name, attributes in state.attributes.items()}
 
 
-def _equal(one: Tensor, two: Tensor) -> bool:
-    return one.dtype == two.dtype and one.shape == two.shape and torch.equal(one, two)
+def _equal(first: Tensor, second: Tensor) -> bool:
+    return first.dtype == second.dtype and first.shape == second.shape and torch.equal(first, second)
 
 
 class Window:
@@ -246,60 +246,60 @@ class Window:
         self._state = state
         self._parameters = _parameters(state)
         self._copy = BufferCopy([], [])
-        self._extra: list[Kept] = []
-        self._trees: dict[str, Kept] = {}
+        self._extra: list[SavedObject] = []
+        self._trees: dict[str, SavedObject] = {}
         self._attributes: list[list[Any]] = []
         self._optimizers: list[Any] = []
         self._groups: list[list[dict[str, Any]]] = []
-        self.ended_trees: dict[str, Kept] = {}  #: at the end of the previous step
+        self.ended_trees: dict[str, SavedObject] = {}  #: at the end of the previous step
         self.ended_attributes: dict[str, dict[str, Any]] = {}  #: the same, see `Attributes.changed`
         self._ended_groups: list[list[dict[str, Any]]] = []
         self._ended_versions: list[int] = []
         self._ended_optimizers: list[Any] = []
-        self.trouble = ""  #: why the state could not be saved at the start of this window
-        self._ended_trouble = ""
+        self.save_error = ""  #: why the state could not be saved at the start of this window
+        self._ended_error = ""
         self._versions: list[int] = []
-        self._without: list[bool] = []  #: which parameters had no gradient
+        self._had_no_grad: list[bool] = []  #: which parameters had no gradient
 
     def begin(self) -> None:
         """Save the state at the start of a window. `rewind` reports any error in reading it."""
-        self.trouble = _trouble(self._keep)
+        self.save_error = _error_from(self._keep)
 
     def ended(
         self,
-        trees: dict[str, Kept] | None = None,
+        trees: dict[str, SavedObject] | None = None,
         attributes: dict[str, dict[str, Any]] | None = None,
     ) -> None:
         """Save the plain values at the end of a step, the boundary at which a rank's state is transferred.
 
         The next window begins only with the next batch, and a script may step a scheduler in between. Pass
-        `trees` and `attributes` if `keep_trees` and `changed_attributes` have just read them.
+        `trees` and `attributes` if `save_trees` and `changed_attributes` have just read them.
         """
-        self._ended_trouble = _trouble(lambda: self._keep_boundary(trees, attributes))
+        self._ended_error = _error_from(lambda: self._keep_boundary(trees, attributes))
 
-    def spoilt(self) -> str:
+    def repeat_blocker(self) -> str:
         """Return why the step cannot be repeated: it changed what `rewind` does not restore. Else ""."""
-        if self.trouble:
-            return self.trouble
+        if self.save_error:
+            return self.save_error
         if [parameter._version for parameter in self._parameters] != self._versions:
             return "parameters were changed before the optimizers' step"
         if self._read_optimizers() != self._optimizers:
             return "the optimizers' state was changed before their step: do it after"
-        now = keep_trees(self._state)
+        now = save_trees(self._state)
         for name, kept in self._trees.items():
             if kept.large_changed(now[name]):
                 return f"{name} changed a large tensor before the optimizers' step: do it after"
         return ""
 
-    def moved_on(self) -> str:
+    def boundary_blocker(self) -> str:
         """Return why the state at the end of the previous step is no longer available; "" if it is."""
-        if self._ended_trouble:
-            return self._ended_trouble
+        if self._ended_error:
+            return self._ended_error
         if self._ended_versions != [parameter._version for parameter in self._parameters]:
             return "parameters were changed between end_step and the next batch"
         if self._ended_optimizers != self._read_optimizers():
             return "the optimizers' state was changed between end_step and the next batch"
-        for name, kept in keep_trees(self._state).items():
+        for name, kept in save_trees(self._state).items():
             if kept.large_changed(self.ended_trees[name]):
                 return f"{name} changed a large tensor between end_step and the next batch"
         return ""
@@ -320,19 +320,19 @@ class Window:
         state = self._state
         self._rng = Rng.read(state.generators)
         self._copy = self.buffers.copy()
-        self._extra = [Kept.of(name, module.get_extra_state()) for name, module in self.buffers.extra]
-        self._trees = keep_trees(state)
+        self._extra = [SavedObject.capture(name, module.get_extra_state()) for name, module in self.buffers.extra]
+        self._trees = save_trees(state)
         self._attributes = [attributes.read() for attributes in state.attributes.values()]
         self._optimizers = self._read_optimizers()
         self._groups = self._read_groups()
         self._versions = [parameter._version for parameter in self._parameters]
-        self._without = [parameter.grad is None for parameter in self._parameters]
+        self._had_no_grad = [parameter.grad is None for parameter in self._parameters]
 
     def _keep_boundary(
-        self, trees: dict[str, Kept] | None, attributes: dict[str, dict[str, Any]] | None
+        self, trees: dict[str, SavedObject] | None, attributes: dict[str, dict[str, Any]] | None
     ) -> None:
         self._ended_versions = [parameter._version for parameter in self._parameters]
-        self.ended_trees = keep_trees(self._state) if trees is None else trees
+        self.ended_trees = save_trees(self._state) if trees is None else trees
         self.ended_attributes = changed_attributes(self._state) if attributes is None else attributes
         self._ended_optimizers = self._read_optimizers()
         self._ended_groups = self._read_groups()
@@ -343,7 +343,7 @@ class Window:
 
         Raises `StateError` if something else has changed since.
         """
-        if why := self.moved_on():
+        if why := self.boundary_blocker():
             raise StateError(why)
         now = self._read_groups()
         self._put_back_groups(self._ended_groups)
@@ -370,7 +370,7 @@ class Window:
 
     def rewind(self) -> None:
         """Restore the state at the start of the window. Raises `StateError` if that is impossible."""
-        if why := self.spoilt():
+        if why := self.repeat_blocker():
             raise StateError(why)
         self.restore()
 
@@ -378,9 +378,9 @@ class Window:
         """Restore what `begin` saved, which is neither parameters nor the optimizers' moments."""
         state = self._state
         for optimizer in state.optimizers.values():
-            for key in OF_THE_SCALER:
+            for key in SCALER_ATTRIBUTES:
                 vars(optimizer).pop(key, None)
-        now = keep_trees(state)
+        now = save_trees(state)
         for name, kept in self._trees.items():
             if not kept.same(now[name]):
                 _put_back_tree(name, state.trees[name], kept)
@@ -389,8 +389,8 @@ class Window:
         for attributes, values in zip(state.attributes.values(), self._attributes, strict=True):
             attributes.put_back(values)
         self._put_back_groups(self._groups)
-        for parameter, without in zip(self._parameters, self._without, strict=True):
-            if without:
+        for parameter, had_no_grad in zip(self._parameters, self._had_no_grad, strict=True):
+            if had_no_grad:
                 parameter.grad = None
             elif parameter.grad is not None:
                 _clear(parameter.grad)
@@ -401,7 +401,7 @@ class Window:
 
     def rewind_further(self, buffers: BufferCopy) -> None:
         """After `rewind`, go back to the end of the previous step, for a script that reruns from there."""
-        now = keep_trees(self._state)
+        now = save_trees(self._state)
         for name, kept in self.ended_trees.items():
             if not kept.same(now[name]):
                 _put_back_tree(name, self._state.trees[name], kept)
@@ -411,7 +411,7 @@ class Window:
         self.buffers.put_back(buffers)
 
 
-def _trouble(read: Callable[[], None]) -> str:
+def _error_from(read: Callable[[], None]) -> str:
     """Call `read` and return its error, or "". An error in the script's own code must not end the job."""
     try:
         read()
@@ -440,7 +440,7 @@ def _clear(gradient: Tensor) -> None:
     gradient.zero_()
 
 
-def _put_back_tree(name: str, tree: Any, kept: Kept) -> None:
+def _put_back_tree(name: str, tree: Any, kept: SavedObject) -> None:
     with torch.no_grad():
         for live, copy in zip(kept.tensors, kept.copies, strict=True):
             if copy is not None and not torch.equal(live, copy):

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.ciphers.algorithms import AES
 from cryptography.hazmat.primitives.ciphers.modes import GCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from gridagent.train.collectives.sockets import TELLTALES
+from gridagent.train.collectives.sockets import LIVENESS_SOCKETS
 
 Buffer = bytes | bytearray | memoryview
 
@@ -40,11 +40,11 @@ GATHER_BYTES = 64 << 10
 _Piece = TypeVar("_Piece", bound=Buffer)
 
 
-class SealedError(Exception):
+class ChannelError(Exception):
     """The channel cannot be trusted or is gone; nothing received through it may be used."""
 
 
-class PeerGoneError(SealedError):
+class PeerGoneError(ChannelError):
     """The other end closed the channel or died. Only it knows why."""
 
 
@@ -63,7 +63,7 @@ class KeyPair:
         try:
             shared = self.private.exchange(X25519PublicKey.from_public_bytes(peer_public))
         except ValueError as error:
-            raise SealedError(f"the peer's public key is not usable: {error}") from None
+            raise ChannelError(f"the peer's public key is not usable: {error}") from None
         info = f"gridctl handover {handover} {purpose}".encode()
         keys = HKDF(algorithm=hashes.SHA256(), length=78, salt=None, info=info).derive(shared)
         return keys[:39], keys[39:]
@@ -88,12 +88,12 @@ class _Direction:
 
     def _nonce(self, last: bool) -> GCM:
         if self._counter >= 1 << 32:
-            raise SealedError("too many frames under one key")
+            raise ChannelError("too many frames under one key")
         nonce = _NONCE.pack(self._prefix, self._counter, last)
         self._counter += 1
         return GCM(nonce)
 
-    def seal_into(self, pieces: Sequence[Buffer], out: memoryview, last: bool) -> None:
+    def encrypt_into(self, pieces: Sequence[Buffer], out: memoryview, last: bool) -> None:
         """Encrypt the concatenation of `pieces` straight from their memory into `out`, then add the tag."""
         context = Cipher(self._aes, self._nonce(last)).encryptor()
         context.authenticate_additional_data(self._associated)
@@ -103,7 +103,7 @@ class _Direction:
         context.finalize()
         out[offset : offset + TAG_BYTES] = context.tag
 
-    def open_into(self, sealed: memoryview, outs: Sequence[memoryview], last: bool) -> None:
+    def decrypt_into(self, ciphertext: memoryview, outs: Sequence[memoryview], last: bool) -> None:
         """Decrypt a frame into `outs`, which it fills exactly. Do not use their contents if this raises."""
         context = Cipher(self._aes, self._nonce(last)).decryptor()
         context.authenticate_additional_data(self._associated)
@@ -111,14 +111,14 @@ class _Direction:
         for run in _runs(outs):
             size = sum(out.nbytes for out in run)
             plain = run[0] if len(run) == 1 else memoryview(bytearray(size))
-            context.update_into(sealed[offset : offset + size], plain)
+            context.update_into(ciphertext[offset : offset + size], plain)
             offset += size
             for out in run if len(run) > 1 else []:
                 out[:], plain = plain[: out.nbytes], plain[out.nbytes :]
         try:
-            context.finalize_with_tag(bytes(sealed[offset:]))
+            context.finalize_with_tag(bytes(ciphertext[offset:]))
         except InvalidTag:
-            raise SealedError(
+            raise ChannelError(
                 "a frame was changed, repeated, reordered, or encrypted for another transfer"
             ) from None
 
@@ -143,7 +143,7 @@ class EncryptedSocket:
     ) -> None:
         self.key_id = key_id
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        TELLTALES.add(sock)
+        LIVENESS_SOCKETS.add(sock)
         self._sock = sock
         self._out = _Direction(send_key, handover.encode())
         self._in = _Direction(receive_key, handover.encode())
@@ -152,31 +152,31 @@ class EncryptedSocket:
         self._header = bytearray(5)
 
     def send(self, plain: Buffer, *, last: bool = False) -> int:
-        """Encrypt and send one frame, and return its size on the wire. Raises `SealedError`."""
+        """Encrypt and send one frame, and return its size on the wire. Raises `ChannelError`."""
         return self.send_pieces([plain], last=last)
 
     def send_pieces(self, pieces: Sequence[Buffer], *, last: bool = False) -> int:
         """Send several buffers as one frame, without joining them first."""
         size = sum(memoryview(piece).nbytes for piece in pieces) + TAG_BYTES
         if size > FRAME_BYTES_MAX:
-            raise SealedError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
+            raise ChannelError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
         if len(self._send_buffer) < size + 5:
             self._send_buffer = bytearray(size + 5)
         frame = memoryview(self._send_buffer)[: size + 5]
         _HEADER.pack_into(frame, 0, size)
         frame[4] = last
-        self._out.seal_into(pieces, frame[5:], last)
+        self._out.encrypt_into(pieces, frame[5:], last)
         try:
             self._sock.sendall(frame)
         except OSError as error:
-            raise SealedError(f"the peer is gone: {error}") from None
+            raise ChannelError(f"the peer is gone: {error}") from None
         return size + 5
 
     def receive_frame(self) -> tuple[bytearray, bool]:
         """Receive one frame. Return its plaintext, and whether it was the last of a stream."""
         ciphertext, last = self._frame()
         plain = bytearray(ciphertext.nbytes - TAG_BYTES)
-        self._in.open_into(ciphertext, [memoryview(plain)], last)
+        self._in.decrypt_into(ciphertext, [memoryview(plain)], last)
         return plain, last
 
     def receive_pieces(self, outs: Sequence[memoryview]) -> int:
@@ -187,7 +187,7 @@ class EncryptedSocket:
         ciphertext, last = self._frame()
         plain_bytes = ciphertext.nbytes - TAG_BYTES
         if plain_bytes == sum(out.nbytes for out in outs):
-            self._in.open_into(ciphertext, outs, last)
+            self._in.decrypt_into(ciphertext, outs, last)
         return plain_bytes
 
     def _frame(self) -> tuple[memoryview, bool]:
@@ -196,7 +196,7 @@ class EncryptedSocket:
         size = _HEADER.unpack_from(self._header)[0]
         last = self._header[4]
         if not TAG_BYTES <= size <= FRAME_BYTES_MAX or last > 1:
-            raise SealedError(f"invalid frame header (size {size})")
+            raise ChannelError(f"invalid frame header (size {size})")
         if len(self._receive_buffer) < size:
             self._receive_buffer = bytearray(size)
         ciphertext = memoryview(self._receive_buffer)[:size]
@@ -250,7 +250,7 @@ class Listener:
         return pair.public
 
     def accept(self, timeout_s: float) -> tuple[bytes, EncryptedSocket]:
-        """Return the next expected peer's public key and channel. Raises `SealedError` at the deadline."""
+        """Return the next expected peer's public key and channel. Raises `ChannelError` at the deadline."""
         deadline_s = time.monotonic() + timeout_s
         while (left_s := deadline_s - time.monotonic()) > 0:
             try:
@@ -261,7 +261,7 @@ class Listener:
             except TimeoutError:
                 continue
             except OSError as error:
-                raise SealedError(f"the listener is closed: {error}") from None
+                raise ChannelError(f"the listener is closed: {error}") from None
             keys = self._expected.pop(greeting, None)
             if keys is None:
                 sock.close()
@@ -269,7 +269,7 @@ class Listener:
             sock.settimeout(None)
             from_us, to_us, public = keys
             return greeting, EncryptedSocket(sock, from_us, to_us, self._handover, key_id(greeting, public))
-        raise SealedError("no peer connected in time")
+        raise ChannelError("no peer connected in time")
 
     def close(self) -> None:
         self._sock.close()
@@ -285,5 +285,5 @@ def connect(
         sock.sendall(pair.public)
         sock.settimeout(None)
     except OSError as error:
-        raise SealedError(f"cannot reach the peer at {host}:{port}: {error}") from None
+        raise ChannelError(f"cannot reach the peer at {host}:{port}: {error}") from None
     return EncryptedSocket(sock, to_peer, from_peer, handover, key_id(pair.public, peer_public))

@@ -21,32 +21,32 @@ from gridagent.train.agent_link import Link, LinkError
 from gridagent.train.state.inventory import Entry
 
 _log = logging.getLogger("gridagent.train")
-_ASK_S = 10.0
+_REQUEST_TIMEOUT_S = 10.0
 
-WORDS = ("bit", "moment", "buffer", "rng", "nan", "truncate", "manifest")
+FAULTS = ("bit", "moment", "buffer", "rng", "nan", "truncate", "manifest")
 
 
-def of_environment(link: Link) -> str:
+def damage_from_environment(link: Link) -> str:
     """Return GRIDAGENT_DAMAGE if this node's agent was started to allow it; else warn and return ""."""
-    word = os.environ.get("GRIDAGENT_DAMAGE", "")
-    if word:
+    fault = os.environ.get("GRIDAGENT_DAMAGE", "")
+    if fault:
         try:
-            link.ask("damage", {}, _ASK_S)
+            link.request("damage", {}, _REQUEST_TIMEOUT_S)
         except LinkError as error:
-            _log.warning("ignoring GRIDAGENT_DAMAGE=%s: %s", ascii(word), error)
+            _log.warning("ignoring GRIDAGENT_DAMAGE=%s: %s", ascii(fault), error)
             return ""
-    return word
+    return fault
 
 
 class Damage:
-    """The fault to inject into one transfer. An empty `word` injects none."""
+    """The fault to inject into one transfer. An empty `fault` injects none."""
 
-    def __init__(self, word: str) -> None:
-        self._word, _, self._holds = word.partition("hold:")
-        self._word = self._word.rstrip(",")
-        if self._word and self._word.split("=")[0] not in WORDS:
-            raise ValueError(f"unknown damage {word!r}; one of {', '.join(WORDS)}, or hold:PARTY@PHASE")
-        self._word, _, number = self._word.partition("=")
+    def __init__(self, fault: str) -> None:
+        self._fault, _, self._holds = fault.partition("hold:")
+        self._fault = self._fault.rstrip(",")
+        if self._fault and self._fault.split("=")[0] not in FAULTS:
+            raise ValueError(f"unknown damage {fault!r}; one of {', '.join(FAULTS)}, or hold:PARTY@PHASE")
+        self._fault, _, number = self._fault.partition("=")
         self._at_chunk = int(number or 0)  #: which chunk, for bit and truncate
         self._chunk = 0
 
@@ -58,16 +58,16 @@ class Damage:
 
     def entries(self, entries: list[Entry]) -> list[Entry]:
         """Return the entries to stream in place of the true state."""
-        if self._word == "rng":
+        if self._fault == "rng":
             foreign = torch.Generator().manual_seed(666).get_state()
             return [replace(e, data=foreign) if e.name == "rng/torch" else e for e in entries]
-        if self._word == "nan":
+        if self._fault == "nan":
             index = _first(entries, lambda e: e.category == "parameters")
             corrupted = _tensor(entries[index]).clone()
             corrupted.view(-1)[0] = float("nan")
             return [*entries[:index], replace(entries[index], data=corrupted), *entries[index + 1 :]]
-        if self._word in ("moment", "buffer"):
-            wanted = "optimizer" if self._word == "moment" else "buffers"
+        if self._fault in ("moment", "buffer"):
+            wanted = "optimizer" if self._fault == "moment" else "buffers"
             index = _first(
                 entries, lambda e: e.category == wanted and isinstance(e.data, Tensor) and e.data.dim() > 0
             )
@@ -76,17 +76,17 @@ class Damage:
 
     def sending(self, where: str, value: Any) -> Any:
         """Return what to send in place of `value`; see `transfer.send_state`."""
-        if where == "manifest" and self._word == "manifest":
+        if where == "manifest" and self._fault == "manifest":
             index = next(i for i, entry in enumerate(value) if entry.category == "parameters")
             wrong = msgspec.structs.replace(value[index], shape=(*value[index].shape, 1))
             return [*value[:index], wrong, *value[index + 1 :]]
         if where == "chunk":
             self._chunk += 1
-            if self._chunk - 1 == self._at_chunk and self._word == "bit":
+            if self._chunk - 1 == self._at_chunk and self._fault == "bit":
                 corrupted = bytearray().join(value)
                 corrupted[len(corrupted) // 2] ^= 1
                 return [corrupted]
-            if self._chunk - 1 == self._at_chunk and self._word == "truncate":
+            if self._chunk - 1 == self._at_chunk and self._fault == "truncate":
                 whole = bytearray().join(value)
                 return [whole[: len(whole) // 2]]
         return value

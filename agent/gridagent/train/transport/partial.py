@@ -18,7 +18,7 @@ from gridagent.train.state.inventory import Entry, RankState, category_digests, 
 from gridagent.train.state.rng import Rng
 from gridagent.train.transport.encrypted import Buffer
 from gridagent.train.transport.transfer import (
-    Landing,
+    Destination,
     ManifestEntry,
     Reader,
     TransferError,
@@ -63,22 +63,22 @@ def send(channel: Frames, head: Head, entries: Sequence[Entry] = ()) -> int:
 
 
 def receive(channel: Frames) -> Head:
-    """Receive the next header; `land` receives its entries. Raises `TransferError` and channel errors."""
+    """Receive the next header; `receive_entries` receives its entries. Raises `TransferError` and channel errors."""
     try:
         return msgspec.msgpack.decode(channel.receive(), type=Head)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise TransferError([f"the header of a partial state is damaged: {error}"]) from None
 
 
-def land(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None) -> dict[str, Entry]:
+def receive_entries(channel: Frames, head: Head, places: Mapping[str, Entry] | None = None) -> dict[str, Entry]:
     """Receive the entries, into `places` where they fit, else into host memory. Raises like `receive`."""
-    landings = [Landing(wanted, (places or {}).get(wanted.name)) for wanted in head.manifest]
+    landings = [Destination(wanted, (places or {}).get(wanted.name)) for wanted in head.manifest]
     for pieces in chunks([wanted.nbytes for wanted in head.manifest]):
         views = [landings[piece.index].view(piece) for piece in pieces]
         if channel.receive_pieces(views) != sum(piece.stop - piece.start for piece in pieces):
             raise TransferError([f"a partial state is truncated in {head.manifest[pieces[0].index].name}"])
         for piece, view in zip(pieces, views, strict=True):
-            landings[piece.index].landed(piece, view)
+            landings[piece.index].finish_piece(piece, view)
     return {landing.wanted.name: landing.entry() for landing in landings}
 
 
@@ -109,7 +109,7 @@ def checksums(entries: Iterable[Entry], step: int) -> dict[str, str]:
     }
 
 
-def proof(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
+def digests_from_sums(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
     """Return category -> digest, computed from `sums` and the SHA-256 of all other entries."""
     return category_digests(
         (entry, sums.get(entry.name) or hashlib.sha256(entry_bytes(entry)).hexdigest()) for entry in entries
@@ -119,7 +119,7 @@ def proof(entries: Iterable[Entry], sums: Mapping[str, str]) -> dict[str, str]:
 # ------------------------------------------------------------------------------ from and to the objects
 
 
-def undisturbed(state: RankState) -> list[Entry]:
+def live_inventory(state: RankState) -> list[Entry]:
     """Return the inventory of a running rank. Random numbers that a loader draws meanwhile are undone."""
     rng = Rng.read(state.generators)
     try:
@@ -134,22 +134,22 @@ def residents(state: RankState) -> dict[str, Entry]:
     return {entry.name: entry for entry in state.inventory(loaders=False) if is_resident(entry)}
 
 
-def check_fit(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
+def check_fit(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> None:
     """Raise `TransferError` unless all parameters and buffers arrived with the right dtype and shape."""
     found = [
         f"{name} is {ours.dtype}{list(ours.shape)} here, but is missing or different in the received state"
         for name, ours in live.items()
-        if ours.category != "optimizer" and not _alike(ours, came.get(name))
+        if ours.category != "optimizer" and not _same_layout(ours, received.get(name))
     ]
     if found:
         raise TransferError(found)
 
 
-def settle(came: Mapping[str, Entry], live: Mapping[str, Entry]) -> dict[str, Entry]:
+def copy_into_live(received: Mapping[str, Entry], live: Mapping[str, Entry]) -> dict[str, Entry]:
     """Copy received entries into the matching `live` tensors. Return all entries, at their new locations."""
-    settled = dict(came)
+    settled = dict(received)
     for name, ours in live.items():
-        if _alike(ours, theirs := came.get(name)):
+        if _same_layout(ours, theirs := received.get(name)):
             assert theirs is not None
             assert isinstance(ours.data, Tensor)
             assert isinstance(theirs.data, Tensor)
@@ -167,5 +167,5 @@ def install(state: RankState, settled: dict[str, Entry], before_rng: Callable[[]
         raise TransferError(found)
 
 
-def _alike(ours: Entry, theirs: Entry | None) -> bool:
+def _same_layout(ours: Entry, theirs: Entry | None) -> bool:
     return theirs is not None and (ours.dtype, ours.shape) == (theirs.dtype, theirs.shape)

@@ -105,12 +105,12 @@ class _Hashes:
     context; leaving it ends the threads.
     """
 
-    def __init__(self, sizes: list[int], by: Hash, done: Callable[[int], None] = lambda _index: None) -> None:
+    def __init__(self, sizes: list[int], algorithm: Hash, done: Callable[[int], None] = lambda _index: None) -> None:
         self._sizes = sizes
         self._done = done
-        self._hashes = [hasher(by) for _ in sizes]
+        self._hashes = [hasher(algorithm) for _ in sizes]
         self._lanes = [queue.Queue[list[tuple[Piece, memoryview]]](_WAITING) for _ in range(_HASH_THREADS)]
-        self._given = [0] * _HASH_THREADS
+        self._lane_bytes = [0] * _HASH_THREADS
         self._lane_of: dict[int, int] = {}
         self._failures: list[BaseException] = []
         self._threads = [
@@ -132,8 +132,8 @@ class _Hashes:
         for piece, view in chunk:
             lane = self._lane_of.get(piece.index, -1)
             if lane < 0:
-                lane = self._lane_of[piece.index] = self._given.index(min(self._given))
-                self._given[lane] += self._sizes[piece.index]
+                lane = self._lane_of[piece.index] = self._lane_bytes.index(min(self._lane_bytes))
+                self._lane_bytes[lane] += self._sizes[piece.index]
             batches[lane].append((piece, view))
         for lane, batch in enumerate(batches):
             if batch:
@@ -239,7 +239,7 @@ def send_state(
 # ------------------------------------------------------------------------------------------------ target
 
 
-class Landing:
+class Destination:
     """The destination of one entry: the live tensor itself if it fits, else a fresh tensor or bytes."""
 
     def __init__(self, wanted: ManifestEntry, live: Entry | None) -> None:
@@ -280,7 +280,7 @@ class Landing:
             return self.memory[piece.start : piece.stop]
         return memoryview(bytearray(piece.stop - piece.start))
 
-    def landed(self, piece: Piece, view: memoryview) -> memoryview:
+    def finish_piece(self, piece: Piece, view: memoryview) -> memoryview:
         """Finish a piece received into `view`. Return the bytes to hash, read back from the destination."""
         if self.memory is not None:
             return view
@@ -329,17 +329,17 @@ def receive_state(
     started_s = time.perf_counter()
     algorithm, manifest = _decode(sent, tuple[Hash, list[ManifestEntry]], "manifest")
     _check_manifest(manifest, live, set(state.loaders))
-    landings = [Landing(wanted, live.get(wanted.name)) for wanted in manifest]
-    hashes = _land_all(channel, landings, algorithm)
+    destinations = [Destination(wanted, live.get(wanted.name)) for wanted in manifest]
+    hashes = _receive_all(channel, destinations, algorithm)
     sent, last = channel.receive_frame()
-    landed_s = time.perf_counter()
+    received_s = time.perf_counter()
     trailer = _decode(sent, Trailer, "trailer")
     if not last:
         raise TransferError(["the stream does not end where its manifest says"])
-    found = _compare(landings, hashes, trailer)
+    found = _compare(destinations, hashes, trailer)
     if found:
         raise TransferError(found)
-    received = {landing.wanted.name: landing.entry() for landing in landings}
+    received = {destination.wanted.name: destination.entry() for destination in destinations}
     state.apply(received)
     before_rng()
     state.apply_rng(received)
@@ -353,7 +353,7 @@ def receive_state(
     if found:
         raise TransferError(found)
     ended_s = time.perf_counter()
-    parts_ms = {"verify": (ended_s - landed_s) * 1e3, "receive_total": (ended_s - started_s) * 1e3}
+    parts_ms = {"verify": (ended_s - received_s) * 1e3, "receive_total": (ended_s - started_s) * 1e3}
     return TransferReport(digests, sum(wanted.nbytes for wanted in manifest), parts_ms, channel.key_id)
 
 
@@ -401,29 +401,29 @@ def _check_manifest(manifest: list[ManifestEntry], live: dict[str, Entry], loade
         raise TransferError(found)
 
 
-def _land_all(channel: EncryptedSocket, landings: list[Landing], by: Hash) -> list[str]:
+def _receive_all(channel: EncryptedSocket, destinations: list[Destination], algorithm: Hash) -> list[str]:
     """Receive every chunk into its destination. Return the hash of every entry as it was received."""
-    sizes = [landing.wanted.nbytes for landing in landings]
+    sizes = [destination.wanted.nbytes for destination in destinations]
 
     def hashed(index: int) -> None:
         if sizes[index] >= GATHER_BYTES:
-            landings[index].check_finite()
+            destinations[index].check_finite()
 
-    with _Hashes(sizes, by, hashed) as running:
+    with _Hashes(sizes, algorithm, hashed) as running:
         for pieces in chunks(sizes):
-            views = [landings[piece.index].view(piece) for piece in pieces]
+            views = [destinations[piece.index].view(piece) for piece in pieces]
             size = channel.receive_pieces(views)
             if size != (wanted_bytes := sum(piece.stop - piece.start for piece in pieces)):
-                first = landings[pieces[0].index].wanted
+                first = destinations[pieces[0].index].wanted
                 where = f"{first.name} ({first.category}) from byte {pieces[0].start}"
                 raise TransferError(
                     [f"the stream is truncated: received {size} of {wanted_bytes} bytes of {where}"]
                 )
             running.feed(
-                [(p, landings[p.index].landed(p, view)) for p, view in zip(pieces, views, strict=True)]
+                [(p, destinations[p.index].finish_piece(p, view)) for p, view in zip(pieces, views, strict=True)]
             )
         hashes = running.results()
-    _check_small(landings)
+    _check_small(destinations)
     return hashes
 
 
@@ -431,28 +431,28 @@ def _sum_is_finite(tensor: Tensor) -> bool:
     return not tensor.is_floating_point() or bool(torch.isfinite(tensor.sum()))
 
 
-def _check_small(landings: list[Landing]) -> None:
+def _check_small(destinations: list[Destination]) -> None:
     """Flag the small entries that are not finite. One sum per dtype and device suffices if all are."""
-    alike: dict[tuple[torch.dtype, torch.device], list[Landing]] = {}
-    for landing in landings:
-        if landing.tensor is not None and landing.wanted.nbytes < GATHER_BYTES:
-            alike.setdefault((landing.tensor.dtype, landing.tensor.device), []).append(landing)
+    alike: dict[tuple[torch.dtype, torch.device], list[Destination]] = {}
+    for destination in destinations:
+        if destination.tensor is not None and destination.wanted.nbytes < GATHER_BYTES:
+            alike.setdefault((destination.tensor.dtype, destination.tensor.device), []).append(destination)
     for group in alike.values():
-        tensors = [landing.tensor.reshape(-1) for landing in group if landing.tensor is not None]
+        tensors = [destination.tensor.reshape(-1) for destination in group if destination.tensor is not None]
         if not _sum_is_finite(torch.cat(tensors)):
-            for landing in group:
-                landing.check_finite()
+            for destination in group:
+                destination.check_finite()
 
 
-def _compare(landings: list[Landing], hashes: list[str], trailer: Trailer) -> list[str]:
-    if len(trailer.hashes) != len(landings):
-        return [f"the trailer has {len(trailer.hashes)} hashes for {len(landings)} parts"]
+def _compare(destinations: list[Destination], hashes: list[str], trailer: Trailer) -> list[str]:
+    if len(trailer.hashes) != len(destinations):
+        return [f"the trailer has {len(trailer.hashes)} hashes for {len(destinations)} parts"]
     found = []
-    for landing, ours, theirs in zip(landings, hashes, trailer.hashes, strict=True):
-        name = f"{landing.wanted.name} ({landing.wanted.category})"
+    for destination, ours, theirs in zip(destinations, hashes, trailer.hashes, strict=True):
+        name = f"{destination.wanted.name} ({destination.wanted.category})"
         if ours != theirs:
             found.append(f"{name} does not match the source's hash")
-        elif landing.wanted.category in ("parameters", "optimizer", "buffers") and not landing.finite:
+        elif destination.wanted.category in ("parameters", "optimizer", "buffers") and not destination.finite:
             found.append(f"{name} holds NaN or infinity")
     return found
 
@@ -473,11 +473,11 @@ def read_back(state: RankState, received: dict[str, Entry]) -> list[str]:
     return found
 
 
-def _same(one: Entry, other: Entry) -> bool:
-    if isinstance(one.data, bytes) or isinstance(other.data, bytes):
-        return one.data == other.data if type(one.data) is type(other.data) else False
+def _same(first: Entry, other: Entry) -> bool:
+    if isinstance(first.data, bytes) or isinstance(other.data, bytes):
+        return first.data == other.data if type(first.data) is type(other.data) else False
     return (
-        one.data is other.data
-        or one.data.data_ptr() == other.data.data_ptr()
-        or torch.equal(one.data, other.data.to(one.data.device))
+        first.data is other.data
+        or first.data.data_ptr() == other.data.data_ptr()
+        or torch.equal(first.data, other.data.to(first.data.device))
     )

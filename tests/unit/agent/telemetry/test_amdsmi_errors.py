@@ -52,4 +52,4 @@ def test_a_sum_is_of_all_parts_or_none(history: list[tuple[int | None, ...]]) ->
     gpu = GpuReader(library, 0, None, Path("/"), 30.0)
     for end, counts in enumerate(history, start=1):
         library.counts = counts
-        assert gpu.counted_errors() == twin(history[:end])
+        assert gpu.ecc_error_counts() == twin(history[:end])

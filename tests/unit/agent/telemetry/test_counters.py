@@ -4,14 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gridagent.telemetry.counters import WATTS_MAX, Total, rise, watts
+from gridagent.telemetry.counters import WATTS_MAX, Total, increase, watts
 
 COUNTS = st.integers(0, 2**64)
 
 
 @given(COUNTS, COUNTS)
 def test_a_rise_is_never_negative(before: int, after: int) -> None:
-    assert rise(before, after) == (after - before if after >= before else after) >= 0
+    assert increase(before, after) == (after - before if after >= before else after) >= 0
 
 
 @given(

@@ -17,7 +17,7 @@ from gridagent.telemetry.host.ethernet import SLOW_S, Ethernet
 from gridagent.telemetry.host.ethtool import pauses, statistics
 from gridagent.telemetry.host.infiniband import COUNTERS_S, InfiniBand
 from gridagent.telemetry.host.polled import Probe
-from gridagent.telemetry.host.sysfs import TROUBLES_MAX, Tree
+from gridagent.telemetry.host.sysfs import UNREADABLE_MAX, Tree
 from gridagent.telemetry.registry import PROBES
 
 Files = dict[str, object]
@@ -52,7 +52,7 @@ def values(readings: list[Reading]) -> dict[str, dict[str, float | None]]:
 @pytest.mark.parametrize("name", sorted(PROBES))
 def test_absent_hardware_gives_no_reading_and_no_error(tmp_path: Path, name: str) -> None:
     probe = probe_of(name, tmp_path / "nothing")
-    assert (probe.read(), probe.tree.troubles()) == ([], [])
+    assert (probe.read(), probe.tree.pop_notes()) == ([], [])
 
 
 @pytest.mark.parametrize("name", sorted(PROBES))
@@ -424,7 +424,7 @@ class Denying(Tree):
 
     def text(self, name: str) -> str | None:
         if name.endswith("/rx_errors"):
-            self.trouble(name, PermissionError(13, "Permission denied"))
+            self.report_unreadable(name, PermissionError(13, "Permission denied"))
             return None
         return super().text(name)
 
@@ -440,7 +440,7 @@ def test_a_file_that_may_not_be_read_is_told_once_and_its_value_is_null(tmp_path
     for round_ in range(3):
         clock.now_s += SLOW_S
         assert values(probe.read())["nic:e0"]["rcv_err_total"] is None
-        notes = tree.troubles()
+        notes = tree.pop_notes()
         assert len(notes) == (round_ == 0)
         for note in notes:
             assert note.v["path"] == "/sys/class/net/e0/statistics/rx_errors"
@@ -450,9 +450,9 @@ def test_a_file_that_may_not_be_read_is_told_once_and_its_value_is_null(tmp_path
 
 def test_many_unreadable_files_do_not_flood(tmp_path: Path) -> None:
     tree = Tree(tmp_path, "x")
-    for i in range(10 * TROUBLES_MAX):
-        tree.trouble(f"f{i}", PermissionError(13, "Permission denied"))
-    assert len(tree.troubles()) == TROUBLES_MAX + 1
+    for i in range(10 * UNREADABLE_MAX):
+        tree.report_unreadable(f"f{i}", PermissionError(13, "Permission denied"))
+    assert len(tree.pop_notes()) == UNREADABLE_MAX + 1
 
 
 @given(st.binary(max_size=200), st.sampled_from(sorted(PROBES)))

@@ -68,7 +68,7 @@ class Ring:
 
 
 def taken(probe: LogProbe) -> list[Reading]:
-    return [*probe.read(), *probe.taken()]
+    return [*probe.read(), *probe.acknowledge()]
 
 
 @pytest.fixture
@@ -430,7 +430,7 @@ def test_what_is_no_file_is_told_once(log: Log) -> None:
     agent = log.agent()
     for _ in range(3):
         assert taken(agent) == []
-    assert states(agent.tree.troubles()) == ["unreadable"]
+    assert states(agent.tree.pop_notes()) == ["unreadable"]
 
 
 def test_the_rest_of_a_line_never_passes_for_a_line(log: Log) -> None:

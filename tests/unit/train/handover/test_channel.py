@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, SealedError, connect
+from gridagent.train.transport.encrypted import EncryptedSocket, KeyPair, Listener, ChannelError, connect
 
 HANDOVER = "ho-1"
 
@@ -53,7 +53,7 @@ def test_frames_arrive_both_ways(frames: list[bytes]) -> None:
 def test_keys_are_of_one_transfer_and_one_purpose(handover: str, purpose: str) -> None:
     with channel(handover, purpose) as (near, far):
         near.send(b"hello")
-        with pytest.raises(SealedError, match="sealed for another transfer"):
+        with pytest.raises(ChannelError, match="sealed for another transfer"):
             far.receive()
 
 
@@ -79,18 +79,18 @@ def forwarded(frames: list[bytes], order: list[int]) -> list[bytes]:
 def test_order_is_part_of_the_seal(order: list[int]) -> None:
     frames = [b"a", b"b", b"c"]
     assert forwarded(frames, [0, 1, 2]) == frames
-    with pytest.raises(SealedError, match="changed, repeated, reordered"):
+    with pytest.raises(ChannelError, match="changed, repeated, reordered"):
         forwarded(frames, order)
 
 
 def test_a_closed_peer_is_told_from_a_silent_one() -> None:
     with channel() as (near, far):
         far.settimeout(0.05)
-        with pytest.raises(SealedError):
+        with pytest.raises(ChannelError):
             far.receive()
         far.settimeout(5.0)
         near.close()
-        with pytest.raises(SealedError, match="closed the channel"):
+        with pytest.raises(ChannelError, match="closed the channel"):
             far.receive()
 
 
@@ -117,10 +117,10 @@ def test_strangers_do_not_keep_the_met_peer_out() -> None:
 
 
 def test_nobody_comes() -> None:
-    with closing(Listener("127.0.0.1", HANDOVER)) as listener, pytest.raises(SealedError, match="in time"):
+    with closing(Listener("127.0.0.1", HANDOVER)) as listener, pytest.raises(ChannelError, match="in time"):
         listener.accept(0.05)
 
 
 def test_a_useless_public_key_is_refused() -> None:
-    with pytest.raises(SealedError, match="not usable"):
+    with pytest.raises(ChannelError, match="not usable"):
         KeyPair().derive(bytes(32), HANDOVER, "state")

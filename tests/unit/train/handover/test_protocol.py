@@ -14,7 +14,7 @@ from gridagent.train.handover import events as ev
 from gridagent.train.handover import messages as ms
 from gridagent.train.handover.events import Phase
 from gridagent.train.handover.messages import Entry, Party, Plan, TransactionError, fold_records
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 
 SURVIVOR, SOURCE, TARGET = Party("survivor", 0), Party("source", 1), Party("target", 1)
 
@@ -64,7 +64,7 @@ def test_a_stranger_is_refused() -> None:
     with pytest.raises(TransactionError):
         Member(plan(), Party("target", 7))
     with pytest.raises(TransactionError):
-        Chair(plan()).on(ev.Received(ms.Armed("h"), "survivor:7"), 0.0)
+        Coordinator(plan()).on(ev.Received(ms.Armed("h"), "survivor:7"), 0.0)
 
 
 # --------------------------------------------------------------------------------------------------
@@ -72,7 +72,7 @@ def test_a_stranger_is_refused() -> None:
 
 
 def test_boundary_is_lead_steps_ahead_and_the_stop_stands_before_the_vote() -> None:
-    sends = Chair(plan()).on(ev.Start(10), 0.0)
+    sends = Coordinator(plan()).on(ev.Start(10), 0.0)
     assert {send.msg for send in sends if isinstance(send, ev.Send)} == {ms.Arm("h", 13)}
     assert member(SURVIVOR).on(ARM, 0.0) == [ev.StopAt(13), ev.Send(ms.Armed("h"))]
     assert member(TARGET).on(ARM, 0.0) == [ev.Send(ms.Armed("h"))]
@@ -117,7 +117,7 @@ def test_deadlines_of_a_member(party: Party, events: tuple[ev.MemberEvent, ...],
 
 
 def test_deadlines_of_the_chair() -> None:
-    chair = Chair(plan())
+    chair = Coordinator(plan())
     chair.on(ev.Start(10), 0.0)
     assert chair.deadline() == 20.0
     for party in chair.plan.roles:
@@ -143,7 +143,7 @@ def test_a_tick_before_the_deadline_changes_nothing() -> None:
 def test_messages_of_another_handover_are_ignored() -> None:
     armed = member(SURVIVOR, ARM)
     assert armed.on(ev.Received(ms.Abort("other", "-")), 0.0) == []
-    chair = Chair(plan())
+    chair = Coordinator(plan())
     chair.on(ev.Start(10), 0.0)
     assert chair.on(ev.Received(ms.TooLate("other", "-"), "source:1"), 0.0) == []
     assert chair.phase == Phase.ARMED
@@ -160,7 +160,7 @@ def test_messages_of_another_handover_are_ignored() -> None:
     ],
 )
 def test_a_message_that_its_sender_cannot_mean_aborts(party: str, msg: ms.Message) -> None:
-    chair = Chair(plan())
+    chair = Coordinator(plan())
     chair.on(ev.Start(10), 0.0)
     effects = chair.on(ev.Received(msg, party), 0.0)
     assert [e.entry.kind for e in effects if isinstance(e, ev.Record)] == ["abort"]

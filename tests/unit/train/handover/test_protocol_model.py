@@ -13,7 +13,7 @@ from gridagent.train.handover.events import (
     Tick,
 )
 from gridagent.train.handover.messages import SOURCE, TARGET, Message, TooLate
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 from support.protocol.model import Explorer, Found
 from support.protocol.world import Model, Violation
 
@@ -65,39 +65,39 @@ def test_larger_explorations(survivors: int, pairs: int, faults: int, lean: bool
 # Broken machines
 
 
-class CommitsBeforeAllStand(Chair):
+class CommitsBeforeAllStand(Coordinator):
     def _pause_began(self, now_s: float) -> None:
         super()._pause_began(now_s)
         self.phase = Phase.PREPARED
 
 
-class TellsBeforeItIsDurable(Chair):
+class TellsBeforeItIsDurable(Coordinator):
     def _write(self, kind: str) -> list[Effect]:
         effects = super()._write(kind)
         assert self._writing is not None
         return effects + self._recorded(self._writing, 0.0)
 
 
-class CommitsWhateverWasRestored(Chair):
+class CommitsWhateverWasRestored(Coordinator):
     def _compare(self) -> list[Effect]:
         moved = len(self.plan.owners(TARGET))
         return self._write("commit") if len(self._captured) == len(self._restored) == moved else []
 
 
-class RunsBeforeAllGathered(Chair):
+class RunsBeforeAllGathered(Coordinator):
     def _end(self) -> list[Effect]:
         return self._write("run")
 
 
-class AnswersNoObjection(Chair):
-    def _heard(self, party: str, msg: Message, now_s: float) -> list[Effect]:
-        return [] if isinstance(msg, TooLate) else super()._heard(party, msg, now_s)
+class AnswersNoObjection(Coordinator):
+    def _on_message(self, party: str, msg: Message, now_s: float) -> list[Effect]:
+        return [] if isinstance(msg, TooLate) else super()._on_message(party, msg, now_s)
 
     def deadline(self) -> float | None:
         return None
 
 
-class TrustsItsOwnRecord(Chair):
+class TrustsItsOwnRecord(Coordinator):
     """Says commit although the ending is a return."""
 
     def _end(self) -> list[Effect]:
@@ -108,27 +108,27 @@ class TrustsItsOwnRecord(Chair):
 
 
 class GoesOnAloneAfterAtBoundary(Member):
-    def _late(self) -> list[Effect]:
-        return self._leave("tired") if self.phase == Phase.PREPARED else super()._late()
+    def _on_deadline(self) -> list[Effect]:
+        return self._leave("tired") if self.phase == Phase.PREPARED else super()._on_deadline()
 
 
 class GoesOnAloneWhenTheChannelBreaks(Member):
-    def _lose_chair(self) -> list[Effect]:
-        return self._leave("alone") if self.phase == Phase.PREPARED else super()._lose_chair()
+    def _on_coordinator_lost(self) -> list[Effect]:
+        return self._leave("alone") if self.phase == Phase.PREPARED else super()._on_coordinator_lost()
 
 
 class ForgetsThatItLeft(Member):
-    def _late(self) -> list[Effect]:
+    def _on_deadline(self) -> list[Effect]:
         if self.phase != Phase.STANDING:
-            return super()._late()
+            return super()._on_deadline()
         self._due_s = None
         return [ContinueOld(self.boundary)]
 
 
 class TakesItsRankBack(Member):
-    def _late(self) -> list[Effect]:
+    def _on_deadline(self) -> list[Effect]:
         frozen = self.me.role == SOURCE and self.phase == Phase.COMMITTED
-        return [ContinueOld(self.boundary)] if frozen else super()._late()
+        return [ContinueOld(self.boundary)] if frozen else super()._on_deadline()
 
 
 class WaitsForEver(Member):
@@ -148,8 +148,8 @@ class TrainsOnceItHasGathered(Member):
 
 
 class KeepsWhatItRestored(Member):
-    def _go_on(self, phase: Phase, why: str) -> list[Effect]:
-        return [e for e in super()._go_on(phase, why) if not isinstance(e, Discard)]
+    def _resume_old(self, phase: Phase, why: str) -> list[Effect]:
+        return [e for e in super()._resume_old(phase, why) if not isinstance(e, Discard)]
 
 
 class HearsThingsAfterItsEnd(Member):
@@ -158,7 +158,7 @@ class HearsThingsAfterItsEnd(Member):
         return [ContinueOld(self.boundary)] if over else super().on(event, now_s)
 
 
-BROKEN: list[tuple[type[Chair] | type[Member], str]] = [
+BROKEN: list[tuple[type[Coordinator] | type[Member], str]] = [
     (CommitsBeforeAllStand, "may train in e.0, the records say epoch (1|-1)"),
     (TellsBeforeItIsDurable, "before its record was durable"),
     (CommitsWhateverWasRestored, "target:2: ContinueNew.* at the wrong time"),
@@ -179,7 +179,7 @@ BROKEN: list[tuple[type[Chair] | type[Member], str]] = [
 
 @pytest.mark.parametrize(("broken", "found"), BROKEN, ids=[broken.__name__ for broken, _ in BROKEN])
 def test_a_broken_machine_is_found(broken: type, found: str) -> None:
-    chair = broken if issubclass(broken, Chair) else Chair
+    chair = broken if issubclass(broken, Coordinator) else Coordinator
     member = broken if issubclass(broken, Member) else Member
     with pytest.raises(Violation, match=found) as caught:
         Explorer(Model(2, 1, chair=chair, member=member)).explore(1)

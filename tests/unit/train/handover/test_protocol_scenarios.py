@@ -27,7 +27,7 @@ from pathlib import Path
 import pytest
 
 from gridagent.train.handover import events as ev
-from gridagent.train.handover.events import CHAIR, ChairEvent, Effect, MemberEvent
+from gridagent.train.handover.events import COORDINATOR, CoordinatorEvent, Effect, MemberEvent
 from gridagent.train.handover.messages import (
     SOURCE,
     SURVIVOR,
@@ -40,7 +40,7 @@ from gridagent.train.handover.messages import (
     from_wire,
     to_wire,
 )
-from gridagent.train.handover.protocol import Chair, Member
+from gridagent.train.handover.protocol import Coordinator, Member
 
 SCENARIOS = sorted((Path(__file__).parents[3] / "scenarios" / "transaction").glob("*.txt"))
 
@@ -74,7 +74,7 @@ class Stage:
         members = [Party(SURVIVOR if rank < survivors else SOURCE, rank) for rank in ranks]
         members += [Party(TARGET, rank) for rank in ranks[survivors:]]
         self.plan = Plan("h1", 4, tuple(members), 20.0, 10.0, 5.0, 3)
-        self.chair: Chair | None = Chair(self.plan)
+        self.chair: Coordinator | None = Coordinator(self.plan)
         self.members = {party.id: Member(self.plan, party) for party in members}
         self.begun = dict.fromkeys(self.members, 9)
         self.down: dict[str, list[Message]] = {name: [] for name in self.members}
@@ -105,11 +105,11 @@ class Stage:
             }
             handlers[word](rest)
 
-    def _chair(self, event: ChairEvent) -> None:
+    def _chair(self, event: CoordinatorEvent) -> None:
         if self.chair is None:
             return
         effects = self.chair.on(event, self.now_s)
-        self._note(CHAIR, self.chair.phase, effects)
+        self._note(COORDINATOR, self.chair.phase, effects)
         for effect in effects:
             if isinstance(effect, ev.Send) and effect.party not in self.broken:
                 self.down[effect.party].append(effect.msg)
@@ -157,12 +157,12 @@ class Stage:
         self.now_s = float(now_s)
 
     def _tick(self, name: str) -> None:
-        machine = self.chair if name == CHAIR else self.members[name]
+        machine = self.chair if name == COORDINATOR else self.members[name]
         due_s = machine.deadline() if machine else None
         assert due_s is not None, f"{name} waits for nothing"
         self.now_s = max(self.now_s, due_s)
         self.lines.append(f"clock: {self.now_s:g} s")
-        if name == CHAIR:
+        if name == COORDINATOR:
             self._chair(ev.Tick())
         else:
             self._member(name, ev.Tick())

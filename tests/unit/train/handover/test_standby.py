@@ -90,10 +90,10 @@ class Pair:
         """Returns the parameters and moments that had to be sent."""
         self.rank.train()
         after()
-        self.leader.ended()
-        assert not self.leader.why
+        self.leader.step_ended()
+        assert not self.leader.drop_reason
         return {e.name for e in self.rank.state.inventory() if partial.is_trained(e)} - {
-            *self.leader.said.kept
+            *self.leader.last_header.kept
         }
 
 
@@ -176,7 +176,7 @@ def test_a_step_without_its_vote_is_applied_only_if_the_others_have() -> None:
         with pytest.raises(InterruptedError):
             it.rank.train()
         it.follower.stop()
-        assert it.follower.has(it.rank.step)
+        assert it.follower.has_state_at(it.rank.step)
         assert it.spare.digests()["parameters"] == before
         vote.remove()
         it.rank.optimizer.step()

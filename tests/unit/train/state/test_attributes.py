@@ -88,7 +88,7 @@ def test_the_target_is_what_the_source_is(ours: list[tuple[str, Any]], theirs: l
         for name, value in changes:
             setattr(module[0], name, value)
     two.put(one.now())
-    assert not one.strayed()
+    assert not one.untransferred_changes()
     for name in NAMES:
         here, there = (getattr(module[0], name, "absent") for module in (source, target))
         both_nan = all(
@@ -130,22 +130,22 @@ def test_a_list_that_has_changed_is_told() -> None:
     module[0].same, module[0].grows, module[0].odd, module[0].names = [1], {"a": (1, 2)}, [object()], {"x"}
     module[0].cache = [torch.zeros(2)]
     attributes = Attributes(module)
-    assert not attributes.strayed()
+    assert not attributes.untransferred_changes()
     module[0].cache[0].add_(1)
     module[0].grows["b"] = 1
     module[0].new = [2]
     module[0].names.add("y")
-    assert [*attributes.strayed()] == ["0.grows", "0.names", "0.cache", "0.new"]
+    assert [*attributes.untransferred_changes()] == ["0.grows", "0.names", "0.cache", "0.new"]
 
 
 def test_hooks_that_came_in_training_are_told() -> None:
     module = nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.1))
     module[1].register_forward_hook(lambda *_: None)
     attributes = Attributes(module)
-    assert not attributes.strayed()
+    assert not attributes.untransferred_changes()
     module[1].register_forward_hook(lambda *_: None)
     module[0].register_forward_pre_hook(lambda *_: None)
-    assert [*attributes.strayed()] == ["0's hooks", "1's hooks"]
+    assert [*attributes.untransferred_changes()] == ["0's hooks", "1's hooks"]
 
 
 def test_modules_that_came_or_went_are_told() -> None:
@@ -154,7 +154,7 @@ def test_modules_that_came_or_went_are_told() -> None:
     module[1][0] = nn.Dropout(0.2)
     del module[2]
     module.add_module("gate", nn.Identity())
-    assert [*attributes.strayed()] == ["1.0", "2", "gate"]
+    assert [*attributes.untransferred_changes()] == ["1.0", "2", "gate"]
 
 
 class Phase(enum.IntEnum):
@@ -267,21 +267,21 @@ def test_what_does_not_move_is_told_once_it_has_changed(
     make, change = TOLD[kind]
     module = nn.Sequential(holder(make()))
     attributes = Attributes(module)
-    assert not attributes.strayed()
+    assert not attributes.untransferred_changes()
     change(module[0])
-    assert len(attributes.strayed()) == 1
+    assert len(attributes.untransferred_changes()) == 1
     assert all(key.endswith(".training") for key in attributes.now())
 
 
 def test_a_class_attribute_that_changed_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     attributes = Attributes(Holder(None))
     monkeypatch.setattr(Holder, "shared", 2.0)
-    assert [*attributes.strayed()] == ["class Holder.shared"]
+    assert [*attributes.untransferred_changes()] == ["class Holder.shared"]
 
 
 def test_what_is_too_large_to_be_compared_is_told() -> None:
     module = Holder(list(range(300_000)))
-    told = Attributes(module).strayed()
+    told = Attributes(module).untransferred_changes()
     assert "is too large to tell whether training changes it" in told["it"]
     module.it.append(1)
 
@@ -371,7 +371,7 @@ def test_what_hangs_on_the_wrapper_moves_and_a_late_hook_is_told() -> None:
     model.temperature = 1.5
     assert attributes.now()["(ddp).temperature"] == 1.5
     model.register_comm_hook(None, default_hooks.fp16_compress_hook)
-    assert [*attributes.strayed()] == ["communication hooks"]
+    assert [*attributes.untransferred_changes()] == ["communication hooks"]
 
 
 @pytest.mark.usefixtures("group")

@@ -11,7 +11,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 
 from gridagent.train.state.inventory import RankState, StateError
 from gridagent.train.state.optimizers import with_local_optimizers
-from gridagent.train.step.eligibility import wrapped
+from gridagent.train.step.eligibility import wrapper_optimizer
 from gridagent.train.step.fsdp import replica_shift
 
 
@@ -181,5 +181,5 @@ def test_a_wrapper_that_was_never_made_as_an_optimizer_moves_but_makes_no_attemp
     state = RankState({"model": model, "optimizer": Bare(inner)})
     assert "optimizer/0/exp_avg" in {entry.name for entry in state.inventory()}
     assert state.blockers() == []
-    assert wrapped(state) == "optimizer"
-    assert wrapped(RankState({"model": model, "optimizer": inner})) == ""
+    assert wrapper_optimizer(state) == "optimizer"
+    assert wrapper_optimizer(RankState({"model": model, "optimizer": inner})) == ""

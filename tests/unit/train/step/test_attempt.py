@@ -15,7 +15,7 @@ from torch import nn
 
 from gridagent.train.collectives.failures import called_by_script, fill
 from gridagent.train.errors import SessionError
-from gridagent.train.replication.reconstruct import assemble, entries_of, of_boundary
+from gridagent.train.replication.reconstruct import assemble, unpack_rng_entries, state_at_boundary
 from gridagent.train.state.inventory import Entry, RankState, StateError, digests
 from gridagent.train.state.rng import Rng
 from gridagent.train.step.buddy import Buddy, shift
@@ -117,7 +117,7 @@ def step_of(ward: Rank, deputy: Rank, step: int, tail: Callable[[], None] = lamb
 
 
 def assembled(deputy: Rank, step: int) -> list[Entry]:
-    entries, live_rng = assemble(deputy.state, deputy.window, deputy.keeper, deputy.keeper.wards[step])
+    entries, live_rng = assemble(deputy.state, deputy.window, deputy.keeper, deputy.keeper.peer_states[step])
     assert digests(live_rng())["rng"] == digests(entries)["rng"]
     return entries
 
@@ -171,7 +171,7 @@ def test_a_rank_tells_its_own_state_in_the_middle_of_a_void_step() -> None:
     rank.forward_backward(2)
     rank.window.rewind()
     assert rank.keeper.ended is not None
-    entries, _ = of_boundary(rank.state, rank.window, rank.keeper, rank.keeper.ended)
+    entries, _ = state_at_boundary(rank.state, rank.window, rank.keeper, rank.keeper.ended)
     assert sorted(e.name for e in entries) == sorted(e.name for e in truth)
     assert digests(entries) == wanted
 
@@ -182,7 +182,7 @@ def test_until_a_step_has_ended_the_memory_cannot_be_used() -> None:
     with pytest.raises(StateError, match="no step has ended"):
         assembled(deputy, 1)
     step_of(ward, deputy, 1)
-    assert deputy.keeper.wards.keys() == {1, 2}
+    assert deputy.keeper.peer_states.keys() == {1, 2}
 
 
 @pytest.mark.parametrize(
@@ -295,7 +295,7 @@ def test_large_buffers_travel_only_when_they_change() -> None:
         sizes.append(len(letter) > 160_000)
     assert sizes == [True, False, True, False]
     names = deputy.keeper.buffers.names
-    kept = dict(deputy.keeper.buffers.parts(deputy.keeper.wards[4].copy))
+    kept = dict(deputy.keeper.buffers.parts(deputy.keeper.peer_states[4].copy))
     assert torch.equal(kept[names.index("model/0.mask")], ward.model[0].mask)
 
 
@@ -400,8 +400,8 @@ def test_random_states_come_back_and_travel(seed: int, draws: int, gauss: bool) 
     rng = Rng.read(state.generators)
     assert rng.same(Rng.read(state.generators))
     told = state.rng_entries()
-    assert digests(entries_of(rng.pack())) == digests(told)
-    assert [entry.name for entry in entries_of(rng.pack())] == [entry.name for entry in told]
+    assert digests(unpack_rng_entries(rng.pack())) == digests(told)
+    assert [entry.name for entry in unpack_rng_entries(rng.pack())] == [entry.name for entry in told]
     for _ in range(draws):
         torch.randn(1), random.random(), np.random.rand(), torch.randn(1, generator=state.generators["noise"])
     assert rng.same(Rng.read(state.generators)) == (draws == 0)
@@ -411,7 +411,7 @@ def test_random_states_come_back_and_travel(seed: int, draws: int, gauss: bool) 
 
 def test_packed_random_states_that_are_damaged_are_refused() -> None:
     with pytest.raises(StateError, match="damaged"):
-        entries_of(Rng.read({}).pack()[:-1])
+        unpack_rng_entries(Rng.read({}).pack()[:-1])
 
 
 # --------------------------------------------------------------------------------------------- tolerance

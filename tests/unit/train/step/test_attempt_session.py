@@ -31,7 +31,7 @@ def test_micro_counts_the_attempts_of_a_step(session: Session) -> None:
             if session.micro == 2:
                 session.end_step()
     assert seen == [(0, 0, 0), (1, 0, 1), (2, 0, 2), (3, 1, 0), (4, 1, 1), (5, 1, 2), (6, 2, 0)]
-    assert session.attempts.off == "there is no agent here"
+    assert session.attempts.disabled_reason == "there is no agent here"
     assert CONTEXT.registry.failures is None
 
 
